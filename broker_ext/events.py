@@ -33,6 +33,14 @@ LEVELS: Final = {
     "reset": logging.WARNING,
     "skipped": logging.WARNING,
     "capped": logging.WARNING,
+    "denied": logging.WARNING,
+    "allowed": logging.INFO,
+    "assigned": logging.INFO,
+    "handshake_failed": logging.INFO,
+    "reloaded": logging.INFO,
+    "reload_failed": logging.ERROR,
+    "sink_paused": logging.WARNING,
+    "sink_resumed": logging.INFO,
     "owner": logging.INFO,
     "node_came": logging.INFO,
     "node_left": logging.WARNING,
@@ -42,6 +50,8 @@ LEVELS: Final = {
     "store_writes": logging.NOTSET,
 }
 """Kind of event -> level of its log line."""
+UNAUTHENTICATED: Final = frozenset({"refused", "handshake_failed"})
+"""Kinds that anybody who reaches a listener can cause. They are limited by kind, not by client."""
 
 log = logging.getLogger("amqtt_durable.events")
 strangers_log = logging.getLogger("amqtt_durable.strangers")
@@ -101,11 +111,11 @@ class Events:
         """Record and log an event."""
         self._last += 1
         names = text_of(client_id), text_of(user)
-        if kind == "refused":
+        if kind in UNAUTHENTICATED:
             names = names[0][:STRANGER_MAX], names[1][:STRANGER_MAX]
         event = Event(self._last, self._clock.now_ms(), kind, *names, address, version, about)
         numbers = self._keep(event)
-        logger = strangers_log if kind == "refused" else log
+        logger = strangers_log if kind in UNAUTHENTICATED else log
         level = logging.DEBUG if self._floods(event, numbers) else LEVELS[kind]
         logger.log(level, "%s", event, extra={"event": event})
         self._news.set()  # wakes all that wait
@@ -153,5 +163,5 @@ class Events:
 
 
 def _source(event: Event) -> str:
-    is_clients = event.client_id and event.kind != "refused"
+    is_clients = event.client_id and event.kind not in UNAUTHENTICATED
     return event.client_id if is_clients else f"\0{event.kind}"

@@ -4,12 +4,49 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+from enum import StrEnum
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 SAMPLE_S: Final = 10
 TREND_S: Final = 300
 """The growth of the history is measured over this time at least."""
+
+
+class Drop(StrEnum):
+    """Why an accepted message did not reach a subscriber. The value names the counter in
+    ``Figures``; the name, in lower case, is the ``reason`` label of the metric."""
+
+    SLOW_CLIENT = "dropped_qos0"
+    """QoS 0, and the client reads too slowly or the store is stalled."""
+    QUEUE_FULL = "dropped_queue"
+    """The in-memory queue of a clean session or shared subscription is full."""
+    EXPIRED = "expired_messages"
+    """Its expiry passed while it was queued, retained or in the outbox."""
+    FORBIDDEN = "forbidden"
+    """The ACL denies the subscriber this topic, or its subscription beyond the grace period."""
+    SUPERSEDED = "superseded"
+    """The topic has ``keep: latest`` and a newer message."""
+    TOO_LARGE = "too_large"
+    """It exceeds the subscriber's Maximum Packet Size."""
+    NEVER_ACKNOWLEDGED = "undeliverable"
+    """It reached ``max_delivery_attempts``."""
+    REJECTED = "dropped_rejected"
+    """An MQTT 5 subscriber answered with an error reason code."""
+    PUBLISH_DENIED = "dropped_publish_denied"
+    """A denied will, or a refused PUBLISH whose sender cannot be told (MQTT 3.1.1, or QoS 0)."""
+    SESSION_RESET = "dropped_session_reset"
+    """It was queued for a session that was reset (409 or 410)."""
+    SESSION_EXPIRED = "dropped_session_expired"
+    """It was queued for a session that expired."""
+    SESSION_ENDED = "dropped_session_ended"
+    """It was queued for a session that its client or an operator ended."""
+    RETENTION = "dropped_retention"
+    """A limit on the history deleted it, and the subscriber went on without it."""
+    DAMAGED = "dropped_damaged"
+    """It is damaged on disk."""
+    SINK_FAILED = "dropped_sink_failed"
+    """A webhook or bridge gave up on it."""
 
 
 @dataclass(slots=True)
@@ -37,23 +74,15 @@ class SinkFigures:
 
 @dataclass(slots=True)
 class Figures:
-    """The work of the broker since it started. Counts of events.
+    """The work of the broker since it started. The counters that ``Drop`` names change only
+    through ``drop``.
 
     connects_delayed: CONNECTs of a client id that came too often (max_connects_per_second).
-    dropped_qos0: QoS 0 messages not written, because the client reads too slowly.
     queued_qos0: QoS 0 messages delivered that were published while their client was away.
-    forbidden: deliveries not made, because the topic plugins do not permit them.
-    dropped_queue: QoS 1 and 2 messages that a transient session's full queue did not take.
     refused_retained: retained messages not stored, because of the limit.
     refused_topics: messages to a topic that is longer, or has more levels, than is allowed.
     refused_quota: messages of MQTT 5 publishers refused with 0x97.
-    expired_messages: copies of messages not delivered, or no longer retained, because their Message
-        Expiry Interval had passed.
     feeds, feeds_refused: subscriptions that read the history from the client's own position.
-    superseded: deliveries not made, because there is a newer message of the topic (``keep:
-        latest``).
-    undeliverable: dead letters of messages that reached ``max_delivery_attempts``.
-    too_large: deliveries not made, because the client takes no packet that large.
     dead_letters_deleted: because there were too many (max_dead_letters, max_dead_bytes).
     gaps: losses of history that were skipped (``on_history_pruned: skip``).
     verified: sessions whose replay reached the end of the history.
@@ -74,6 +103,14 @@ class Figures:
     dropped_qos0: int = 0
     queued_qos0: int = 0
     dropped_queue: int = 0
+    dropped_rejected: int = 0
+    dropped_publish_denied: int = 0
+    dropped_session_reset: int = 0
+    dropped_session_expired: int = 0
+    dropped_session_ended: int = 0
+    dropped_retention: int = 0
+    dropped_damaged: int = 0
+    dropped_sink_failed: int = 0
     forbidden: int = 0
     refused_retained: int = 0
     refused_topics: int = 0
@@ -96,6 +133,11 @@ class Figures:
     verified: int = 0
     resets: dict[str, int] = field(default_factory=dict)
     sinks: dict[str, SinkFigures] = field(default_factory=dict)
+
+    def drop(self, reason: Drop, messages: int = 1) -> None:
+        """Count accepted messages that a subscriber will never get, once per subscriber. Every
+        path that drops a message calls this."""
+        setattr(self, reason, getattr(self, reason) + messages)
 
 
 class Sample(NamedTuple):

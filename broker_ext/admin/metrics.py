@@ -17,6 +17,7 @@ from broker_ext.admin.cluster import servers_of
 from broker_ext.broker import Broker
 from broker_ext.cluster.nodes import Cluster, ServerState, owner_of
 from broker_ext.events import text_of
+from broker_ext.figures import Drop
 from broker_ext.history.census import Holding
 from storage.api import LogState
 
@@ -52,13 +53,7 @@ COUNTERS: Final = {
 
 LABELLED: Final = {
     ("dropped", "reason", "Messages that were not delivered to a client."): {
-        "dropped_qos0": "slow_client",
-        "dropped_queue": "queue_full",
-        "expired_messages": "expired",
-        "forbidden": "forbidden",
-        "superseded": "superseded",
-        "too_large": "too_large",
-        "undeliverable": "never_acknowledged",
+        reason.value: reason.name.lower() for reason in Drop
     },
     ("refused", "reason", "Messages that were not taken from a publisher, or not retained."): {
         "refused_quota": "quota",
