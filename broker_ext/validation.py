@@ -10,6 +10,7 @@ from __future__ import annotations
 import difflib
 import ipaddress
 import math
+import os
 import re
 import socket
 from collections.abc import Iterable, Mapping
@@ -52,6 +53,7 @@ _KINDS: Final[dict[str, tuple[type | tuple[type, ...], type | tuple[type, ...], 
     "tuple[FilterRule, ...]": (dict, object, "a mapping"),
     "tuple[SinkSettings, ...]": (dict, object, "a mapping"),
     "AdminSettings": ((dict, bool), object, "a mapping, on or off"),
+    "AccessSettings": (dict, object, "a mapping"),
     "ClusterSettings": (dict, object, "a mapping"),
     "Start": ((str, int), object, "head, earliest or an offset"),
 }
@@ -156,13 +158,15 @@ def check_names(names: Iterable[object], known: Iterable[str], whose: str = "") 
 
 def amount(text: str, kind: str) -> float | None:
     """Read a number with a unit, None = the text is something else. kind: ``Seconds`` or
-    ``Bytes``."""
+    ``Bytes``, which are rounded down."""
     found = _AMOUNT.fullmatch(text)
     unit = _UNITS[kind].get(found[2].lower()) if found else None
     if found is None or unit is None:
         return None
+    if found[2] == "M":  # months to some, minutes to others
+        return None
     exact = Decimal(found[1]) * unit
-    return int(exact) if exact == int(exact) else float(exact)
+    return int(exact) if kind == "Bytes" or exact == int(exact) else float(exact)
 
 
 def read_values(
@@ -181,6 +185,8 @@ def read_values(
 
 
 def _counted(value: object, annotation: str) -> object:
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
     if isinstance(value, list):
         return tuple(_counted(item, annotation) for item in value)
     kind = next((kind for kind in _UNITS if kind in annotation), None)
@@ -196,7 +202,7 @@ def _check_types(options: Mapping[str, Field[Any]], given: Mapping[str, Any]) ->
         if optional and value is None:
             continue
         if annotation.startswith("Literal"):
-            if value not in (allowed := re.findall(r"\w+", annotation)[1:]):
+            if value not in (allowed := re.findall(r"[\w.]+", annotation)[1:]):
                 msg = f"{name} is {shown(value)}; it must be one of {', '.join(allowed)}"
                 raise ValueError(msg)
             continue
@@ -207,6 +213,8 @@ def _check_types(options: Mapping[str, Field[Any]], given: Mapping[str, Any]) ->
         hint = ""
         if words == "text" and isinstance(value, int | float):
             hint = ": put it in quotes"
+        elif "Seconds" in annotation and str(value).endswith("M"):
+            hint = ": write minutes as m, and months as days"
         elif inside and words.endswith("texts"):
             hint = ": put numbers and true, false in quotes"
         raise ValueError(f"{name} is {shown(value)}{inside}; it must be {words}{hint}")
