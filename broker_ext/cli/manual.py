@@ -12,6 +12,7 @@ from broker_ext.admin.errors import CannotOperate
 
 PAGES: Final = (
     "configuration",
+    "resume",
     "operating",
     "site",
     "cluster",

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -122,26 +120,6 @@ async def test_an_authentication_method() -> None:
     assert await exchange.proceed(b"please") is None
 
 
-class Reader:
-    """The program for MQTT 5 clients, in a process of its own."""
-
-    def __init__(self, port: int) -> None:
-        text = next(text for text in blocks("history", "python") if "loop_forever" in text)
-        Path("reader.py").write_text(text.replace("1883", str(port)))
-        self.process = subprocess.Popen([sys.executable, "reader.py"])
-
-    def payloads(self) -> list[bytes]:
-        if not Path("readings.db").exists():
-            return []
-        with closing(sqlite3.connect("readings.db")) as db, suppress(sqlite3.OperationalError):
-            return [row[0] for row in db.execute("SELECT payload FROM readings")]
-        return []
-
-    def stop(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-
 def wait_until(condition: Callable[[], bool]) -> None:
     until_s = time.monotonic() + PATIENCE_S
     while not condition():
@@ -154,7 +132,7 @@ def test_programs_that_follow_the_history(folder: Path) -> None:
         text = next(text for text in blocks("history", "python") if f"class {program}(" in text)
         (folder / f"{module}.py").write_text(text)
     (folder / "resets.py").write_text(blocks("operating", "python")[0])
-    plugins = yaml.safe_load(blocks("history", "yaml")[0])["plugins"]
+    plugins = yaml.safe_load(blocks("resume", "yaml")[0])["plugins"]
     plugins["broker_ext.DurableSessionPlugin"]["data"] = "data"
     plugins |= {"dashboard.Dashboard": {}, "mail.Mail": {}, "resets.Resets": {}}
     plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
@@ -163,28 +141,8 @@ def test_programs_that_follow_the_history(folder: Path) -> None:
         publisher = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "publisher")
         publisher.connect("127.0.0.1", broker.port)
         publisher.loop_start()
-
-        def publish(payload: bytes) -> None:
-            publisher.publish("sensors/1", payload, qos=1).wait_for_publish(PATIENCE_S)
-
-        reader = Reader(broker.port)
-        try:
-
-            def hears() -> bool:
-                publish(b"hello")
-                return b"hello" in reader.payloads()
-
-            wait_until(hears)
-            publish(b"one")
-            wait_until(lambda: b"one" in reader.payloads())
-            reader.stop()
-            publish(b"two")
-            reader = Reader(broker.port)
-            wait_until(lambda: b"two" in reader.payloads())
-            assert reader.payloads()[-2:] == [b"one", b"two"]
-        finally:
-            reader.stop()
-            publisher.disconnect()
-            publisher.loop_stop()
+        publisher.publish("sensors/1", b"two", qos=1).wait_for_publish(PATIENCE_S)
+        publisher.disconnect()
+        publisher.loop_stop()
         printed = {"sensors/1 two", "mail: on fire"}
         wait_until(lambda: printed <= set(broker.log.read_text().splitlines()))

@@ -1,0 +1,41 @@
+"""Why a follower cannot go on.
+
+Refused                     the broker does not accept the connection or the subscription
+    ResumeError             ... because of the position
+        GenerationChanged   409
+        HistoryUnavailable  410
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+
+class Refused(Exception):
+    """The broker refused for a reason that another attempt would not change."""
+
+
+class ResumeError(Refused):
+    """The broker cannot resume from the position.
+
+    code: 400, 409 or 410. reason: a stable name, such as ``history-pruned``.
+    details: the broker's other User Properties, such as ``position`` and ``floor``.
+    """
+
+    def __init__(self, code: int, reason: str, details: Mapping[str, str]) -> None:
+        super().__init__(code, reason, details)
+        self.code = code
+        self.reason = reason
+        self.details = details
+
+    def __str__(self) -> str:
+        details = "".join(f", {name} {value}" for name, value in self.details.items())
+        return f"{self.code} {self.reason}{details}"
+
+
+class GenerationChanged(ResumeError):
+    """409: the store was restored or replaced, so the position cannot be checked."""
+
+
+class HistoryUnavailable(ResumeError):
+    """410: messages after the position were deleted, damaged or never stored."""

@@ -1,0 +1,63 @@
+"""What a CONNACK says about a device's persistent session."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from paho.mqtt.client import ConnectFlags
+from paho.mqtt.properties import Properties
+
+from broker_ext.client.errors import GenerationChanged
+from broker_ext.client.properties import resume_error
+
+
+class Outcome(StrEnum):
+    """What became of the session."""
+
+    RESUMED = "resumed"
+    """Every queued message follows."""
+    UNCHECKED = "unchecked"
+    """Resumed after a restore: messages may be missing, or arrive again."""
+    GAP = "gap"
+    """Resumed without some of its messages, under ``on_history_pruned: skip``."""
+    NEW = "new"
+    """The broker has no earlier session to report on."""
+    RESET = "reset"
+    """The earlier session is gone, with its subscriptions and queued messages."""
+
+
+@dataclass(frozen=True, slots=True)
+class SessionStatus:
+    """The outcome, with the broker's code (409, 410) and reason where it gave one."""
+
+    outcome: Outcome
+    code: int | None = None
+    reason: str = ""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the session resumed whole. If not, subscribe again and refresh your state."""
+        return self.outcome is Outcome.RESUMED
+
+    def __str__(self) -> str:
+        if self.code is None:
+            return self.outcome.value
+        return f"{self.outcome} ({self.code} {self.reason})"
+
+
+def session_status(flags: ConnectFlags, properties: Properties | None = None) -> SessionStatus:
+    """Read the arguments of paho's ``on_connect`` for a connection that was accepted.
+
+    MQTT 3.1.1 has Session Present alone, so there the outcome is RESUMED or NEW.
+    """
+    error = resume_error(properties)
+    if error is None:
+        return SessionStatus(Outcome.RESUMED if flags.session_present else Outcome.NEW)
+    if not flags.session_present:
+        outcome = Outcome.RESET
+    elif isinstance(error, GenerationChanged):
+        outcome = Outcome.UNCHECKED
+    else:
+        outcome = Outcome.GAP
+    return SessionStatus(outcome, error.code, error.reason)
