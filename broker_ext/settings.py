@@ -91,12 +91,11 @@ class Settings:
 
     # Where and how messages are stored
     data: str = _option(
-        "amqtt-durable-data", "Directory of the database. The broker makes it if it is missing."
+        "amqtt-durable-data", "Data directory. The broker creates it if it is missing."
     )
     store: Literal["lmdb", "sqlite"] = _option(
         "sqlite",
-        "Kind of the database. Both are equally fast. A damaged page is an error in "
-        "SQLite, and may end the process in LMDB.",
+        "Storage backend. A damaged page is an error in SQLite, and may crash the process in LMDB.",
     )
     durability: Literal["fsync", "os"] = _option(
         "fsync",
@@ -105,25 +104,23 @@ class Settings:
     )
     map_bytes_max: Bytes | None = _option(
         None,
-        "LMDB: the largest that its file may become. Without it: 64 GiB, or the size of the disk "
-        "if that is less.",
+        "LMDB: largest size of its file. Without it: 64 GiB, or the size of the disk if that is "
+        "less.",
         1 << 20,
     )
     commit_bytes_max: Bytes = _option(
         16 << 20,
-        "Bytes that may wait for the disk. Beyond it the broker does not read from publishers.",
+        "Bytes that may wait for a commit. Beyond it the broker stops reading from publishers.",
         65_536,
     )
-    seal_key_file: str = _option("", "File with the keys that seal messages on disk.")
+    seal_key_file: str = _option("", "File with the keys for encryption at rest.")
     seal_key_env: str = _option("", "Environment variable with these keys, instead of a file.")
     cluster: ClusterSettings | None = _option(
-        None, "Other nodes that share the sessions, and may take over.", read=cluster_settings
+        None, "Replication to other nodes, with failover.", read=cluster_settings
     )
 
     # What one client may do
-    max_inflight: int = _option(
-        100, "Messages that are sent to one client and not acknowledged.", 1, 65_535
-    )
+    max_inflight: int = _option(100, "Messages in flight to one client.", 1, 65_535)
     max_packet_bytes: Bytes = _option(
         16 << 20, "Largest packet that a client may send.", 1024, 268_435_455
     )
@@ -138,7 +135,7 @@ class Settings:
         2, "Highest QoS that a subscription is granted, and that an MQTT 5 client may send.", 0, 2
     )
     max_queued_messages: int = _option(
-        1000, "Messages that wait in memory for one transient session. The broker drops more.", 1
+        1000, "Messages queued in memory for one clean session. Further ones are dropped.", 1
     )
     max_queued_bytes: Bytes = _option(16 << 20, "Payload bytes of these messages.", 1)
     max_retained_messages: int = _option(
@@ -174,7 +171,7 @@ class Settings:
     # MQTT 5
     receive_maximum: int = _option(
         1000,
-        "Messages of QoS 1 and 2 that a client may have sent and not seen acknowledged.",
+        "QoS 1 and 2 messages that a client may have in flight to the broker.",
         1,
         65_535,
     )
@@ -194,18 +191,18 @@ class Settings:
     # Sessions, and how long messages are kept
     queue_qos0: bool = _option(
         True,
-        "The broker stores messages of QoS 0 for sessions that are away and subscribed with "
-        "QoS 1 or 2, as amqtt does. They arrive at most once, and take as much disk as QoS 1.",
+        "Queue QoS 0 messages for offline clients that subscribed with QoS 1 or 2, as amqtt does."
+        " They arrive at most once, and take as much disk as QoS 1.",
     )
     checkpoint_interval_s: Seconds = _option(
-        5.0, "Time between two saves of the positions of quiet sessions.", 0.1
+        5.0, "How often the positions of idle sessions are saved.", 0.1
     )
     retain_for_s: Seconds = _option(
         0.0, "Time that a message stays in the history after every session has had it.", 0
     )
     history_filters: tuple[str, ...] = _option(
         (),
-        "Topic filters of messages that are always logged, for programs that follow the history.",
+        "Topic filters whose messages are always stored, for programs that follow the history.",
         read=_topic_filters,
     )
     max_age_s: Seconds | None = _option(
@@ -221,21 +218,30 @@ class Settings:
     )
     max_messages: int | None = _option(None, "Hard cap: messages in the history.", 1)
     max_held_messages: int = _option(
-        10_000_000, "Messages that wait for one session. Beyond it that session starts anew.", 1
+        10_000_000,
+        "Messages queued for one persistent session. Beyond it that session is reset.",
+        1,
     )
-    max_held_bytes: Bytes = _option(1 << 30, "Their bytes, likewise.", 1)
+    max_held_bytes: Bytes = _option(
+        1 << 30, "Bytes queued for one persistent session, likewise.", 1
+    )
     on_history_pruned: Literal["reset", "skip"] = _option(
         "reset",
-        "`reset`: a session that needs a deleted or damaged message starts anew, and its client is "
-        "told. `skip`: it continues behind the gap, which is counted and logged.",
+        "`reset`: a session that needs a deleted or damaged message is reset. `skip`: it resumes "
+        "after the gap, which is counted and logged.",
     )
     on_generation_change: Literal["resume", "reset"] = _option(
         "resume",
-        "`resume`: after a restore, a copy or a migration, sessions continue from their "
-        "positions, unchecked. `reset`: they start anew.",
+        "`resume`: after a restore, a copy or a migration, sessions resume unchecked, and only "
+        "MQTT 5 clients are told. `reset`: they are reset.",
+    )
+    denial_grace_s: Seconds = _option(
+        3600.0,
+        "Time that the backlog of a stored subscription is kept while access to it is denied.",
+        0,
     )
     filters: tuple[FilterRule, ...] = _option(
-        (), "Rules for messages that need not arrive late, by topic filter.", read=filter_rules
+        (), "Expiry and last-value rules, by topic filter.", read=filter_rules
     )
     max_delivery_attempts: int = _option(
         0,
@@ -253,14 +259,16 @@ class Settings:
         True, "After a crash, the broker publishes the wills of the connections that ended with it."
     )
     will_recovery_delay_s: Seconds = _option(
-        10.0, "Time that the clients of these wills have to come back first.", 0
+        10.0, "Time that the clients of these wills have to reconnect first.", 0
     )
 
     # Webhooks, bridges and dead letters
     sinks: tuple[SinkSettings, ...] = _option(
         (), "Webhooks and bridges, by name.", read=sinks_settings
     )
-    keep_done_s: Seconds = _option(30 * 86_400, "Time that the trail of a sent message is kept.", 0)
+    keep_done_s: Seconds = _option(
+        30 * 86_400, "Time that the audit trail of a sent message is kept.", 0
+    )
     keep_dead_s: Seconds = _option(90 * 86_400, "Time that a dead letter is kept.", 0)
     max_dead_letters: int = _option(
         100_000,
@@ -272,7 +280,7 @@ class Settings:
 
     # For operators
     admin: AdminSettings | None = _option(
-        None, "Page, metrics and health of the broker, over HTTP.", read=_admin_settings
+        None, "Dashboard, admin API, metrics and health checks, over HTTP.", read=_admin_settings
     )
 
     # From amqtt's own configuration. None = for ever
