@@ -77,14 +77,18 @@ class Event(NamedTuple):
 
     def __str__(self) -> str:
         """One line, whatever is in the names."""
-        common = {
-            "client": self.client_id,
-            "user": self.user,
-            "address": self.address,
-            "version": self.version,
-        }
-        told = {name: value for name, value in common.items() if value} | self.about
-        return " ".join([self.kind, *(f"{name}={value!r}" for name, value in told.items())])
+        _, _, line, client_id, user, address, version, about = self
+        if client_id:
+            line += f" client={client_id!r}"
+        if user:
+            line += f" user={user!r}"
+        if address:
+            line += f" address={address!r}"
+        if version:
+            line += f" version={version}"
+        for name, value in about.items():
+            line += f" {name}={value!r}"
+        return line
 
 
 class Events:
@@ -96,7 +100,7 @@ class Events:
         self._of: dict[str, list[int]] = {}
         """Client id, or NUL and a kind -> numbers of its events that are kept."""
         self._last = 0
-        self._news = asyncio.Event()
+        self._news: asyncio.Event | None = None
 
     def add(
         self,
@@ -109,17 +113,21 @@ class Events:
         **about: object,
     ) -> None:
         """Record and log an event."""
-        self._last += 1
-        names = text_of(client_id), text_of(user)
+        number = self._last = self._last + 1
+        client, name, logger = text_of(client_id), text_of(user), log
         if kind in UNAUTHENTICATED:
-            names = names[0][:STRANGER_MAX], names[1][:STRANGER_MAX]
-        event = Event(self._last, self._clock.now_ms(), kind, *names, address, version, about)
+            client, name, logger = client[:STRANGER_MAX], name[:STRANGER_MAX], strangers_log
+        event = Event(number, self._clock.now_ms(), kind, client, name, address, version, about)
         numbers = self._keep(event)
-        logger = strangers_log if kind in UNAUTHENTICATED else log
         level = logging.DEBUG if self._floods(event, numbers) else LEVELS[kind]
-        logger.log(level, "%s", event, extra={"event": event})
-        self._news.set()  # wakes all that wait
-        self._news.clear()
+        if logger.isEnabledFor(level):
+            # Logger.log would walk the stack for the caller, twice per reconnect.
+            record = logger.makeRecord(logger.name, level, __name__, 0, str(event), (), None)
+            record.event = event
+            logger.handle(record)
+        if self._news is not None:
+            self._news.set()
+            self._news = None
 
     def _keep(self, event: Event) -> list[int]:
         """Returns the numbers of all events of its source."""
@@ -159,6 +167,8 @@ class Events:
 
     async def next(self) -> None:
         """Wait for the next one."""
+        if self._news is None:
+            self._news = asyncio.Event()
         await self._news.wait()
 
 
