@@ -1,17 +1,16 @@
-"""The site for operators: its address, its TLS and its token. ``broker_ext.admin.routes`` answers.
+"""The admin server on TCP: its address, TLS and token. ``broker_ext.admin.routes`` answers.
 
-The site never costs the broker its start: what cannot be opened is one line in the log.
+If it cannot be opened, that is logged and the broker starts without it.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
-import os
 import secrets
 import socket
 import ssl
-from contextlib import suppress
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +20,7 @@ from broker_ext.admin.operations import Operations
 from broker_ext.admin.server import BACKLOG, Server
 from broker_ext.settings import AdminSettings
 from broker_ext.validation import Bind, parse_bind
+from storage.durable import write_file
 
 log = logging.getLogger("amqtt_durable.site")
 
@@ -34,15 +34,21 @@ class Site:
     """The site of one broker. ``start`` when the broker has loaded, ``stop`` before it stops.
 
     data: the directory that has the token, unless the settings name a file. url: where the site is;
-    "" = it is not open.
+    "" = it is not open. reserved: ports of MQTT listeners, which may not be bound yet.
     """
 
     def __init__(
-        self, operations: Operations, health: Health, settings: AdminSettings, data: Path
+        self,
+        operations: Operations,
+        health: Health,
+        settings: AdminSettings,
+        data: Path,
+        reserved: Collection[int] = (),
     ) -> None:
         self.url = ""
         self._answers = operations, health
         self._settings = settings
+        self._reserved = reserved
         self._token_file = Path(settings.token_file or data / TOKEN_NAME).expanduser()
         self._tls: ssl.SSLContext | None = None
         self._access: Access
@@ -54,15 +60,17 @@ class Site:
         try:
             self._tls = server_tls(settings)
             token = _token(self._token_file)
-            opened = _listen(bind)
+            opened = _listen(bind, self._reserved)
         except (OSError, ValueError) as error:
-            log.warning("no page at %s: %s", bind, _reason(error))
+            log.warning("no dashboard at %s: %s", bind, _reason(error))
             return
         self._access = Access(token, is_open=bind.is_loopback() and not settings.behind_proxy)
         where = Bind(bind.host or socket.gethostname(), opened.getsockname()[1])
         self.url = f"{'https' if self._tls else 'http'}://{where}"
-        log.info("the page for operators is at %s", self.url)
-        self._server = Server("the page", opened, *self._answers, self._access.caller, self._tls)
+        log.info("the dashboard is at %s", self.url)
+        self._server = Server(
+            "the dashboard", opened, *self._answers, self._access.caller, self._tls
+        )
         self._server.start()
 
     async def stop(self) -> None:
@@ -81,12 +89,12 @@ class Site:
                 _load(self._tls, self._settings)
             self._access.token = _token(self._token_file)
         except (OSError, ValueError) as error:
-            log.error("the page keeps what it had: %s", _reason(error))  # noqa: TRY400
+            log.error("the dashboard keeps its old token: %s", _reason(error))  # noqa: TRY400
         else:
-            log.info("the token of the page is read again")
+            log.info("reloaded the admin token")
 
 
-def _listen(bind: Bind) -> socket.socket:
+def _listen(bind: Bind, reserved: Collection[int]) -> socket.socket:
     """Open a listening socket. If the port is taken, then on one of the next ports, or on any that
     is free. host "": on every interface, by IPv4 and IPv6. Raises OSError."""
     is_dual = not bind.host and socket.has_dualstack_ipv6()
@@ -99,12 +107,24 @@ def _listen(bind: Bind) -> socket.socket:
 
     for port in range(bind.port, min(bind.port + PORTS, 1 << 16) if bind.port else 0):
         try:
-            return listen(port)
+            if port not in reserved:
+                return listen(port)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-        log.warning("port %d is taken: the page for operators gets another one", port)
+        log.warning("port %d is taken: the dashboard tries the next one", port)
     return listen(0)
+
+
+def check_site(settings: AdminSettings) -> None:
+    """Read the files that the settings name, creating nothing. Raises OSError, ValueError."""
+    server_tls(settings)
+    if settings.token_file:
+        file = Path(settings.token_file).expanduser()
+        if file.exists():
+            _read_token(file)
+        elif not file.parent.is_dir():
+            raise ValueError(f"admin.token_file: the directory {file.parent} does not exist")
 
 
 def server_tls(settings: AdminSettings) -> ssl.SSLContext | None:
@@ -133,16 +153,20 @@ def _reason(error: OSError | ValueError) -> str:
 
 
 def _token(file: Path) -> str:
-    """Read the token; make it, for the broker's user only, if there is none.
+    """Read the token, creating its file (mode 0600) if need be. Raises OSError, ValueError."""
+    if not file.exists():
+        write_file(file, secrets.token_urlsafe(32) + "\n")
+        log.info("created the admin token: %s", file)
+    return _read_token(file)
 
-    Raises OSError; ValueError for one that can be guessed.
-    """
-    with suppress(FileExistsError):
-        made = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with open(made, "w") as fresh:  # noqa: PTH123 - a descriptor
-            fresh.write(secrets.token_urlsafe(32) + "\n")
-        log.info("made the token for changes on the page: %s", file)
-    token = file.read_text().strip()
+
+def _read_token(file: Path) -> str:
+    try:
+        token = file.read_text("utf-8-sig").strip()
+    except UnicodeDecodeError:
+        raise ValueError(f"{file} is not UTF-8") from None
     if len(token) < TOKEN_CHARACTERS_MIN:
         raise ValueError(f"{file} has no token of at least {TOKEN_CHARACTERS_MIN} characters")
+    if not token.isprintable():
+        raise ValueError(f"{file} must hold one line, the token, without control characters")
     return token

@@ -27,7 +27,7 @@ from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, Refused
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.broker import Broker as Core
-from broker_ext.figures import Figures, SinkFigures
+from broker_ext.figures import Drop, Figures, SinkFigures
 from storage.errors import NotOwner, StoreUnavailable
 from tests.broker.mqtt import Broker, running
 
@@ -338,7 +338,7 @@ async def test_figures_are_those_that_are_kept(tmp_path: Path) -> None:
 def test_every_count_that_is_told_is_counted(kind: type[Figures | SinkFigures]) -> None:
     package = Path(broker_ext.__file__).parent
     source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
-    found = {field.name for field in fields(kind)}
+    found = {field.name for field in fields(kind)} - set(Drop)
     assert {name for name in found if not re.search(rf"figures\.{name}\b", source)} == set()
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import OPERATIONS, WRITES, Operations
-from broker_ext.admin.site import Site
+from broker_ext.admin.site import Site, check_site
 from broker_ext.admin.updates import SHOWN, CachedAnswer
 from broker_ext.settings import AdminSettings, read_settings
 from tests.broker.mqtt import Broker
@@ -49,10 +49,12 @@ class Operator:
 
 
 @asynccontextmanager
-async def site_of(broker: Broker, folder: Path, **options: Any) -> AsyncIterator[Operator]:
+async def site_of(
+    broker: Broker, folder: Path, reserved=(), **options: Any
+) -> AsyncIterator[Operator]:
     operations = Operations(broker.hub, OPERATIONS | TABLE)
     settings = AdminSettings(**{"bind": "127.0.0.1:0", **options})
-    site = Site(operations, Health(broker.hub, folder, lambda: True), settings, folder)
+    site = Site(operations, Health(broker.hub, folder, lambda: True), settings, folder, reserved)
     site.start()
     try:
         async with aiohttp.ClientSession() as session:
@@ -358,6 +360,36 @@ async def test_a_port_that_is_taken_does_not_keep_the_page_from_opening(
     assert f"port {port} is taken" in caplog.text
 
 
+async def test_the_dashboard_leaves_its_port_to_a_listener(broker, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    async with site_of(broker, tmp_path, {port}, bind=f"127.0.0.1:{port}") as operator:
+        assert not operator.site.url.endswith(f":{port}")
+        assert (await operator.ask("GET", "/health/live"))[0] == 200
+
+
+@pytest.mark.parametrize("form", ["\ufeff{}", "{}\r\n", "\ufeff\r\n  {} \t\r\n\r\n"])
+async def test_a_token_file_is_read_as_editors_save_it(broker, tmp_path, form):
+    token = "t" * 20
+    (tmp_path / "admin.token").write_bytes(form.format(token).encode())
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.call("kick", token=token, client_id="c"))[0] == 200
+
+
+def test_a_check_names_an_unusable_token_file_and_creates_none(tmp_path):
+    file = tmp_path / "secrets" / "token"
+    settings = AdminSettings(token_file=str(file))
+    with pytest.raises(ValueError, match="does not exist"):
+        check_site(settings)
+    file.parent.mkdir()
+    check_site(settings)
+    assert not file.exists()
+    for content, why in ((b"# ours\n" + b"t" * 20, "one line"), (b"\xe9" * 20, "UTF-8")):
+        file.write_bytes(content)
+        with pytest.raises(ValueError, match=why):
+            check_site(settings)
+
+
 async def test_a_new_token_counts_when_it_is_read_again(broker: Broker, tmp_path: Path) -> None:
     async with site_of(broker, tmp_path) as operator:
         (tmp_path / "admin.token").write_text("short")
@@ -387,7 +419,7 @@ async def test_what_cannot_be_opened_is_logged_and_the_broker_starts(
     async with site_of(broker, tmp_path, **options | files) as operator:
         assert operator.site.url == ""
     assert [r.levelno for r in caplog.records] == [logging.WARNING]
-    assert caplog.records[0].message.startswith("no page at ")
+    assert caplog.records[0].message.startswith("no dashboard at ")
 
 
 @pytest.mark.parametrize(
