@@ -4,7 +4,7 @@ sessions. Every node answers, also one that owns nothing."""
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Literal, TypedDict, cast
 
 from broker_ext.admin.errors import Refused
 from broker_ext.broker import Broker
@@ -12,28 +12,59 @@ from broker_ext.cluster.nodes import Cluster, ServerState, owner_of
 from storage.errors import StoreUnavailable
 
 
-async def cluster(broker: Broker) -> dict[str, Any]:
-    """The nodes of the cluster, and the NATS servers that keep its log.
+class NodeRow(TypedDict):
+    """A node. behind: log records that it has not applied. trouble: why it cannot take over or, as
+    the owner, write. forwarding_trouble: why it cannot forward clients to the owner. differences:
+    its options that are not those in force."""
 
-    node: the one that answers. owner: the one that has the sessions, "" = none. behind: records
-    that a node has not applied. trouble: why a node cannot take over. servers: none if they do not
-    answer.
-    """
+    node: str
+    role: Literal["owner", "standby", "away"]
+    behind: int
+    address: str
+    trouble: str
+    forwarding_trouble: str
+    differences: tuple[str, ...]
+
+
+class ServerRow(TypedDict):
+    """A NATS server. state: leader, current, behind or away."""
+
+    name: str
+    state: str
+
+
+class ClusterStatus(TypedDict):
+    """node: the one that answers. owner: the one that has the sessions, "" = none. servers: empty
+    if NATS does not answer."""
+
+    node: str
+    owner: str
+    nodes: list[NodeRow]
+    servers: list[ServerRow]
+
+
+class Moved(TypedDict):
+    """owner: the node that had the sessions when the move was requested."""
+
+    owner: str
+
+
+async def cluster(broker: Broker) -> ClusterStatus:
+    """The nodes of the cluster, and the NATS servers that keep its log."""
     known = _cluster_of(broker)
     nodes = known.nodes()
     return {
         "node": known.name,
         "owner": owner_of(nodes),
-        "nodes": [one._asdict() for one in nodes],
-        "servers": [one._asdict() for one in await servers_of(known)],
+        "nodes": [cast("NodeRow", one._asdict()) for one in nodes],
+        "servers": [ServerRow(name=name, state=state) for name, state in await servers_of(known)],
     }
 
 
-async def cluster_move(broker: Broker, *, node: str) -> dict[str, Any]:
+async def cluster_move(broker: Broker, *, node: str) -> Moved:
     """Have another node own the sessions.
 
-    The owner closes its connections in good order, and starts anew as a standby. That takes some
-    seconds. owner: the node that has the sessions now.
+    The owner closes its connections gracefully and restarts as a standby.
     """
     known = _cluster_of(broker)
     nodes = known.nodes()

@@ -12,13 +12,16 @@ BEHIND_MAX: Final = 10_000
 class NodeState(NamedTuple):
     """A node. role: an ``away`` one is silent. behind: records that it has not applied. address:
     where it takes the clients of other nodes. trouble: why it cannot take over or, as the owner,
-    cannot write; "" = it can."""
+    cannot write; "" = it can. forwarding_trouble: why a standby cannot forward its clients.
+    differences: its options that are not those in force on the owner."""
 
     node: str
     role: Literal["owner", "standby", "away"]
     behind: int
     address: str
     trouble: str
+    forwarding_trouble: str = ""
+    differences: tuple[str, ...] = ()
 
     @property
     def may_take_over(self) -> bool:

@@ -29,7 +29,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from threading import Event
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -125,14 +125,10 @@ class Copy:
         """No other node was heard since the last look."""
         self._tasks: list[asyncio.Task[None]] = []
         self._loop = asyncio.get_running_loop()
-        # reads are those of the copy
-        self.outbox = disk.outbox
-        self.read, self.fetch, self.newest = disk.read, disk.fetch, disk.newest
-        self.holders, self.sizes = disk.holders, disk.sizes
-        self.owner, self.snapshot, self.consumers = disk.owner, disk.snapshot, disk.consumers
-        self.retained, self.will = disk.retained, disk.will
-        self.stored_ms = disk.stored_ms
-        self.log, self.check = disk.log, disk.check
+
+    def __getattr__(self, name: str) -> Any:
+        """Reads are those of the local replica."""
+        return getattr(self.disk, name)
 
     # ------------------------------------------------------------------------- life cycle
 

@@ -34,7 +34,7 @@ from dataclasses import MISSING, fields
 from functools import lru_cache
 from hashlib import sha256
 from struct import Struct
-from typing import Any, Final, NamedTuple, get_type_hints
+from typing import Any, Final, NamedTuple, get_args, get_type_hints
 
 import lz4.block
 import msgspec
@@ -55,34 +55,35 @@ _SEALED: Final = 2
 _LOG: Final = "the log of the cluster"
 HEAD_BYTES: Final = _HEAD.size + _DIGEST_BYTES
 
-KINDS: Final[tuple[type, ...]] = (
-    api.TakeOver,
-    api.Acquire,
-    api.Advance,
-    api.Subscribe,
-    api.Unsubscribe,
-    api.Bind,
-    api.Detach,
-    api.Discard,
-    api.Expire,
-    api.Retain,
-    api.StoreWill,
-    api.DelayWill,
-    api.DropWill,
-    api.Prune,
-    api.Erase,
-    outbox.Enqueue,
-    outbox.ClaimNext,
-    outbox.Extend,
-    outbox.Settle,
-    outbox.Release,
-    outbox.Reap,
-    outbox.Reissue,
-    outbox.Purge,
-    outbox.Trim,
-    outbox.Drop,
+NUMBERED: Final = (
+    "TakeOver",
+    "Acquire",
+    "Advance",
+    "Subscribe",
+    "Unsubscribe",
+    "Bind",
+    "Detach",
+    "Discard",
+    "Expire",
+    "Retain",
+    "StoreWill",
+    "DelayWill",
+    "DropWill",
+    "Prune",
+    "Erase",
+    "Enqueue",
+    "ClaimNext",
+    "Extend",
+    "Settle",
+    "Release",
+    "Reap",
+    "Reissue",
+    "Purge",
+    "Trim",
+    "Drop",
 )
-"""Every operation; its place is its number."""
+"""The place of an operation is its number in a record. One that is retired keeps its place."""
+KINDS: Final[tuple[type, ...]] = get_args(Op)
 
 
 class Head(NamedTuple):
@@ -121,8 +122,9 @@ class _Kind:
         return self._kind(*[getattr(found, name) for name in self._names])
 
 
-_KINDS: Final = [_Kind(number, kind) for number, kind in enumerate(KINDS)]
-_OF: Final = dict(zip(KINDS, _KINDS, strict=True))
+_NAMES: Final = list(dict.fromkeys((*NUMBERED, *(kind.__name__ for kind in KINDS))))
+_OF: Final = {kind: _Kind(_NAMES.index(kind.__name__), kind) for kind in KINDS}
+_KINDS: Final = {kind.number: kind for kind in _OF.values()}
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(
@@ -232,5 +234,5 @@ def unpack(pieces: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
     try:
         stored_ms, blocks, ops = _decode(lz4.block.decompress(body))
         return Batch([], [_KINDS[number].read(raw) for number, raw in ops], stored_ms, blocks)
-    except (lz4.block.LZ4BlockError, msgspec.DecodeError, IndexError) as error:
+    except (lz4.block.LZ4BlockError, msgspec.DecodeError, KeyError) as error:
         raise ValueError(str(error)) from error
