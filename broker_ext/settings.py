@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import Field, dataclass, field, fields
 from typing import Any, Final, Literal
 
+from broker_ext.access.settings import AccessSettings, access_settings
 from broker_ext.cluster.settings import ClusterSettings, cluster_settings
 from broker_ext.routing.rules import FilterRule, filter_rules
 from broker_ext.sink_settings import SinkSettings, sinks_settings
@@ -120,6 +121,9 @@ class Settings:
     )
 
     # What one client may do
+    access: AccessSettings | None = _option(
+        None, "Users, ACLs, client certificates and proxies.", read=access_settings
+    )
     max_inflight: int = _option(100, "Messages in flight to one client.", 1, 65_535)
     max_packet_bytes: Bytes = _option(
         16 << 20, "Largest packet that a client may send.", 1024, 268_435_455

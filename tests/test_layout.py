@@ -18,13 +18,13 @@ MODULES = {
 
 LINE = {
     "storage": """
-        errors clock kv api rows sealing outbox recent committer queues engine disk maintenance
-        upgrade log
+        errors durable clock kv api rows sealing outbox recent committer queues engine disk
+        maintenance upgrade log
     """.split(),  # noqa: SIM905
     "broker_ext": """
-        wire client figures events validation entrance routing access delivery history
-        sink_settings cluster settings sinks sessions groups retention connections broker admin
-        plugin mosquitto cli
+        wire compat client figures events validation entrance routing access delivery history
+        sink_settings cluster settings sinks sessions groups retention connections authentication
+        broker admin plugin mosquitto cli
     """.split(),  # noqa: SIM905
 }
 """A module imports from its own folder and from what stands before it. A type is an import, too."""
