@@ -128,6 +128,11 @@ class Reception:
         self.failures = Failures(registry.settings.max_failed_logins, registry.committer.clock)
         self.names = TopicNames()
 
+    def check_deadlines(self, now_s: float) -> None:
+        """End the connections that have timed out."""
+        for connection in list(self.connections):
+            connection.overdue(now_s)
+
 
 # slots save memory for each client, and time for each message
 @dataclass(slots=True, weakref_slot=True, eq=False, repr=False)

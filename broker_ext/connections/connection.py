@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable
 from typing import Final
 
 from broker_ext.connections.authentication import Authentication, method_of
@@ -473,6 +474,10 @@ class Connection(Channel):
     async def may_subscribe(self, topic_filter: bytes) -> bool:
         """Whether the topic plugins permit it."""
         return await self.guard.may_subscribe(topic_filter)
+
+    def may_receive(self, topic: bytes) -> bool | Awaitable[bool]:
+        """Whether the client may receive a topic. Awaitable if a plugin has to be asked."""
+        return self.guard.may_receive(topic)
 
     def accept(self, connect: Connect, *, session_present: bool, words: Words) -> None:
         """Send the CONNACK that accepts. words: why no session is present, for MQTT 5."""
