@@ -1,63 +1,60 @@
-"""A description of the operations for programs (OpenAPI 3.1), made of their signatures."""
+"""The OpenAPI 3.1 document, generated from the types of the operations."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias, get_type_hints
 
-from broker_ext.admin.arguments import Operation, arguments_of
+import msgspec
+
+from broker_ext.admin.answers import Failed
+from broker_ext.admin.arguments import Operation, arguments_type
 from broker_ext.admin.operations import WRITES
 
-_TYPES: Final = {"str": "string", "int": "integer", "bool": "boolean"}
+Schema: TypeAlias = dict[str, Any]
+
 _TOKEN: Final[list[dict[str, list[str]]]] = [{"token": []}]
 
 
 def description(operations: Mapping[str, Operation], version: str) -> dict[str, Any]:
     """Describe each operation as a POST below ``/api/``."""
+    names = sorted(operations)
+    (failed, *results), schemas = msgspec.json.schema_components(
+        [Failed, *(get_type_hints(operations[name])["return"] for name in names)],
+        ref_template="#/components/schemas/{name}",
+    )
     return {
         "openapi": "3.1.0",
         "info": {"title": "amqtt-durable", "version": version},
-        "components": {"securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+        "components": {
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            "schemas": schemas,
+        },
         "paths": {
-            f"/api/{name}": {"post": _operation(name, one)}
-            for name, one in sorted(operations.items())
+            f"/api/{name}": {"post": _operation(name, operations[name], result, failed)}
+            for name, result in zip(names, results, strict=True)
         },
     }
 
 
-def _operation(name: str, operation: Operation) -> dict[str, Any]:
+def _operation(name: str, operation: Operation, result: Schema, failed: Schema) -> dict[str, Any]:
     summary, _, more = inspect.cleandoc(operation.__doc__ or "").partition("\n\n")
-    arguments = arguments_of(operation)
-    required = [key for key, one in arguments.items() if one.default is one.empty]
-    schema = {
-        "type": "object",
-        "properties": {key: _argument(one) for key, one in arguments.items()},
-        "required": required,
-        "additionalProperties": False,
-    }
+    (arguments,) = msgspec.json.schema(arguments_type(operation))["$defs"].values()
+    succeeded = {"type": "object", "properties": {"result": result}, "required": ["result"]}
     return {
         "operationId": name,
         "summary": " ".join(summary.split()),
         "description": more,
-        # without the token it may be open on loopback
+        # reads need no token on loopback
         "security": _TOKEN if name in WRITES else [{}, *_TOKEN],
-        "requestBody": {
-            "required": bool(required),
-            "content": {"application/json": {"schema": schema}},
-        },
+        "requestBody": {"required": bool(arguments["required"]), "content": _json(arguments)},
         "responses": {
-            "200": {"description": '{"result": ...}'},
-            "default": {"description": '{"error": {"code": ..., "message": ...}}'},
+            "200": {"description": "Success", "content": _json(succeeded)},
+            "default": {"description": "Failure", "content": _json(failed)},
         },
     }
 
 
-def _argument(parameter: inspect.Parameter) -> dict[str, Any]:
-    kind, _, optional = str(parameter.annotation).partition(" | ")
-    described: dict[str, Any] = {"type": [_TYPES[kind], "null"] if optional else _TYPES[kind]}
-    if kind == "int":
-        described["minimum"] = 0
-    if parameter.default is not parameter.empty:
-        described["default"] = parameter.default
-    return described
+def _json(schema: Schema) -> dict[str, Any]:
+    return {"application/json": {"schema": schema}}

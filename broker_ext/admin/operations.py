@@ -15,8 +15,10 @@ import logging
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from broker_ext.admin import cluster, outbox, overview, sessions
-from broker_ext.admin.arguments import Operation, read_arguments
+from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
 from broker_ext.admin.errors import Refused
 from broker_ext.admin.trace import trace
 from broker_ext.broker import Broker
@@ -79,6 +81,7 @@ class Operations:
     def __init__(self, broker: Broker, by_name: Mapping[str, Operation]) -> None:
         self.by_name = by_name
         self.broker = broker
+        self._arguments = {name: arguments_type(one) for name, one in by_name.items()}
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
         """Carry out one operation. body: its arguments, a JSON object or nothing.
@@ -91,7 +94,7 @@ class Operations:
                 return error(404, f"there is no operation {name[:100]!r}")
             if not self.broker.is_loaded and name not in ON_STANDBY:
                 return error(421, _where_to_ask(self.broker))
-            given = read_arguments(operation, body)
+            given = read_arguments(self._arguments[name], body)
             if not caller.may_write and (name in WRITES or given.get("payload")):
                 return error(401, "this needs the token")
         except Refused as refusal:
@@ -106,7 +109,7 @@ class Operations:
         self, name: str, operation: Operation, given: Mapping[str, Any]
     ) -> tuple[int, dict[str, Any]]:
         try:
-            return 200, {"result": await operation(self.broker, **given)}
+            return 200, {"result": msgspec.to_builtins(await operation(self.broker, **given))}
         except Refused as refusal:
             return error(refusal.code, str(refusal))
         except StoreUnavailable:

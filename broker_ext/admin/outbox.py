@@ -7,8 +7,9 @@ from the store. Times are milliseconds since the epoch. A payload is shown only 
 from __future__ import annotations
 
 import base64
-from typing import Any, Final, Protocol, cast
+from typing import Final, Protocol, cast
 
+from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.errors import Refused
 from broker_ext.events import text_of
@@ -22,7 +23,6 @@ from storage.api.outbox import (
     Purged,
     Reissue,
     Reissued,
-    State,
 )
 from storage.committer import Committer
 from storage.errors import MessageDamaged, ReissueRefused
@@ -47,9 +47,8 @@ class Place(Protocol):
         ...
 
 
-async def outbox_backlog(place: Place) -> list[dict[str, Any]]:
-    """Figures of each queue. oldest_ms: how long the first message has been due. next_due_ms: when
-    it is due. Each: 0 = does not apply."""
+async def outbox_backlog(place: Place) -> list[answers.QueueRow]:
+    """Get the backlog of each sink and outbox queue."""
     now_ms = place.committer.clock.now_ms()
     destinations = place.destinations()
     queues = {text_of(one.queue): one for one in await place.store.outbox.backlog()}
@@ -58,7 +57,13 @@ async def outbox_backlog(place: Place) -> list[dict[str, Any]]:
         {
             "queue": name,
             "destination": destinations.get(name, ""),
-            **{state.name.lower(): getattr(one, state.name.lower()) for state in State},
+            "waiting": one.waiting,
+            "claimed": one.claimed,
+            "done": one.done,
+            "dead": one.dead,
+            "superseded": one.superseded,
+            "expired": one.expired,
+            "reissued": one.reissued,
             "oldest_ms": now_ms - one.oldest_due_ms if 0 < one.oldest_due_ms <= now_ms else 0,
             "next_due_ms": one.oldest_due_ms if one.oldest_due_ms > now_ms else 0,
         }
@@ -68,9 +73,8 @@ async def outbox_backlog(place: Place) -> list[dict[str, Any]]:
 
 async def outbox_dead_letters(
     place: Place, *, queue: str, after: str = "", limit: int = 100
-) -> dict[str, Any]:
-    """A page of the dead letters of one queue, in the order in which they died. after: ``next`` of
-    the page before; "" = there are no more."""
+) -> answers.DeadLetterPage:
+    """List the dead letters of a queue."""
     limit = min(max(limit, 1), PAGE_MAX)
     page = await place.store.outbox.dead_letters(name_of(queue), _after(after), limit)
     last = page[-1] if len(page) == limit else None
@@ -80,8 +84,10 @@ async def outbox_dead_letters(
     }
 
 
-async def outbox_show(place: Place, *, message_id: int, payload: bool = False) -> dict[str, Any]:
-    """One message. payload: with its payload, in base64."""
+async def outbox_show(
+    place: Place, *, message_id: int, payload: bool = False
+) -> answers.OutboxMessage:
+    """Get one message. Its payload needs the token."""
     try:
         message = await place.store.outbox.show(message_id)
     except MessageDamaged:
@@ -94,7 +100,7 @@ async def outbox_show(place: Place, *, message_id: int, payload: bool = False) -
     return shown
 
 
-async def outbox_reissue(place: Place, *, message_id: int, actor: str) -> dict[str, Any]:
+async def outbox_reissue(place: Place, *, message_id: int, actor: str) -> answers.Reissued:
     """Send a dead letter again, as a new message. actor: who asks, for the audit."""
     now_ms = place.committer.clock.now_ms()
     op = Reissue(message_id, now_ms, name_of(actor)[:ACTOR_BYTES_MAX])
@@ -106,7 +112,7 @@ async def outbox_reissue(place: Place, *, message_id: int, actor: str) -> dict[s
     return {"message_id": message_id, "new_id": reissued.id, "queue": text_of(reissued.queue)}
 
 
-async def outbox_drop(place: Place, *, message_id: int, actor: str) -> dict[str, Any]:
+async def outbox_drop(place: Place, *, message_id: int, actor: str) -> answers.Dropped:
     """Delete a dead letter. actor: who asks, for the audit."""
     now_ms = place.committer.clock.now_ms()
     try:
@@ -114,15 +120,15 @@ async def outbox_drop(place: Place, *, message_id: int, actor: str) -> dict[str,
     except ReissueRefused as error:
         if error.found == "gone":
             raise Refused(404, str(error)) from None
-        reason = f"message {message_id} is no dead letter: it is {error.found}"
+        reason = f"message {message_id} is not a dead letter: it is {error.found}"
         raise Refused(409, reason) from None
     return {"dropped": True}
 
 
 async def outbox_purge(
     place: Place, *, done_kept_ms: int, dead_kept_ms: int, queue: str = ""
-) -> dict[str, Any]:
-    """Delete up to PURGE_MAX messages that ended longer ago than they are kept. more: ask again."""
+) -> answers.Purged:
+    """Delete up to 200 finished messages and dead letters that are older than the given ages."""
     now_ms = place.committer.clock.now_ms()
     op = Purge(
         done_before_ms=now_ms - min(max(done_kept_ms, 0), now_ms),
@@ -134,11 +140,11 @@ async def outbox_purge(
     return {"messages": purged.messages, "more": purged.more}
 
 
-async def outbox_audit(place: Place, *, after: int = 0, limit: int = 100) -> dict[str, Any]:
-    """A page of the audit, behind record number ``after``."""
+async def outbox_audit(place: Place, *, after: int = 0, limit: int = 100) -> answers.AuditPage:
+    """List who reissued or deleted which dead letter."""
     limit = min(max(limit, 1), PAGE_MAX)
     page = await place.store.outbox.audit(after, limit)
-    records = [
+    records: list[answers.AuditRow] = [
         {
             "number": record.number,
             "at_ms": record.at_ms,
@@ -152,9 +158,9 @@ async def outbox_audit(place: Place, *, after: int = 0, limit: int = 100) -> dic
     return {"records": records, "next": page[-1].number if len(page) == limit else 0}
 
 
-def _shown(message: Message) -> dict[str, Any]:
+def _shown(message: Message) -> answers.OutboxMessage:
     body = message.message
-    shown: dict[str, Any] = {
+    shown: answers.OutboxMessage = {
         "id": message.id,
         "queue": text_of(message.queue),
         "state": message.state.name.lower(),

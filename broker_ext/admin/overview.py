@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
-from dataclasses import asdict
-from typing import Any, Final
+from typing import Final, cast
 
+from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import Refused
 from broker_ext.broker import Broker
@@ -22,13 +22,13 @@ WAIT_S_MAX: Final = 20
 """How long an operation may wait for news: less than a client waits for an answer."""
 
 
-async def figures(broker: Broker) -> dict[str, Any]:
-    """Counts since the start, and how things are."""
+async def figures(broker: Broker) -> answers.Statistics:
+    """Get the counters since the start, and the current state."""
     owners = broker.registry.owners.values()
     durable = sum(session.durable for session in owners)
     log = await broker.store.log()
     return {
-        "counts": asdict(broker.figures),
+        "counts": compat.counts(broker),
         "connections": len(broker.reception.connections),
         "sessions_connected": {"durable": durable, "transient": len(owners) - durable},
         "history": {
@@ -44,9 +44,8 @@ async def figures(broker: Broker) -> dict[str, Any]:
     }
 
 
-async def history(broker: Broker) -> dict[str, Any]:
-    """What is stored against what may be. bytes_per_s: growth in the last hour. full_ms: when a cap
-    is reached if it goes on like this; 0 = not, or there is none."""
+async def history(broker: Broker) -> answers.History:
+    """Get the size, limits and growth of the history."""
     log, bytes_max = await broker.store.log(), broker.bytes_max
     growth = broker.hour.growth
     full_ms = 0
@@ -67,11 +66,11 @@ async def history(broker: Broker) -> dict[str, Any]:
     }
 
 
-async def hour(broker: Broker) -> dict[str, list[int]]:
-    """What came in each SAMPLE_S seconds of the last hour: name -> numbers, the newest last. at_ms:
-    when they end. bytes: size of the history."""
+async def hour(broker: Broker) -> answers.LastHour:
+    """Get the traffic of the last hour."""
     samples = broker.hour.changes()
-    return {name: [getattr(one, name) for one in samples] for name in Sample._fields}
+    columns = {name: [getattr(one, name) for one in samples] for name in Sample._fields}
+    return cast("answers.LastHour", columns)
 
 
 async def events(
@@ -82,9 +81,11 @@ async def events(
     after: int = 0,
     limit: int = 100,
     wait_s: int = 0,
-) -> dict[str, Any]:
-    """Events behind a number, in order; without one the newest. next: ``after`` of the next
-    request. wait_s: how long to wait if there is none."""
+) -> answers.EventPage:
+    """List the events after a number, or the newest.
+
+    wait_s: how long to wait if there is none, 20 at most.
+    """
     if kind and kind not in LEVELS:
         raise Refused(400, f"there is no event {kind[:100]!r}; there are {', '.join(LEVELS)}")
     limit = min(max(limit, 1), PAGE_MAX)
@@ -96,23 +97,18 @@ async def events(
                 found = broker.events.after(after, client_id, kind)
     page = found[:limit] if after else found[-limit:]
     return {
-        "events": [event._asdict() for event in page],
+        "events": [cast("answers.EventRow", event._asdict()) for event in page],
         "next": page[-1].number if page else after,
     }
 
 
-async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> dict[str, Any]:
-    """A page of the groups of shared subscriptions, by name (``$share/GROUP/filter``).
-
-    members: sessions that are connected; durable_members: those that are stored, connected or not.
-    lag: as of a session. waiting: messages that went back, or that nobody had room for; under_way:
-    with connected members. after, next: as of ``sessions``.
-    """
+async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> answers.GroupPage:
+    """List shared subscriptions."""
     limit = min(max(limit, 1), PAGE_MAX)
     begin = name_of(after)
     known = broker.groups.groups
     page = heapq.nsmallest(limit + 1, (name for name in known if name > begin))
-    rows = [
+    rows: list[answers.GroupRow] = [
         {
             "name": text_of(name),
             "durable": known[name].durable,
@@ -129,15 +125,14 @@ async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> dict[s
 
 async def retained(
     broker: Broker, *, topic_filter: str = "#", after: str = "", limit: int = 100
-) -> dict[str, Any]:
-    """A page of the retained messages that match a filter, by topic. after: ``next`` of the page
-    before; ``next`` is "" when there are no more."""
+) -> answers.RetainedPage:
+    """List the retained messages that match a filter."""
     name = name_of(topic_filter)
     if not valid_filter(name):
-        raise Refused(400, f"{topic_filter!r} is no topic filter")
+        raise Refused(400, f"{topic_filter!r} is not a valid topic filter")
     limit = min(max(limit, 1), PAGE_MAX)
     due = RetainedDue(0, broker.retained.newest, name_of(after))
-    rows: list[dict[str, Any]] = []
+    rows: list[answers.RetainedRow] = []
     for message in broker.retained.match(RetainedQueue(Subscription(name, 0, 0), due)):
         if message is None:
             await asyncio.sleep(0)  # others have their turn in a long search
@@ -156,8 +151,8 @@ async def retained(
     return {"retained": rows, "next": ""}
 
 
-async def retained_delete(broker: Broker, *, topic: str) -> dict[str, Any]:
-    """Remove the retained message of a topic. deleted: whether there was one."""
+async def retained_delete(broker: Broker, *, topic: str) -> answers.Deleted:
+    """Delete the retained message of a topic."""
     if broker.committer.failing_since is not None:
         raise StoreUnavailable("the store cannot write")
     deleted = broker.retained.keep(name_of(topic), b"", 0)

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
-from typing import Any, Final
+from dataclasses import dataclass, field
+from typing import Final
 
 from broker_ext.admin.arguments import Operation
 from broker_ext.admin.errors import Refused
@@ -70,17 +70,17 @@ class Rekeying:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _run(self, progress: Progress) -> None:
-        log.info("sealing everything with key %r", progress.key_ids[0])
+        log.info("re-encrypting the store with key %r", progress.key_ids[0])
         while progress.state == "running":
             try:
                 step = await self._store.reseal()
             except StoreUnavailable as error:
-                log.warning("sealing everything anew waits for the store: %s", error)
+                log.warning("re-encryption waits for the store: %s", error)
                 await asyncio.sleep(RETRY_S)
                 continue
             except Exception:
                 progress.state = "failed"
-                log.exception("sealing everything anew failed; what is sealed stays so")
+                log.exception("re-encryption failed; keep all keys, and run rekey again")
                 return
             progress.looked_at += step.looked_at
             progress.written += step.written
@@ -88,14 +88,16 @@ class Rekeying:
             progress.key_ids = step.key_ids
             if step.is_done:
                 progress.state = "done"
-        log.info("%d rows were sealed anew, %d do not open", progress.written, progress.unreadable)
+        log.info(
+            "re-encrypted %d rows; %d cannot be decrypted", progress.written, progress.unreadable
+        )
 
 
 def rekeying_operations(rekeying: Rekeying | None) -> dict[str, Operation]:
     """The operations ``rekey`` and ``rekey_progress``. rekeying: None = the broker has no keys."""
 
-    async def rekey(_: Broker) -> dict[str, Any]:
-        """Read the keys again, and begin to seal everything with the first one."""
+    async def rekey(_: Broker) -> Progress:
+        """Reload the keys, and start re-encrypting the store with the first one."""
         if rekeying is None:
             reason = (
                 "the broker has no keys: configure seal_key_file or seal_key_env, and restart it"
@@ -106,10 +108,10 @@ def rekeying_operations(rekeying: Rekeying | None) -> dict[str, Operation]:
         except (KeysUnusable, SealKeyMissing, SealKeyWrong) as error:
             # nothing of a key is in them, and who may ask may read the file
             raise Refused(409, str(error)) from None
-        return asdict(rekeying.progress)
+        return rekeying.progress
 
-    async def rekey_progress(_: Broker) -> dict[str, Any]:
-        """Tell how many rows are sealed with the first key by now."""
-        return asdict(rekeying.progress if rekeying is not None else Progress())
+    async def rekey_progress(_: Broker) -> Progress:
+        """Get the progress of re-encryption."""
+        return rekeying.progress if rekeying is not None else Progress()
 
     return {"rekey": rekey, "rekey_progress": rekey_progress}

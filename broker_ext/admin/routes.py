@@ -22,6 +22,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 
+from broker_ext.admin.compat import unprefixed_route
 from broker_ext.admin.errors import Refused
 from broker_ext.admin.health import Health
 from broker_ext.admin.metrics import exposition
@@ -147,6 +148,7 @@ class Routes:
                 web.get("/metrics", self._metrics),
                 web.get("/openapi.json", self._openapi),
                 web.post("/api/{name}", self._operate),
+                web.post(unprefixed_route(self._operations.by_name), self._operate),
             ]
         )
         return made
@@ -158,7 +160,7 @@ class Routes:
         """Server-sent events, for as long as somebody reads them."""
         self._caller(request)
         if self._watchers >= WATCHERS_MAX:
-            raise Refused(503, "too many watch already")
+            raise Refused(503, "too many dashboards are open")
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         self._watchers += 1
         try:
@@ -223,7 +225,7 @@ async def _bounded(request: web.Request, handler: Handler) -> web.StreamResponse
     except Refused as refusal:
         status, answer = error(refusal.code, str(refusal))
     except TimeoutError:
-        status, answer = error(503, "it takes too long; try again")
+        status, answer = error(503, "timed out; try again")
     except web.HTTPError as refusal:
         refusal.text = json.dumps(error(refusal.status, refusal.reason)[1])
         refusal.content_type = "application/json"

@@ -11,8 +11,9 @@ import contextlib
 import heapq
 from collections.abc import Iterable, Mapping
 from operator import itemgetter
-from typing import Any, Final, Protocol
+from typing import Final, Protocol, cast
 
+from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.errors import Refused
 from broker_ext.admin.overview import history
@@ -68,17 +69,15 @@ class Place(Protocol):
         ...
 
 
-async def sessions(broker: Broker, *, after: str = "", limit: int = 100) -> dict[str, Any]:
-    """A page of sessions: first the most urgent, then the others by name, those in the store before
-    the transient ones, which are all connected.
+async def sessions(broker: Broker, *, after: str = "", limit: int = 100) -> answers.SessionPage:
+    """List sessions: the most urgent first, then persistent and clean sessions by client id.
 
-    after: ``next`` of the page before; ``next`` is "" when there are no more. A session that
-    becomes urgent meanwhile may come twice, or not at all.
+    A session that becomes urgent between two pages may be listed twice, or not at all.
     """
     limit = min(max(limit, 1), PAGE_MAX)
     _, soon = await _losing(broker)
     urgent = await _urgent(broker, soon)
-    rows: list[dict[str, Any]] = []
+    rows: list[answers.SessionRow] = []
     place = after or URGENT
     while place and len(rows) < limit:
         names, place = await _names(broker, urgent, place, limit - len(rows))
@@ -91,12 +90,8 @@ async def sessions(broker: Broker, *, after: str = "", limit: int = 100) -> dict
     return {"sessions": rows, "next": place}
 
 
-async def losses(broker: Broker) -> dict[str, Any]:
-    """Who loses messages: the last session that did within a day, and the next one that does.
-
-    last, next: client_id, "" = nobody; at_ms; others: how many more there are. largest: the client
-    that holds most of the history. Its session starts anew when the history is full.
-    """
+async def losses(broker: Broker) -> answers.LossReport:
+    """Report who lost messages, and who is about to."""
     largest, soon = await _losing(broker)
     return {"last": _first(_lost(broker)), "next": _first(soon), "largest": text_of(largest)}
 
@@ -112,7 +107,7 @@ async def _losing(broker: Broker) -> tuple[bytes, dict[bytes, int]]:
     return largest, dict(sorted(soon.items(), key=itemgetter(1)))
 
 
-def _first(times: Mapping[bytes, int]) -> dict[str, Any]:
+def _first(times: Mapping[bytes, int]) -> answers.Affected:
     name, at_ms = next(iter(times.items()), (b"", 0))
     return {"client_id": text_of(name), "at_ms": at_ms, "others": max(len(times) - 1, 0)}
 
@@ -154,32 +149,32 @@ async def _names(
         is_over = len(records) < limit
         return found, TRANSIENT if is_over else STORED + records[-1].client_id.decode()
     if kind != TRANSIENT:
-        raise Refused(400, "'after' must be what the page before has as 'next'")
+        raise Refused(400, "'after' must be the 'next' of the previous page")
     begin_name = name_of(last)
     names = (n for n, s in broker.registry.owners.items() if not s.durable and n > begin_name)
     page = heapq.nsmallest(limit + 1, names)
     return page[:limit], TRANSIENT + page[limit - 1].decode() if len(page) > limit else ""
 
 
-async def session(broker: Broker, *, client_id: str) -> dict[str, Any]:
-    """One session, with its subscriptions, what waits for it, what is under way, and its events."""
+async def session(broker: Broker, *, client_id: str) -> answers.SessionRow:
+    """Get one session with its subscriptions, backlog, in-flight messages and events."""
     name = name_of(client_id)
-    told = {
-        "events": [event._asdict() for event in broker.events.after(0, client_id)[-LISTED_MAX:]]
-    }
+    events = [
+        cast("answers.EventRow", event._asdict())
+        for event in broker.events.after(0, client_id)[-LISTED_MAX:]
+    ]
     owner = broker.registry.owners.get(name)
     if owner is not None and not owner.durable:
-        return told | _transient(owner)
+        return {**_transient(owner), "events": events}
     snapshot = None if name[:1] == b"\x00" else await broker.store.snapshot(name)
     if snapshot is None:
         raise Refused(404, f"there is no session {client_id!r}")
     _, soon = await _losing(broker)
-    return told | await _stored(broker, snapshot, soon, has_details=True)
+    return {**await _stored(broker, snapshot, soon, has_details=True), "events": events}
 
 
-async def kick(broker: Broker, *, client_id: str) -> dict[str, Any]:
-    """Close the connection of a client. kicked: False when it is not connected. A durable session
-    is kept, and its client may come back at once."""
+async def kick(broker: Broker, *, client_id: str) -> answers.Kicked:
+    """Disconnect a client. Its will is published, and a persistent session stays."""
     session = broker.registry.owners.get(name_of(client_id))
     if session is not None:
         session.peer.finish(KICKED)
@@ -193,10 +188,9 @@ async def forget(
     user: str | None = None,
     older_than_ms: int = 0,
     after: str | None = None,
-) -> dict[str, Any]:
-    """Delete the session of a client, or each one that is stored, belongs to ``user`` (None = any)
-    and was left so long ago. after: ``next`` of the request before; ``next`` is None when all were
-    looked at."""
+) -> answers.Forgotten:
+    """Delete one session, or the persistent sessions of a user (null = any) that have been offline
+    for older_than_ms."""
     if client_id is not None:
         return {"forgotten": await _forgotten(place, [name_of(client_id)]), "next": None}
     page = await place.store.consumers(None if after is None else name_of(after), FORGOTTEN_MAX)
@@ -228,7 +222,7 @@ def _is_session(broker: Broker, record: Consumer) -> bool:
 
 async def _stored(
     broker: Broker, snapshot: Snapshot, soon: Mapping[bytes, int], *, has_details: bool = False
-) -> dict[str, Any]:
+) -> answers.SessionRow:
     """A durable session. soon: sessions that lose messages, and when. has_details: with its
     subscriptions, and what waits for it."""
     consumer = snapshot.consumer
@@ -239,7 +233,7 @@ async def _stored(
     under_way = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
     offsets = [d.offset for d in under_way if not d.state & HELD]
     oldest = min(offsets, default=waiting.oldest)
-    told = {
+    told: answers.SessionRow = {
         "client_id": text_of(consumer.client_id),
         "user": text_of(consumer.user),
         "kind": "durable",
@@ -253,6 +247,7 @@ async def _stored(
         "loses_ms": soon.get(consumer.client_id, 0),
         "now": await _outlook(broker, snapshot),
     }
+    compat.add_record_keys(told, consumer, broker.committer.head)
     if waiting.topics is not None:
         told |= {
             "subscriptions": [
@@ -269,7 +264,7 @@ async def _stored(
     return told
 
 
-def _transient(session: Session) -> dict[str, Any]:
+def _transient(session: Session) -> answers.SessionRow:
     """One that is in memory only, and connected."""
     return {
         "client_id": text_of(session.client_id),
@@ -281,7 +276,7 @@ def _transient(session: Session) -> dict[str, Any]:
     }
 
 
-async def _outlook(broker: Broker, snapshot: Snapshot) -> dict[str, Any]:
+async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     """What a client would be told if it came now, and did not ask for a clean start."""
     if is_blank(snapshot):  # an earlier session is gone, and its client does not know it yet
         words = broker.losses.resets_to_report.get(snapshot.consumer.client_id, GONE)
@@ -305,7 +300,7 @@ async def _outlook(broker: Broker, snapshot: Snapshot) -> dict[str, Any]:
     }
 
 
-async def _delivery(broker: Broker, snapshot: Snapshot, delivery: Delivery) -> dict[str, Any]:
+async def _delivery(broker: Broker, snapshot: Snapshot, delivery: Delivery) -> answers.InFlight:
     offset, packet_id, qos, state, attempts = delivery
     topic = b""
     if state & HELD:
@@ -315,12 +310,11 @@ async def _delivery(broker: Broker, snapshot: Snapshot, delivery: Delivery) -> d
     else:
         with contextlib.suppress(EntryGone, EntryDamaged):
             topic = (await broker.store.fetch([offset]))[0].topic
-    words = "received" if state & RECEIVED else "unsent" if state & UNSENT else "sent"
     return {
         "offset": offset,
         "topic": text_of(topic),
         "packet_id": packet_id,
         "qos": qos,
-        "state": words,
+        "state": "received" if state & RECEIVED else "unsent" if state & UNSENT else "sent",
         "attempts": attempts,
     }

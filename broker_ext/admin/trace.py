@@ -9,8 +9,9 @@ subscriptions with QoS 0, leave no trace.
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 
+from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import Refused
 from broker_ext.broker import Broker
@@ -28,29 +29,23 @@ PAGE: Final = 500
 SPAN: Final = 1000
 """How far back a message of a topic is looked for at first; eight times as far each time."""
 
-ORDER: Final = (
-    *("lost", "dead letter", "waits", "under way", "expired", "superseded"),
-    *("delivered or given up", "handed over", "its own", "not subscribed then", "delivered"),
-)
-"""Outcomes, as they are listed: first who did not get it."""
-
 
 class _Fate(NamedTuple):
     """What became of a message for one consumer, and what proves it."""
 
-    outcome: str
+    outcome: answers.Outcome
     why: str
 
 
 class _Traced(NamedTuple):
     """A message. message: None = the history does not have it any more. given_up: why nobody who is
-    behind gets it, "" = they do. is_sure: whoever is past it has had it. letters: consumers that
+    behind gets it, None = they do. is_sure: whoever is past it has had it. letters: consumers that
     have it as a dead letter."""
 
     offset: int
     topic: bytes
     message: Entry | None
-    given_up: str
+    given_up: answers.Outcome | None
     is_sure: bool
     letters: frozenset[bytes]
 
@@ -72,7 +67,7 @@ class _Traced(NamedTuple):
 
 async def trace(
     broker: Broker, *, topic: str = "", at_ms: int = 0, offset: int = 0, limit: int = 100
-) -> dict[str, Any]:
+) -> answers.Trace:
     """Find a message, by its offset or as the newest of a topic at a time (0 = now), and say what
     became of it for each subscriber."""
     name, store = name_of(topic), broker.store
@@ -85,7 +80,7 @@ async def trace(
         raise Refused(410, reason)
     if message is not None and name not in {b"", message.topic}:
         raise Refused(404, f"message {offset} is of another topic")
-    given_up = "" if message is None else await _given_up(broker, message)
+    given_up = None if message is None else await _given_up(broker, message)
     traced = _Traced(
         offset,
         name if message is None else message.topic,
@@ -156,7 +151,7 @@ async def _fetch(store: Store, offset: int) -> Entry | None:
         raise Refused(410, f"message {offset} is damaged") from None
 
 
-async def _given_up(broker: Broker, message: Entry) -> str:
+async def _given_up(broker: Broker, message: Entry) -> answers.Outcome | None:
     newest = broker.router.rules.newest
     if 0 < message.expires_ms <= broker.clock.now_ms():
         return "expired"
@@ -164,12 +159,12 @@ async def _given_up(broker: Broker, message: Entry) -> str:
         await newest.look_up(broker.store, [message])
         if newest.supersedes(message):
             return "superseded"
-    return ""
+    return None
 
 
-async def _described(store: Store, traced: _Traced) -> dict[str, Any]:
+async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
     offset, topic, message, *_ = traced
-    told: dict[str, Any] = {"offset": offset, "topic": text_of(topic)}
+    told: answers.TracedMessage = {"offset": offset, "topic": text_of(topic)}
     if message is not None:
         told |= {
             "qos": message.qos,
@@ -204,10 +199,12 @@ async def _letters(broker: Broker, offset: int) -> frozenset[bytes]:
 
 async def _subscribers(
     broker: Broker, traced: _Traced, limit: int
-) -> tuple[Counter[str], list[dict[str, Any]]]:
+) -> tuple[Counter[str], list[answers.TracedSubscriber]]:
     """How many had which outcome, and the first of them."""
     counts: Counter[str] = Counter()
-    listed: dict[str, list[dict[str, Any]]] = {outcome: [] for outcome in ORDER}
+    listed: dict[str, list[answers.TracedSubscriber]] = {
+        outcome: [] for outcome in get_args(answers.Outcome)
+    }
     after = (0, -1)
     while page := await broker.store.holders(after, PAGE):
         after = page[-1][:2]
@@ -226,7 +223,7 @@ async def _subscribers(
     return counts, [row for rows in listed.values() for row in rows][:limit]
 
 
-async def _row(store: Store, holder: Holder, fate: _Fate) -> dict[str, Any]:
+async def _row(store: Store, holder: Holder, fate: _Fate) -> answers.TracedSubscriber:
     """by_ms: if it was delivered, then at this time at the latest; 0 = not known."""
     client_id, by_ms = holder.client_id.removeprefix(SINK_PREFIX), 0
     snapshot = await store.snapshot(holder.client_id)
@@ -234,7 +231,12 @@ async def _row(store: Store, holder: Holder, fate: _Fate) -> dict[str, Any]:
         by_ms = snapshot.consumer.detached_ms if fate.outcome == "delivered" else 0
         if client_id.startswith(GROUP):  # its name is one of its subscriptions
             client_id = next(filter(is_shared, (s.filter for s in snapshot.subscriptions)))
-    return {"client_id": text_of(client_id), **fate._asdict(), "by_ms": by_ms}
+    return {
+        "client_id": text_of(client_id),
+        "outcome": fate.outcome,
+        "why": fate.why,
+        "by_ms": by_ms,
+    }
 
 
 async def _fate(store: Store, traced: _Traced, holder: Holder) -> _Fate:

@@ -13,6 +13,7 @@ import typer
 
 from broker_ext.admin.errors import CannotOperate, Refused
 from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
+from broker_ext.cli.compat import DaysOption, UnmaskOption, kept_ms
 from broker_ext.cli.options import JsonOption, LimitOption, duration
 from broker_ext.cli.printing import date, print_json, readable, rows
 
@@ -66,7 +67,9 @@ QueueOption = Annotated[str | None, typer.Option("--queue", help="Of this sink o
 
 @app.command()
 @at_broker_or_store
-def backlog(place: BrokerOrStore, as_json: JsonOption = False) -> None:
+def backlog(
+    place: BrokerOrStore, as_json: JsonOption = False, _unmask: UnmaskOption = False
+) -> None:
     """Count messages by state, and how long the oldest has been due."""
     _print(place.ask("outbox_backlog"), QUEUES, as_json=as_json)
 
@@ -78,6 +81,7 @@ def dead_letters(
     queue: QueueOption = None,
     limit: LimitOption = 1000,
     as_json: JsonOption = False,
+    _unmask: UnmaskOption = False,
 ) -> None:
     """List messages that are not tried again."""
     _print(list(islice(_letters(place, queue), limit)), LETTERS, as_json=as_json)
@@ -90,6 +94,7 @@ def show(
     message_id: Annotated[int, typer.Argument(metavar="ID", min=1)],
     payload: Annotated[bool, typer.Option("--payload", help="Its payload, too: base64.")] = False,
     as_json: JsonOption = False,
+    _unmask: UnmaskOption = False,
 ) -> None:
     """Tell everything about one message."""
     found = place.ask("outbox_show", message_id=message_id, payload=payload)
@@ -168,17 +173,26 @@ def purge(
     place: BrokerOrStore,
     queue: QueueOption = None,
     done: Annotated[
-        int,
+        int | None,
         typer.Option(
-            parser=duration, metavar="TIME", help="Keep what was delivered or expired for so long."
+            parser=duration,
+            metavar="TIME",
+            help="Keep delivered and expired messages this long.  [default: 30d]",
         ),
-    ] = "30d",  # type: ignore[assignment] # the parser reads the default, too
+    ] = None,
     dead: Annotated[
-        int, typer.Option(parser=duration, metavar="TIME", help="Keep dead letters for so long.")
-    ] = "90d",  # type: ignore[assignment]
+        int | None,
+        typer.Option(
+            parser=duration, metavar="TIME", help="Keep dead letters this long.  [default: 90d]"
+        ),
+    ] = None,
+    done_days: DaysOption = None,
+    dead_days: DaysOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Delete messages that ended long ago."""
+    done = kept_ms("--done", done, done_days, default_days=30)
+    dead = kept_ms("--dead", dead, dead_days, default_days=90)
     if queue is not None:
         _queues(place, queue)
     messages = 0

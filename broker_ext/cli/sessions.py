@@ -9,7 +9,8 @@ import typer
 
 from broker_ext.admin.client import call
 from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, LimitOption, duration
+from broker_ext.cli.compat import UnmaskOption
+from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, duration
 from broker_ext.cli.printing import (
     ago,
     date,
@@ -31,12 +32,19 @@ MOST: Final = 10_000
 
 @app.command()
 def sessions(
-    data: DataOption = DEFAULT_DATA, limit: LimitOption = 100, as_json: JsonOption = False
+    data: DataOption = DEFAULT_DATA,
+    limit: Annotated[
+        int | None,
+        typer.Option(min=1, help="Maximum number of rows.  [default: 100; 1000 with --json]"),
+    ] = None,
+    as_json: JsonOption = False,
+    _unmask: UnmaskOption = False,
 ) -> None:
     """List sessions, and what waits for each.
 
     waits: messages that match and that it has not acknowledged; holds: bytes of them.
     """
+    limit = limit or (1000 if as_json else 100)
     listing(data, "sessions", COLUMNS, columns, limit=limit, as_json=as_json)
 
 

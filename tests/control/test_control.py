@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 import broker_ext
 from broker_ext.admin.client import _Connection, call
@@ -27,6 +28,7 @@ from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, Refused
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.broker import Broker as Core
+from broker_ext.cli import app
 from broker_ext.figures import Drop, Figures, SinkFigures
 from storage.errors import NotOwner, StoreUnavailable
 from tests.broker.mqtt import Broker, running
@@ -72,6 +74,11 @@ async def ask(folder: Path, name: str, **arguments: Any) -> Any:
     return await asyncio.to_thread(partial(call, folder, name, timeout_s=10, **arguments))
 
 
+async def command(folder, *arguments):
+    """Run the command line against the control socket in a folder."""
+    return await asyncio.to_thread(CliRunner().invoke, app, [*arguments, "--data", str(folder)])
+
+
 async def post(folder: Path, name: str, body: bytes) -> tuple[int, dict[str, Any]]:
     def do() -> tuple[int, dict[str, Any]]:
         connection = _Connection(folder / SOCKET_NAME, 10)
@@ -99,21 +106,21 @@ async def test_an_operation_gets_its_arguments_and_its_result_comes_back(
     ("name", "arguments", "code", "message"),
     [
         ("no-such", {}, 404, "there is no operation 'no-such'"),
-        ("echo", {}, 400, "argument 'word' is missing"),
-        ("echo", {"word": "a", "more": 1}, 400, "there is no argument 'more'"),
-        ("echo", {"hub": "a", "word": "a"}, 400, "there is no argument 'hub'"),
-        ("echo", {"word": 1}, 400, "argument 'word' must be str"),
-        ("echo", {"word": None}, 400, "argument 'word' must be str"),
-        ("echo", {"word": "a", "times": True}, 400, "argument 'times' must be int"),
-        ("echo", {"word": "a", "times": -1}, 400, "argument 'times' must be from 0 to 2^63 - 1"),
+        ("echo", {}, 400, "Object missing required field `word`"),
+        ("echo", {"word": "a", "more": 1}, 400, "Object contains unknown field `more`"),
+        ("echo", {"hub": "a", "word": "a"}, 400, "Object contains unknown field `hub`"),
+        ("echo", {"word": 1}, 400, "Expected `str`, got `int` - at `$.word`"),
+        ("echo", {"word": None}, 400, "Expected `str`, got `null` - at `$.word`"),
+        ("echo", {"word": "a", "times": True}, 400, "Expected `int`, got `bool` - at `$.times`"),
+        ("echo", {"word": "a", "times": -1}, 400, "Expected `int` >= 0 - at `$.times`"),
         (
             "outbox_show",
             {"message_id": 1 << 63},
             400,
-            "argument 'message_id' must be from 0 to 2^63 - 1",
+            "Expected `int` <= 9223372036854775807 - at `$.message_id`",
         ),
-        ("echo", {"word": "a", "loud": 1}, 400, "argument 'loud' must be bool"),
-        ("maybe", {"word": 1}, 400, "argument 'word' must be str or null"),
+        ("echo", {"word": "a", "loud": 1}, 400, "Expected `bool`, got `int` - at `$.loud`"),
+        ("maybe", {"word": 1}, 400, "Expected `str | null`, got `int` - at `$.word`"),
     ],
 )
 async def test_what_does_not_fit_is_refused_by_name(
@@ -340,16 +347,6 @@ def test_every_count_that_is_told_is_counted(kind: type[Figures | SinkFigures]) 
     source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
     found = {field.name for field in fields(kind)} - set(Drop)
     assert {name for name in found if not re.search(rf"figures\.{name}\b", source)} == set()
-
-
-def test_every_operation_has_arguments_that_can_be_checked() -> None:
-    import inspect  # noqa: PLC0415
-
-    for operation in OPERATIONS.values():
-        for name, parameter in inspect.signature(operation).parameters.items():
-            if name not in {"broker", "place"}:
-                assert parameter.kind is parameter.KEYWORD_ONLY
-                assert str(parameter.annotation).removesuffix(" | None") in {"str", "int", "bool"}
 
 
 async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour(

@@ -96,7 +96,7 @@ def asked() -> Iterator[Asked]:
             while "reset client='pump'" not in run("events", "--kind", "reset", *data).out:
                 assert time.monotonic() < end_s
             token = (folder / "data" / "admin.token").read_text().strip()
-            yield Asked(data, broker.line.rpartition("page ")[2], token)
+            yield Asked(data, broker.line.split()[-1], token)
 
 
 def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:

@@ -472,11 +472,11 @@ async def test_the_description_has_every_operation_with_its_arguments(
     show = told["paths"]["/api/outbox_show"]["post"]
     schema = show["requestBody"]["content"]["application/json"]["schema"]
     assert schema["properties"] == {
-        "message_id": {"type": "integer", "minimum": 0},
+        "message_id": {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},
         "payload": {"type": "boolean", "default": False},
     }
     assert schema["required"] == ["message_id"]
-    assert show["summary"] == "One message. payload: with its payload, in base64."
+    assert show["summary"] == "Get one message. Its payload needs the token."
     kick = told["paths"]["/api/kick"]["post"]
     assert kick["security"] == [{"token": []}]
 

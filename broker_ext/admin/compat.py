@@ -1,0 +1,46 @@
+"""Routes and JSON keys of the first release, kept for the programs that use them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, fields
+from typing import TypedDict
+
+from broker_ext.broker import Broker
+from broker_ext.figures import Figures
+from storage.api import Consumer
+
+
+def unprefixed_route(operations: Iterable[str]) -> str:
+    """The aiohttp route for ``POST /NAME``, the same as ``POST /api/NAME``."""
+    return "/{name:" + "|".join(operations) + "}"
+
+
+@dataclass(slots=True)
+class Counts(Figures):
+    """Counters since the start. logged: messages appended to the history."""
+
+    logged: int = 0
+
+
+def counts(broker: Broker) -> Counts:
+    """The broker's counters, with ``logged``."""
+    counted = {one.name: getattr(broker.figures, one.name) for one in fields(Figures)}
+    return Counts(**counted, logged=broker.committer.head - broker.opened.log.head)
+
+
+class RecordKeys(TypedDict, total=False):
+    """lag: offsets behind the head, matching or not. expiry_s: None = never."""
+
+    lag: int
+    created_ms: int
+    detached_ms: int
+    expiry_s: int | None
+
+
+def add_record_keys(row: RecordKeys, record: Consumer, head: int) -> None:
+    """Add the raw fields of a persistent session to its row."""
+    row["lag"] = max(head - record.cursor, 0)
+    row["created_ms"] = record.created_ms
+    row["detached_ms"] = record.detached_ms
+    row["expiry_s"] = record.expiry_s
