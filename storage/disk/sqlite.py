@@ -1,6 +1,6 @@
 """The store on SQLite, through aiosqlite.
 
-One connection writes, one reads, and one copies the write-ahead log into the database.
+One connection writes, and one reads.
 
 Threads. aiosqlite runs each connection in a thread, and each call changes threads twice. A batch
 has many statements, so that would cost more than the statements. Therefore the store calls only
@@ -9,9 +9,14 @@ has many statements, so that would cost more than the statements. Therefore the 
 Commits. A commit with ``synchronous=FULL`` syncs the write-ahead log. If another process has the
 write lock (a backup, a console), commits wait for up to BUSY_MS.
 
-Checkpoints. The third connection copies the write-ahead log while commits go on. Then the writer
-copies the little that is left between two commits, so that the log begins again. Commits write over
-its old content. The opening makes it as long as it will be, with a transaction that it rolls back.
+Checkpoints. The writer copies the write-ahead log (WAL) between two commits. A second connection
+must not: before 3.51.3, 3.50.7 and 3.44.6, a checkpoint that starts while a commit resets the WAL
+makes later ones skip committed pages. Commits write over the old content of the WAL. The opening
+makes it as long as it will be, with a transaction that it rolls back.
+
+A failed sync. Linux marks the pages clean, so they reach the disk only if they are written again. A
+failed commit is repeated whole. But SQLite would continue a failed checkpoint behind the pages that
+an earlier, partial one copied without a sync. So the next one starts over (``WalIndex``).
 
 A full disk. SQLite needs room to delete: in the log, and for its copy in the database. So with less
 than MARGIN_BYTES free, the store takes only batches that make room. With a little more, the writer
@@ -36,12 +41,17 @@ import aiosqlite
 from storage.disk.store import Durability, DurableStore
 from storage.disk.thread import Worker
 from storage.disk.trees import ENDS, PREFIXES, trees
+from storage.disk.wal_index import WalIndex
+from storage.durable import sync_file
 from storage.engine.index import MAX_OFFSET
-from storage.errors import StoreFull, StoreUnavailable
+from storage.errors import StoreFull, StoreUnavailable, StoreUnusable
 from storage.kv import MESSAGE_SPACES, U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import MetaDamaged, check_format
 
 T = TypeVar("T")
+
+VERSION_MIN: Final = (3, 37)
+"""The first SQLite with STRICT tables."""
 
 BUSY_MS: Final = 60_000
 """How long a commit waits for the write lock. A backup may have it for ten seconds."""
@@ -51,13 +61,14 @@ CHECKPOINT_BYTES: Final = 4 << 20
 this. If a file does not grow, its sync writes nothing to the journal of the file system, and takes
 half the time."""
 PAGE_BYTES: Final = 4096
-"""Bytes in the log for a row, besides its value: commits write whole pages."""
+READERS_MS: Final = 50
+"""How long a checkpoint waits for readers. Behind a slower one, such as a backup, the WAL grows."""
 
 MARGIN_BYTES: Final = 8 << 20
 """Free space for batches that make room, or a quarter of a small disk: enough for a Prune of 16
 blocks of 256 KiB, and for the copy of LOW_LOG_BYTES."""
 LOG_BYTES_MAX: Final = 64 << 20
-"""The longest log in a burst, about (pragma_journal_limit)."""
+"""The longest log in a burst, about."""
 LOW_DISK_BYTES: Final = 2 * LOG_BYTES_MAX + MARGIN_BYTES
 LOW_LOG_BYTES: Final = 1 << 20
 
@@ -117,11 +128,10 @@ def _place(space: Space, key: bytes) -> bytearray | int:
 class _Txn:
     """storage.kv.WriteTxn over a connection with an open transaction."""
 
-    __slots__ = ("_execute", "written_bytes")
+    __slots__ = ("_execute",)
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._execute = connection.execute
-        self.written_bytes = 0
 
     def get(self, space: Space, key: bytes) -> bytes | None:
         row = self._execute(_GET[space], (_place(space, key),)).fetchone()
@@ -129,7 +139,6 @@ class _Txn:
 
     def put(self, space: Space, key: bytes, value: bytes) -> None:
         self._execute(_PUT[space], (_place(space, key), bytearray(value)))
-        self.written_bytes += len(value) + PAGE_BYTES
 
     def delete(self, space: Space, key: bytes) -> bool:
         return self._execute(_DELETE[space], (_place(space, key),)).rowcount > 0
@@ -152,16 +161,17 @@ class _Txn:
 class SqliteDatabase:
     """storage.kv.Database over a connection, in the connection's thread.
 
-    directory: of the file. copy_log: called when the write-ahead log is long, in the thread that
-    writes; None = the log grows.
+    directory: of the file.
     """
 
     def __init__(self, connection: sqlite3.Connection, directory: Path) -> None:
-        self.copy_log: Callable[[], None] | None = None
         self._connection = connection
         self._directory = directory
-        self._log_bytes = 0
-        """Bytes in the log since the last checkpoint, about."""
+        self._wal: WalIndex | None = None
+        """Opened by the first write."""
+        self._frames_left = 0
+        """Frames that the last checkpoint left in the WAL."""
+        self._is_shrinking = False
 
     def prepare(
         self, durability: Durability, *, create: bool, writes: bool, erases: bool = False
@@ -169,8 +179,9 @@ class SqliteDatabase:
         """Set up the connection. Make the tables, or check that they are there.
 
         writes: False = the connection only reads. erases: deleted rows are overwritten.
-        Raises MetaDamaged, StoreOfOtherVersion, StoreUnavailable.
+        Raises MetaDamaged, StoreUnusable, StoreUnavailable.
         """
+        require_version(self._directory)
         try:
             if not create:  # first, because the file may be of another program
                 self._must_be_ours(writes=writes)
@@ -179,8 +190,6 @@ class SqliteDatabase:
             if _code(error) in _DAMAGE:
                 raise MetaDamaged(str(error)) from error
             raise _mapped(error) from error
-        if writes and not create:
-            self._lengthen_log()
 
     def _must_be_ours(self, *, writes: bool) -> None:
         """Compare the schema, because a trigger could change rows, and a view could read for ever.
@@ -201,6 +210,7 @@ class SqliteDatabase:
     def _set_up(self, durability: Durability, *, create: bool, erases: bool) -> None:
         execute = self._connection.execute
         synchronous = "FULL" if durability == "fsync" else "NORMAL"
+        execute(_SQL["pragma_fullfsync"])
         if create:
             execute(_SQL["pragma_page"])
             execute(_SQL["pragma_vacuum"])
@@ -217,8 +227,10 @@ class SqliteDatabase:
                 execute(sql)
             execute(_COMMIT)
 
-    def _lengthen_log(self) -> None:
-        """Make the write-ahead log as long as it will be, for the speed of commits."""
+    def start_log(self) -> None:
+        """Empty the WAL, whose end may be a commit of the last process that failed to sync. Then
+        make it as long as it will be, for the speed of commits."""
+        self.checkpoint()
         is_low, _ = self._room()
         if is_low:
             return
@@ -244,8 +256,8 @@ class SqliteDatabase:
                 connection.execute(_ROLLBACK)
             connection.execute(_BEGIN_WRITE)
             try:
-                txn = _Txn(connection)
-                result = work(txn)
+                wal = self._wal_index()
+                result = work(_Txn(connection))
                 connection.execute(_COMMIT)
             except BaseException:
                 if connection.in_transaction:
@@ -253,15 +265,26 @@ class SqliteDatabase:
                 raise
         except sqlite3.Error as error:
             raise _mapped(error) from error
-        self._log_bytes += txn.written_bytes
-        if is_low and (frees or self._log_bytes > LOW_LOG_BYTES):
+        if wal.frames < self._frames_left:  # it has started over
+            self._frames_left = 0
+        log_bytes = (wal.frames - self._frames_left) * PAGE_BYTES
+        if log_bytes > CHECKPOINT_BYTES or (is_low and (frees or log_bytes > LOW_LOG_BYTES)):
             self.checkpoint()
-        elif self._log_bytes > CHECKPOINT_BYTES and self.copy_log is not None:
-            self._log_bytes = 0
-            self.copy_log()
-        if frees:
+        if frees or self._is_shrinking:
             self._give_back(is_low=is_low, is_full=is_full)
         return result
+
+    def _path(self) -> str:
+        return str(self._connection.execute(_SQL["files"]).fetchall()[0][2])
+
+    def _wal_index(self) -> WalIndex:
+        if self._wal is None:
+            self._connection.execute(_SQL["pages"]).fetchall()  # the first read creates it
+            try:
+                self._wal = WalIndex(self._path())
+            except OSError as error:
+                raise StoreUnavailable.of(error) from error
+        return self._wal
 
     def _room(self) -> tuple[bool, bool]:
         """Return whether the disk has little room, and whether only batches that make room may
@@ -276,12 +299,37 @@ class SqliteDatabase:
 
     def checkpoint(self) -> None:
         """Copy the write-ahead log into the database, as far as readers allow."""
-        self._log_bytes = 0
         try:
-            self._connection.execute(_SQL["checkpoint"]).fetchall()
+            self._copy_log("RESTART", READERS_MS)
+        except (sqlite3.Error, StoreUnavailable) as error:
+            log.warning("checkpoint failed, the write-ahead log keeps the data: %s", error)
+
+    def _copy_log(self, mode: str, wait_ms: int) -> bool:
+        """Run a checkpoint. Returns whether readers let it finish."""
+        execute, wal = self._connection.execute, self._wal_index()
+        self._frames_left = wal.frames
+        execute(_SQL["pragma_busy"].format(ms=wait_ms))
+        try:
+            ((is_busy, _, _),) = execute(_SQL["checkpoint"].format(mode=mode)).fetchall()
         except sqlite3.Error as error:
-            # no harm: reads use the log, and the next checkpoint tries again
-            log.warning("no checkpoint: %s", error)
+            if _code(error) in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL):
+                wal.invalidate()
+            raise
+        finally:
+            execute(_SQL["pragma_busy"].format(ms=BUSY_MS))
+        if not is_busy:
+            self._frames_left = 0
+        return not is_busy
+
+    def sync(self) -> None:
+        """Put every commit on disk. Raises StoreUnavailable."""
+        try:
+            if not self._copy_log("FULL", 0):  # SQLite holds no lock on the WAL's file
+                sync_file(Path(f"{self._path()}-wal"))
+        except sqlite3.Error as error:
+            raise _mapped(error) from error
+        except OSError as error:
+            raise StoreUnavailable.of(error) from error
 
     def _give_back(self, *, is_low: bool, is_full: bool) -> None:
         """Give free pages back to the disk. If they are few and the disk has room, they stay,
@@ -289,6 +337,7 @@ class SqliteDatabase:
         time."""
         execute = self._connection.execute
         step = LOW_VACUUM_PAGES if is_low else VACUUM_PAGES
+        self._is_shrinking = False
         try:
             (free,) = execute(_SQL["free_pages"]).fetchone()
             (pages,) = execute(_SQL["pages"]).fetchone()
@@ -299,6 +348,7 @@ class SqliteDatabase:
                 self._connection.executescript(_SQL["vacuum"].format(pages=step))
                 if is_low:
                     self.checkpoint()
+            self._is_shrinking = free > VACUUM_PAGES
         except sqlite3.Error as error:
             # no harm: the batch is committed, and the next one tries again
             log.warning("no vacuum: %s", error)
@@ -316,16 +366,28 @@ class SqliteDatabase:
             raise _mapped(error) from error
 
     def scrub(self) -> None:
-        execute = self._connection.execute
         try:
             self._connection.executescript(_SQL["vacuum_all"])
-            execute(_SQL["checkpoint_all"]).fetchall()
-        except sqlite3.Error as error:
+            self._copy_log("TRUNCATE", BUSY_MS)
+        except (sqlite3.Error, StoreUnavailable) as error:
             # no harm: commits write over the remains
             log.warning("free pages and write-ahead log were not emptied: %s", error)
 
     def close(self) -> None:
         self._connection.close()
+        if self._wal is not None:
+            self._wal.close()
+
+
+def require_version(directory: Path) -> None:
+    """Raise StoreUnusable if this Python's SQLite is too old: it would call a store damaged."""
+    if sqlite3.sqlite_version_info < VERSION_MIN:
+        reason = (
+            f"the sqlite store needs SQLite {VERSION_MIN[0]}.{VERSION_MIN[1]} or newer, and this"
+            f" Python has {sqlite3.sqlite_version}: use a Python with a newer SQLite, or"
+            " `store: lmdb` for a new store; nothing was changed"
+        )
+        raise StoreUnusable(str(directory), reason)
 
 
 def _kind(space: Space) -> str:
@@ -379,8 +441,9 @@ class _Connection(sqlite3.Connection):
     worker: _Thread
 
     def commit(self) -> None:
-        """Do jobs."""
+        """Do jobs, then close."""
         self.worker.serve()
+        self.worker.database.close()
 
 
 class _Thread(Worker):
@@ -426,7 +489,6 @@ class SqliteStore(DurableStore):
     """See storage.disk.store.DurableStore."""
 
     name = "sqlite"
-    _keeper: _Thread | None = None
 
     def _parts(self) -> tuple[str, ...]:
         return (f"{self._file.name}-wal",)
@@ -434,19 +496,8 @@ class SqliteStore(DurableStore):
     async def _connect(self, file: Path, *, create: bool) -> None:
         self._writer = writer = await self._connected(file, create=create, writes=True)
         self._reader = await self._connected(file, create=False, writes=False)
-        self._keeper = keeper = await self._connected(file, create=False, writes=False)
-
-        def copied(_: object) -> None:
-            """Copy the rest of the log between two commits."""
-            writer.post(SqliteDatabase.checkpoint, lambda _: None)
-
-        writer.database.copy_log = partial(keeper.post, SqliteDatabase.checkpoint, copied)
-
-    async def _disconnect(self) -> None:
-        keeper, self._keeper = self._keeper, None
-        if keeper is not None:
-            await keeper.stop()
-        await super()._disconnect()
+        if not create:
+            await writer.run(SqliteDatabase.start_log)
 
     async def _connected(self, file: Path, *, create: bool, writes: bool) -> _Thread:
         worker = _Thread(file, create=create)

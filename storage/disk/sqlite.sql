@@ -21,13 +21,25 @@ PRAGMA journal_mode = WAL;
 -- FULL: the write-ahead log is synced in every commit. NORMAL: only when it is checkpointed.
 PRAGMA synchronous = {synchronous};
 
+-- name: pragma_fullfsync
+-- On macOS only F_FULLFSYNC flushes the drive's cache. No effect elsewhere.
+PRAGMA fullfsync = ON;
+
+-- name: pragma_busy
+-- How long a statement waits for a lock.
+PRAGMA busy_timeout = {ms};
+
+-- name: files
+-- The third column of the first row is the path of the database.
+PRAGMA database_list;
+
 -- name: pragma_checkpoint
--- The store makes checkpoints itself, outside of commits.
+-- The store makes checkpoints itself: SQLite ignores the errors of automatic ones.
 PRAGMA wal_autocheckpoint = 0;
 
 -- name: pragma_journal_limit
--- After a burst the write-ahead log shrinks to 64 MiB when it begins again.
-PRAGMA journal_size_limit = 67108864;
+-- After a burst the write-ahead log shrinks to 6 MiB when it begins again.
+PRAGMA journal_size_limit = 6291456;
 
 -- name: pragma_cache
 -- 256 KiB of pages are enough: to read a page from the operating system takes 2 us.
@@ -95,12 +107,9 @@ SELECT {key}, v FROM {table} WHERE k >= ?1 AND k < ?2 ORDER BY k;
 SELECT {key}, v FROM {table} WHERE k >= ?1 AND k < ?2 ORDER BY k DESC;
 
 -- name: checkpoint
--- Copies the write-ahead log to the database, as far as possible without waiting.
-PRAGMA wal_checkpoint(PASSIVE);
-
--- name: checkpoint_all
--- Waits for readers, copies the whole write-ahead log, and empties it.
-PRAGMA wal_checkpoint(TRUNCATE);
+-- Takes the write lock, waits for readers and copies the write-ahead log. After RESTART the next
+-- commit writes at its start; TRUNCATE also empties it. The first column is 1 if the wait ran out.
+PRAGMA wal_checkpoint({mode});
 
 -- name: vacuum_all
 -- Gives every free page back to the disk.

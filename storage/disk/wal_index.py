@@ -1,0 +1,40 @@
+"""The header of SQLite's WAL index, the ``-shm`` file, for two things that sqlite3 has no call for.
+
+Its layout is fixed, because different versions of SQLite share it: two copies of 48 bytes, each
+with the number of frames in the WAL at byte 16, in native byte order.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import weakref
+from struct import Struct
+from typing import Final
+
+_HEADER_BYTES: Final = 48
+_FRAMES: Final = Struct("=16xI")
+
+
+class WalIndex:
+    """The index of a database that a connection has open. Raises OSError."""
+
+    def __init__(self, database: str) -> None:
+        fd = os.open(f"{database}-shm", os.O_RDWR | os.O_NOFOLLOW)
+        self._close_fd = weakref.finalize(self, os.close, fd)
+        self._header = mmap.mmap(fd, _HEADER_BYTES)
+
+    @property
+    def frames(self) -> int:
+        """Committed pages in the WAL. Reading it makes no system call, so it keeps the GIL."""
+        return int(_FRAMES.unpack_from(self._header)[0])
+
+    def invalidate(self) -> None:
+        """Leave the header as a writer does that dies while it updates it. The next transaction
+        rebuilds the index from the WAL, and then no frame counts as checkpointed."""
+        self._header[:] = bytes(_HEADER_BYTES)
+
+    def close(self) -> None:
+        """Call it after the last connection has closed: it drops this process's file locks."""
+        self._header.close()
+        self._close_fd()
