@@ -10,22 +10,25 @@ commit, so it does not share the tree of many others, which may be deep (storage
 The map. LMDB maps the file into memory with a fixed size. When the map is full, the store doubles
 it and applies the batch again. The map cannot move during a read, so reads have a lock. At the
 maximum the store is full, except for batches that make room: they may use RESERVE_BYTES more.
+If address space is short (`ulimit -v`, 32 bits), the map grows by less, and then the store is full.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
+import mmap
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
 from os import SEEK_END
 from pathlib import Path
-from threading import Lock, Thread
+from threading import RLock, Thread
 from typing import Any, Final, TypeVar
 
 import lmdb
+from lmdb.verify import VerifyError, verify
 
 from storage.disk.ownership import own
 from storage.disk.store import Durability, DurableStore
@@ -45,6 +48,9 @@ MAP_BYTES_MAX: Final = 64 << 30
 RESERVE_BYTES: Final = 4 << 20
 """Space for batches that make room: a Prune of 64 blocks copies the pages that it changes."""
 
+SPARE_ADDRESS_BYTES: Final = 64 << 20
+"""Address space that the map leaves to the rest of the process."""
+
 PAGE_BYTES: Final = 4096
 
 LENGTHEN_BYTES: Final = 4 << 20
@@ -55,7 +61,7 @@ LOW_DISK_BYTES: Final = 64 << 20
 _ZEROS: Final = bytes(64 << 10)
 
 UNWRITTEN_BYTES_MAX: Final = 1 << 20
-"""Pages that may be missing at the end of a sound file (``_must_be_whole``)."""
+"""If more is missing at the end of the file, opening walks all pages (``_must_be_whole``)."""
 
 log = logging.getLogger("amqtt_durable.store")
 
@@ -124,7 +130,7 @@ class LmdbDatabase:
     ) -> None:
         self._file = file
         self._durability = durability
-        self._map_lock = Lock()
+        self._map_lock = RLock()
         self._commits = 0
         self._length = 0
         """Of the file, when it grew the last time."""
@@ -179,12 +185,12 @@ class LmdbDatabase:
     def _must_be_whole(self, env: lmdb.Environment) -> None:
         """Check the length of the file: a read behind its end would kill the process (SIGBUS).
 
-        LMDB does not write new pages that the same transaction frees. So the file may be a little
-        too short. Then it grows.
+        LMDB does not write new pages that the same transaction frees, so a sound file can be too
+        short by any amount. It is extended, unless a missing page is in use.
         """
         wanted = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
         size = self._file.stat().st_size
-        if size < wanted - UNWRITTEN_BYTES_MAX:
+        if size < wanted - UNWRITTEN_BYTES_MAX and not _is_sound(self._file):
             raise lmdb.CorruptedError(f"it ends after {size} bytes of {wanted}")
         if size < wanted:
             with self._file.open("r+b") as file:
@@ -201,15 +207,11 @@ class LmdbDatabase:
                 if self._grow(frees=frees):
                     continue
                 if is_turned:
-                    given = ", map_bytes_max" if self._is_max_given else ", which the disk has"
-                    reason = f"its map is at its maximum, {self._max} bytes{given}"
-                    raise StoreFull(f"{self._file.name}: {reason}") from None
+                    raise StoreFull(f"{self._file.name}: {self._why_full()}") from None
                 self._turn_over()
                 is_turned = True
             except lmdb.PanicError:
-                self._lose()
-                with suppress(lmdb.Error, OSError):  # the next write tries again
-                    self._reopen()
+                self._recover(self._env.info()["map_size"])
                 raise StoreUnavailable(f"{self._file.name}: a write failed midway") from None
             except OSError as error:
                 raise StoreUnavailable(f"{self._file.name}: {error.strerror}") from error
@@ -218,12 +220,19 @@ class LmdbDatabase:
                     raise StoreFull(f"lmdb: {error}") from error
                 raise _mapped(error) from error
             else:
+                self._lengthen()
                 if frees:
-                    self._keep_reserve()
                     with suppress(lmdb.Error):  # the next batch tries again
                         self._env.reader_check()  # frees pages that a killed reader had (a backup)
-                self._lengthen()
+                    self._keep_reserve()
                 return result
+
+    def _why_full(self) -> str:
+        size = self._env.info()["map_size"]
+        if size < self._max:
+            return f"the process has no address space for a map above {size} bytes (ulimit -v)"
+        given = "map_bytes_max" if self._is_max_given else "which the disk has"
+        return f"its map is at its maximum, {self._max} bytes, {given}"
 
     def _lengthen(self) -> None:
         """Write zeros behind the last page. If a file grows with each commit, each sync writes to
@@ -270,42 +279,60 @@ class LmdbDatabase:
                 raise _mapped(error) from error
 
     def _grow(self, *, frees: bool) -> bool:
-        """Double the map. Returns False at the maximum."""
+        """Double the map, or grow it as far as it can. Returns False if it cannot."""
         size = self._env.info()["map_size"]
         if size >= self._max and not self._is_max_given:  # the disk may have more room now
             self._max = max(self._max, self._bytes_that_fit())
         most = self._max + (RESERVE_BYTES if frees else 0)
-        if size >= most:
+        more = min(size, most - size)
+        if more <= 0:
             return False
-        self._set_map_bytes(min(size * 2, most))
+        while not _has_address_space(more + SPARE_ADDRESS_BYTES):
+            if more > RESERVE_BYTES:
+                more = max(more // 2 // RESERVE_BYTES, 1) * RESERVE_BYTES
+            elif frees and _has_address_space(more):
+                break
+            else:
+                return False
+        self._set_map_bytes(size + more)
         return True
 
     def _turn_over(self) -> None:
         """Commit something small, so that the next transaction can use free pages. LMDB frees the
         pages of a transaction only for the second one after it, so a full store would stay full."""
+        size = self._env.info()["map_size"]
         if self._grow(frees=True):
             with suppress(lmdb.Error):  # the store is full indeed
                 self._write_once(lambda txn: txn.put(Space.META, b"turnover", b""))
-            self._keep_reserve()
+            self._set_map_bytes(min(size, self._max))
 
     def _keep_reserve(self) -> None:
         """Shrink the map to its maximum, if a batch has used the reserve."""
         if self._env.info()["map_size"] > self._max:
             try:
                 self._set_map_bytes(self._max)
-            except lmdb.Error as error:
+            except StoreUnavailable as error:
                 # no harm: the batch is committed, and the next one tries again
                 log.warning("the map keeps its reserve: %s", error)
 
     def _set_map_bytes(self, size: int) -> None:
+        """Raises StoreUnavailable."""
         with self._map_lock:
-            self._env.set_mapsize(size)
+            before = self._env.info()["map_size"]
+            try:
+                self._env.set_mapsize(size)
+            except lmdb.Error as error:
+                self._recover(before)
+                raise StoreUnavailable(f"lmdb: {error}") from error
 
-    def _lose(self) -> None:
-        """Close the environment: after a failed write of its last page, LMDB refuses everything."""
+    def _recover(self, map_bytes: int) -> None:
+        """Reopen the environment. LMDB refuses everything after a failed write of its last page,
+        and has no map at all after a failed resize."""
         with self._map_lock:
-            self._lost_map_bytes = self._env.info()["map_size"]
+            self._lost_map_bytes = map_bytes
             self._env.close()
+            with suppress(lmdb.Error, OSError):  # the next write tries again
+                self._reopen()
 
     def _reopen(self) -> None:
         with self._map_lock:
@@ -318,11 +345,34 @@ class LmdbDatabase:
             self._env, self._dbs = env, dbs
             self._lost_map_bytes = 0
 
+    def sync(self) -> None:
+        """Put every commit on disk. Raises StoreUnavailable."""
+        try:
+            self._env.sync(True)
+        except lmdb.Error as error:
+            raise StoreUnavailable(f"lmdb: {error}") from error
+
     def scrub(self) -> None:
         """See storage.kv.Database. LMDB cannot do that: free pages keep their content."""
 
     def close(self) -> None:
         self._env.close()
+
+
+def _is_sound(file: Path) -> bool:
+    """Walk every page that is in use, without mapping the file."""
+    try:
+        return not verify(str(file), subdir=False)  # type: ignore[no-untyped-call]
+    except VerifyError:
+        return False
+
+
+def _has_address_space(size: int) -> bool:
+    try:
+        mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ).close()
+    except (OSError, OverflowError):
+        return False
+    return True
 
 
 def _must_be_ours(dbs: list[Any]) -> None:
