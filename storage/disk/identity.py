@@ -15,8 +15,9 @@ An opening takes these steps, so that a crash between two of them does not look 
 
 So after a crash the sidecar has the same boot, or one less. A backup has a lower boot than the
 sidecar; if it was made since the last opening, its head is lower. The sidecar gets the head every
-WITNESS_MS and at closing. A lower head also means that the machine lost power with durability "os":
-then offsets are used again, and the new generation says so.
+WITNESS_MS and at closing. With durability "os" a power cut also lowers the head, and offsets are
+used again. So after an unclean stop the generation stays only if the database has the exact head
+that was acknowledged last (storage.disk.live_head).
 
 Nobody notices if both files are restored together, in place, on the same machine, or if a machine
 is cloned with its disk.
@@ -25,16 +26,24 @@ is cloned with its disk.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import uuid
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from storage.disk import live_head
 from storage.disk.ownership import open_own, open_regular
+from storage.durable import sync_directory as sync_directory  # noqa: PLC0414
+from storage.durable import write_file
+from storage.errors import StoreUnusable
 from storage.rows.meta import Identity
 
 T = TypeVar("T")
+
+SIDECAR_VERSION: Final = 2
+"""Version 1 had neither "version" nor "live_head"."""
 
 WITNESS_MS: Final = 10_000
 """How often the sidecar gets the head: nobody restores a backup that is younger than this."""
@@ -44,10 +53,16 @@ RECORD_CHARS_MAX: Final = 1 << 16
 
 _MACHINE_ID: Final = Path("/etc/machine-id")
 
+log = logging.getLogger("amqtt_durable.store")
+
 
 @dataclass(frozen=True, slots=True)
 class Sidecar:
-    """The identity and the place of a database, and a head that it had. machine: "" = not known."""
+    """The identity and the place of a database, and a head that it had.
+
+    machine: "" = not known. live_head: the name of its record while the database is open with
+    durability "os", else "".
+    """
 
     db_id: str
     generation: str
@@ -56,6 +71,7 @@ class Sidecar:
     machine: str
     path: str
     inode: int
+    live_head: str = ""
 
     @classmethod
     def of(cls, identity: Identity, head: int, database: Path) -> Sidecar:
@@ -69,47 +85,120 @@ class Sidecar:
 
     def write(self, path: Path) -> None:
         """Replace the file. A crash leaves the old one or the new one. Raises OSError."""
-        temporary = path.with_name(path.name + ".new")
-        temporary.unlink(missing_ok=True)
-        with os.fdopen(open_own(temporary), "w", encoding="utf-8") as file:
-            json.dump(asdict(self), file, indent=1)
-            file.write("\n")
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-        sync_directory(path.parent)
+        text = json.dumps({"version": SIDECAR_VERSION, **asdict(self)}, indent=1)
+        write_file(path, f"{text}\n", create=open_own)
 
     @classmethod
     def read(cls, path: Path) -> Sidecar | None:
-        """Read the file, None = there is none. Raises ValueError if it is damaged, OSError."""
+        """Read the file, None = there is none.
+
+        Raises ValueError if it is damaged, StoreUnusable if a newer release wrote it, OSError.
+        """
         try:
-            return read_record(path, cls)
+            values = read_json(path)
         except FileNotFoundError:
             return None
+        version = values.pop("version", 1)
+        if type(version) is not int or version < 1:
+            raise ValueError(f"{path}: version")
+        if version > SIDECAR_VERSION:
+            reason = (
+                f"{path.name} has version {version}, and this release reads up to version"
+                f" {SIDECAR_VERSION}: upgrade amqtt-durable; nothing was changed"
+            )
+            raise StoreUnusable(str(path.parent), reason)
+        return as_record(values, cls)
 
 
-def read_record(path: Path, kind: type[T]) -> T:
-    """Read a dataclass of numbers and text from a JSON file, which a stranger may have written.
-    Raises OSError, ValueError."""
+class Witness:
+    """Keeps the sidecar of a database current, from one opening to its close.
+
+    Making one reads the sidecar, before the database is touched. is_synced: whether commits are.
+    Raises StoreUnusable, OSError.
+    """
+
+    def __init__(self, database: Path, sidecar: Path, *, is_synced: bool) -> None:
+        self._database = database
+        self._path = sidecar
+        self._is_synced = is_synced
+        self._found: Sidecar | None = None
+        self._damage = ""
+        self._written: Sidecar | None = None
+        self._written_ms = 0
+        self._live: live_head.LiveHead | None = None
+        try:
+            self._found = Sidecar.read(sidecar)
+        except ValueError:
+            self._damage = "sidecar damaged"
+
+    def compare(self, identity: Identity, head: int) -> str:
+        """Take steps 1 and 2. Returns why a new generation is due, "" = none is. Raises OSError."""
+        now = Sidecar.of(identity, head, self._database)
+        finding = self._damage or changed(self._found, now)
+        if not finding:
+            now.write(self._path)
+        if self._found is not None:
+            live_head.remove(self._found.live_head)
+        return finding
+
+    def opened(self, identity: Identity, head: int, now_ms: int) -> None:
+        """Take step 4. Raises OSError."""
+        sidecar = Sidecar.of(identity, head, self._database)
+        if not self._is_synced:
+            self._live = live_head.LiveHead(head)
+            sidecar = replace(sidecar, live_head=self._live.name)
+        sidecar.write(self._path)
+        self._written, self._written_ms = sidecar, now_ms
+
+    def committed(self, head: int, now_ms: int) -> None:
+        """Record the head after a commit, before the commit is acknowledged."""
+        if self._live is not None:
+            self._live.set(head)
+        if self._written is not None and now_ms - self._written_ms >= WITNESS_MS:
+            self._written_ms = now_ms
+            self._update(replace(self._written, head=head))
+
+    def close(self, head: int) -> None:
+        """Record the last head."""
+        sidecar, self._written, self._live = self._written, None, None
+        if sidecar is not None and self._update(replace(sidecar, head=head, live_head="")):
+            live_head.remove(sidecar.live_head)
+
+    def _update(self, sidecar: Sidecar) -> bool:
+        try:
+            sidecar.write(self._path)
+        except OSError as error:
+            # no harm: the sidecar has an older head, which is also true
+            log.warning("the sidecar could not be written: %s", error.strerror)
+            return False
+        return True
+
+
+def read_json(path: Path) -> dict[str, Any]:
+    """Read a JSON object from an untrusted file. Raises OSError, ValueError."""
     with os.fdopen(open_regular(path), encoding="utf-8") as file:
         text = file.read(RECORD_CHARS_MAX)
     try:
-        found = kind(**json.loads(text))
+        return {**json.loads(text)}
     except (TypeError, RecursionError) as error:
         raise ValueError(str(path)) from error
+
+
+def as_record(values: dict[str, Any], kind: type[T]) -> T:
+    """Make a dataclass of numbers and text. Raises ValueError for a wrong name or type."""
+    try:
+        found = kind(**values)
+    except TypeError as error:
+        raise ValueError(kind.__name__) from error
     for field in fields(found):  # type: ignore[arg-type]
         if type(getattr(found, field.name)).__name__ != field.type:
-            raise ValueError(f"{path}: {field.name}")
+            raise ValueError(f"{kind.__name__}.{field.name}")
     return found
 
 
-def sync_directory(directory: Path) -> None:
-    """Put the names of a directory on disk. Raises OSError."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+def read_record(path: Path, kind: type[T]) -> T:
+    """Read a dataclass from a JSON file. Raises OSError, ValueError."""
+    return as_record(read_json(path), kind)
 
 
 def new_identity() -> Identity:
@@ -123,7 +212,7 @@ def mint(identity: Identity) -> Identity:
 
 
 def changed(was: Sidecar | None, now: Sidecar) -> str:
-    """Return why a database is not the one that was closed, "" = it is. Pure."""
+    """Return why a database is not the one that was closed, "" = it is."""
     if was is None:
         return "sidecar missing"
     boot, head = now.boot, now.head
@@ -137,4 +226,18 @@ def changed(was: Sidecar | None, now: Sidecar) -> str:
         "copied: the database is another file than before": was.inode != now.inode,
         f"moved: it was {was.path}": was.path != now.path,
     }
-    return next((finding for finding, is_true in findings.items() if is_true), "")
+    return next((finding for finding, is_true in findings.items() if is_true), "") or _lost(
+        was, head
+    )
+
+
+def _lost(was: Sidecar, head: int) -> str:
+    """Return why commits that were not synced may be gone, "" = none is."""
+    if not was.live_head:
+        return ""
+    acknowledged = live_head.read(was.live_head)
+    if acknowledged is None:
+        return "unclean stop with durability os: the last commits may be lost"
+    if head < acknowledged:
+        return f"unclean stop with durability os: head {head}, but {acknowledged} was acknowledged"
+    return ""
