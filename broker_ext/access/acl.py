@@ -1,0 +1,130 @@
+"""ACL files in Mosquitto's format, evaluated as Mosquitto 2.0 does.
+
+Rule 1. The user's ``topic`` lines are tried first, then the ``pattern`` lines. Within either group
+        ``deny`` wins. What no line allows is denied.
+Rule 2. ``topic`` lines above the first ``user`` line are for anonymous clients.
+Rule 3. Patterns grant nothing to a client with a wildcard in its user name or client id.
+Rule 4. Every subscription is granted; each message is checked when it is sent.
+Rule 5. No line lets a client publish under $SYS, except the state of a bridge.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from broker_ext.access.files import read_lines
+from broker_ext.wire import valid_filter
+from storage.rows.filters import Filters, is_wild, matches
+from storage.rows.names import NameCache
+
+READ: Final = 1
+WRITE: Final = 2
+DENY: Final = 4
+"""Bits of a rule. They are plain numbers because an enum.Flag is too slow for every message."""
+ACCESS: Final = {"read": READ, "write": WRITE, "readwrite": READ | WRITE, "deny": DENY}
+
+CACHED_MAX: Final = 16
+CACHED_BYTES_MAX: Final = 1024
+"""Topics whose result is cached per client and direction, and their bytes."""
+BRIDGE_STATE: Final = b"$SYS/broker/connection/+/state"
+
+_PLACEHOLDER: Final = re.compile(rb"%[uc]")
+_GAP: Final = re.compile(r"[ \t]+")
+
+
+class Acl:
+    """The rules of one file. users: user (b"" = anonymous) -> topic filter -> access bits."""
+
+    def __init__(self) -> None:
+        self.users: dict[bytes, Filters[int]] = {}
+        self.patterns: list[tuple[bytes, int]] = []
+
+    def of(self, user: bytes, client_id: bytes) -> Permissions:
+        """Return the permissions of one client."""
+        names = {b"%u": user, b"%c": client_id}
+        usable = [] if is_wild(user + client_id) else self.patterns
+        patterns = [
+            (_PLACEHOLDER.sub(lambda found: names[found[0]], pattern), access)
+            for pattern, access in usable
+            if user or b"%u" not in pattern
+        ]
+        return Permissions(self.users.get(user), patterns)
+
+
+class Permissions:
+    """What one client may do."""
+
+    __slots__ = ("_own", "_patterns", "_readable", "_writable")
+
+    def __init__(self, own: Filters[int] | None, patterns: Iterable[tuple[bytes, int]]) -> None:
+        self._own = own
+        self._patterns = tuple(patterns)
+        self._readable: NameCache[bytes, bool] = NameCache(CACHED_MAX, CACHED_BYTES_MAX)
+        self._writable: NameCache[bytes, bool] = NameCache(CACHED_MAX, CACHED_BYTES_MAX)
+
+    def may_subscribe(self, topic_filter: bytes) -> bool:
+        del topic_filter
+        return True
+
+    def may_receive(self, topic: bytes) -> bool:
+        allowed = self._readable.get(topic)
+        if allowed is None:
+            allowed = self._allows(topic, READ)
+            self._readable.keep(topic, allowed, len(topic))
+        return allowed
+
+    def may_publish(self, topic: bytes) -> bool:
+        allowed = self._writable.get(topic)
+        if allowed is None:
+            is_reserved = topic.startswith(b"$SYS") and not matches(BRIDGE_STATE, topic)
+            allowed = not is_reserved and self._allows(topic, WRITE)
+            self._writable.keep(topic, allowed, len(topic))
+        return allowed
+
+    def _allows(self, topic: bytes, wanted: int) -> bool:
+        found = 0
+        if self._own is not None:
+            for access in self._own.match(topic):
+                found |= access
+        if not found & (wanted | DENY):
+            for topic_filter, access in self._patterns:
+                if matches(topic_filter, topic):
+                    found |= access
+        return found & (wanted | DENY) == wanted
+
+
+def read_acl(file: Path) -> Acl:
+    """Read an ACL file. Raises ValueError with file and line."""
+    acl = Acl()
+    user = b""
+    for number, line in read_lines(file):
+        try:
+            match _GAP.split(line, maxsplit=1):
+                case ["user", name]:
+                    user = name.encode()
+                case ["topic", rule]:
+                    topic_filter, access = _rule(rule)
+                    own = acl.users.setdefault(user, Filters())
+                    own[topic_filter] = own.get(topic_filter, 0) | access
+                case ["pattern", rule]:
+                    acl.patterns.append(_rule(rule))
+                case _:
+                    expected = "`user NAME`, `topic [ACCESS] FILTER` or `pattern [ACCESS] FILTER`"
+                    raise ValueError(f"expected {expected}")  # noqa: TRY301 - gets its line below
+        except ValueError as error:
+            raise ValueError(f"{file}:{number}: {error}") from None
+    return acl
+
+
+def _rule(text: str) -> tuple[bytes, int]:
+    """Parse ``[ACCESS] FILTER``. Raises ValueError."""
+    *words, name = _GAP.split(text, maxsplit=1)
+    access = ACCESS.get(words[0] if words else "readwrite")
+    if access is None:
+        raise ValueError(f"the word before the topic filter must be one of {', '.join(ACCESS)}")
+    if not valid_filter(name.encode()):
+        raise ValueError("invalid topic filter: + and # fill a whole level, and # comes last")
+    return name.encode(), access

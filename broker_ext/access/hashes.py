@@ -1,0 +1,58 @@
+"""The password hashes that `mosquitto_passwd` and `amqtt-durable passwd` write.
+
+$6$SALT$DIGEST             SHA-512 of password and salt, in base64 (Mosquitto 1.x)
+$7$ITERATIONS$SALT$DIGEST  PBKDF2 with SHA-512, in base64 (Mosquitto 2.x)
+$argon2id$...              Argon2 in the PHC string format
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+from base64 import b64decode
+from typing import Final
+
+from pwdlib.hashers.argon2 import Argon2Hasher
+
+QUICK_ITERATIONS_MAX: Final = 1000
+"""Up to here PBKDF2 takes less time than a TLS handshake."""
+
+_BASE64: Final = "[A-Za-z0-9+/]"
+_MOSQUITTO: Final = re.compile(
+    r"\$(?:6|7\$(?P<iterations>[1-9][0-9]{0,7}))"
+    rf"\$(?P<salt>(?:{_BASE64}{{4}})+(?:{_BASE64}{{2}}==|{_BASE64}{{3}}=)?)"
+    rf"\$(?P<digest>{_BASE64}{{86}}==)"
+)
+_ARGON2: Final = re.compile(
+    rf"\$argon2(?:id|i|d)\$(?:v=\d+\$)?m=\d+,t=\d+,p=\d+\${_BASE64}{{11,}}\${_BASE64}{{6,}}"
+)
+
+
+class Hashes:
+    """Recognises and verifies hashes."""
+
+    def knows(self, stored: str) -> bool:
+        """Whether a hash is complete and of a known kind."""
+        return bool(_MOSQUITTO.fullmatch(stored) or _ARGON2.fullmatch(stored))
+
+    def is_quick(self, stored: str) -> bool:
+        """Whether it can be verified on the event loop."""
+        parts = _MOSQUITTO.fullmatch(stored)
+        return parts is not None and int(parts["iterations"] or 1) <= QUICK_ITERATIONS_MAX
+
+    def verify(self, password: bytes, stored: str) -> bool:
+        """Whether a password has this hash."""
+        parts = _MOSQUITTO.fullmatch(stored)
+        if parts is None:
+            return self.verify_other(password, stored)
+        salt = b64decode(parts["salt"])
+        if parts["iterations"]:
+            digest = hashlib.pbkdf2_hmac("sha512", password, salt, int(parts["iterations"]))
+        else:
+            digest = hashlib.sha512(password + salt).digest()
+        return hmac.compare_digest(digest, b64decode(parts["digest"]))
+
+    def verify_other(self, password: bytes, stored: str) -> bool:
+        """Verify a hash that is neither $6$ nor $7$ of Mosquitto."""
+        return Argon2Hasher().verify(password, stored)

@@ -1,0 +1,160 @@
+"""Password files: one line ``user:hash`` per user.
+
+Rule 1. AT_ONCE_MAX threads verify slow hashes. Argon2 takes 0.3 s, and would block the event loop.
+Rule 2. A verified password is remembered in memory, as a keyed hash, until its user's hash in the
+        file changes. So a reconnect costs nothing.
+Rule 3. An unknown user takes as much time as the first user of the file.
+Rule 4. The file is reloaded at the first login after it has changed. A broken file changes nothing.
+Rule 5. An error names file and line, but never quotes the line: it may hold a password (P13).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from broker_ext.access.files import BLANKS, read_lines
+from broker_ext.access.hashes import Hashes
+
+log = logging.getLogger("amqtt_durable.access")
+
+AT_ONCE_MAX: Final = max(2, (os.cpu_count() or 1) // 4)
+"""With the usual parameters, each verification takes 64 MiB and four threads of Argon2's own."""
+NICENESS: Final = 10
+"""Priority of these threads, lower than that of the event loop."""
+
+
+def read_users(file: Path) -> dict[str, str]:
+    """Return user -> hash. Raises ValueError with file and line."""
+    return _read(file, Hashes(), strict=True)[0]
+
+
+def _read(file: Path, hashes: Hashes, *, strict: bool) -> tuple[dict[str, str], list[str]]:
+    """Return the users and the problems of a file. Raises ValueError if it cannot be read, and for
+    its first problem if ``strict``."""
+    users: dict[str, str] = {}
+    problems = []
+    for number, line in read_lines(file):
+        user, colon, stored = (part.strip(BLANKS) for part in line.partition(":"))
+        if not (user and colon):
+            problems.append(f"{file}:{number}: expected user:hash")
+            continue
+        if users.pop(user, None) is not None:
+            problems.append(f"{file}:{number}: the user already has an earlier line")
+        if hashes.knows(stored):
+            users[user] = stored
+        else:
+            problems.append(f"{file}:{number}: the hash is not a complete $6$, $7$ or argon2 hash")
+    if strict and problems:
+        raise ValueError(problems[0])
+    return users, problems
+
+
+class PasswordFile:
+    """The users of one file. Raises ValueError.
+
+    strict: if false, bad lines are logged and kept in ``problems`` instead of refused, until the
+    file has been read once without any.
+    """
+
+    def __init__(self, file: Path, hashes: Hashes, *, strict: bool = True) -> None:
+        self._file = file.expanduser()
+        self._hashes = hashes
+        self._seen = self._stamp()
+        self._key = os.urandom(32)
+        self._verified: dict[str, bytes] = {}
+        self._reading = asyncio.Lock()
+        self._turns = asyncio.Semaphore(AT_ONCE_MAX)
+        self._threads = ThreadPoolExecutor(AT_ONCE_MAX, "password", initializer=_be_nice)
+        self._use(*_read(self._file, hashes, strict=strict))
+
+    def close(self) -> None:
+        """Let the threads end."""
+        self._threads.shutdown(wait=False)
+
+    async def verify(self, user: str, password: bytes, in_turn: Callable[[], None]) -> bool:
+        """Whether the file has this user with this password.
+
+        in_turn: called before a slow hash is computed; it raises if nobody needs the result.
+        """
+        async with self._reading:  # a login waits while the file is read
+            while self._stamp() != self._seen:
+                try:
+                    await self._reload()
+                except ValueError as error:
+                    log.error("%s", error)  # noqa: TRY400 - the message says it all
+        if self.remembers(user, password):
+            return True
+        stored = self.users.get(user) or next(iter(self.users.values()), None)
+        if stored is None:
+            return False
+        if self._hashes.is_quick(stored):
+            is_right = self._hashes.verify(password, stored)
+        else:
+            async with self._turns:
+                if self.remembers(user, password):
+                    return True  # an earlier connection has verified it meanwhile
+                in_turn()
+                is_right = await asyncio.get_running_loop().run_in_executor(
+                    self._threads, self._hashes.verify, password, stored
+                )
+        if not is_right or self.users.get(user) != stored:  # unknown, or changed meanwhile
+            return False
+        self._verified[user] = self._digest(stored, password)
+        return True
+
+    def remembers(self, user: str, password: bytes) -> bool:
+        """Whether this password was verified before, against the hash that the file has now."""
+        known, stored = self._verified.get(user), self.users.get(user)
+        if known is None or stored is None:
+            return False
+        return hmac.compare_digest(known, self._digest(stored, password))
+
+    def _digest(self, stored: str, password: bytes) -> bytes:
+        return hmac.digest(self._key, stored.encode() + b"\0" + password, "sha256")
+
+    async def reload(self) -> None:
+        """Read the file again. Raises ValueError, and then keeps its users."""
+        async with self._reading:
+            await self._reload()
+
+    async def _reload(self) -> None:
+        stamp = self._stamp()
+        strict = not self.problems
+        try:
+            self._use(*await asyncio.to_thread(_read, self._file, self._hashes, strict=strict))
+        except ValueError as error:
+            self._seen = stamp
+            raise ValueError(f"{error}; its users stay as they were") from None
+        self._seen = stamp  # not before: the login that waits here may be cancelled
+        log.info("%s is read again: it has %d users", self._file, len(self.users))
+
+    def _use(self, users: dict[str, str], problems: list[str]) -> None:
+        self.users = users
+        self.problems = problems
+        self._verified = {user: known for user, known in self._verified.items() if user in users}
+        if problems:
+            log.warning("%s (problems in this file: %d)", problems[0], len(problems))
+
+    def _stamp(self) -> tuple[int, int, int] | None:
+        """Return numbers that change with the file, None = there is no file."""
+        try:
+            found = self._file.stat()
+        except OSError:
+            return None
+        return found.st_ino, found.st_size, found.st_ctime_ns
+
+
+def _be_nice() -> None:
+    if sys.platform == "linux":  # elsewhere the priority is that of the whole process
+        thread = threading.get_native_id()
+        current = os.getpriority(os.PRIO_PROCESS, thread)  # only root may go below it
+        os.setpriority(os.PRIO_PROCESS, thread, max(current, NICENESS))
