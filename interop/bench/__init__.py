@@ -1,6 +1,8 @@
 """The benchmark: what the broker does beside others, in one run.
 
-    python -m interop.bench [brokers]    every broker that is installed, one table
+    python -m interop.bench fleet        a fleet's shapes beside Mosquitto, over TCP and TLS
+    python -m interop.bench soak         memory and disk over 20 minutes of a fleet
+    python -m interop.bench [brokers]    one pipelining publisher on every installed broker
     python -m interop.bench resume       what a resume costs, and pruning beside traffic
     python -m interop.bench store        the store alone: commits, entries, CPU
     python -m interop.bench page         the same load with and without an open page

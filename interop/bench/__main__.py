@@ -9,11 +9,14 @@ import platform
 import signal
 import sys
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from interop.bench import brokers, hooking, queueing, resuming, storing, watching
 from interop.bench.comparing import cluster_goals, compare, goals, is_chosen, overview, tell
+from interop.bench.fleet import compare as fleet
+from interop.bench.fleet import soak
 from interop.bench.scenarios import FULL, TINY
 
 _QUICK: Final = 1
@@ -30,9 +33,21 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "what",
         nargs="?",
-        choices=("brokers", "cluster", "resume", "store", "outbox", "webhook", "page"),
+        choices=(
+            "fleet",
+            "soak",
+            "brokers",
+            "cluster",
+            "resume",
+            "store",
+            "outbox",
+            "webhook",
+            "page",
+        ),
         default="brokers",
-        help="brokers: every broker that is installed (default); cluster: ours alone, and with "
+        help="fleet: many devices with one message in flight each, beside Mosquitto; "
+        "soak: memory and disk over a long run; "
+        "brokers: every broker that is installed (default); cluster: ours alone, and with "
         "another node; resume: what coming back and "
         "pruning cost; store: the store alone; outbox: claims and settlements; "
         "webhook: deliveries of a sink; page: the same load with and without an open page",
@@ -51,6 +66,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--repeat", type=int, default=_REPEAT, help="medians of so many  [3]")
     parser.add_argument("--quick", action="store_true", help="once; resume with less history")
     parser.add_argument("--tiny", action="store_true", help="only look whether it works")
+    parser.add_argument("--devices", type=int, help="fleet, soak: how many  [1000, 9000]")
+    parser.add_argument("--seconds", type=float, help="fleet, soak: length of a run  [3, 1200]")
     parser.add_argument("--size", type=int, help="resume: entries of the largest history")
     parser.add_argument(
         "--mosquitto-sqlite",
@@ -59,6 +76,8 @@ def _arguments() -> argparse.Namespace:
     )
     arguments = parser.parse_args()
     arguments.repeat = _QUICK if arguments.quick or arguments.tiny else arguments.repeat
+    if arguments.tiny:
+        arguments.devices, arguments.seconds = 60, 0.2
     arguments.stores = _words(arguments.stores)
     unknown = set(arguments.stores) - set(brokers.STORES)
     if unknown:
@@ -91,6 +110,19 @@ def _brokers(arguments: argparse.Namespace) -> tuple[list[str], Any]:
     return [overview(kinds, sizes, runs), aims, settings], runs
 
 
+def _fleet(arguments: argparse.Namespace) -> tuple[list[str], Any]:
+    found = brokers.installed(arguments.stores, arguments.mosquitto_sqlite, sealed=arguments.sealed)
+    kinds = [
+        # Mosquitto gets the same window as ours
+        replace(kind, settings=f"max_inflight_messages 100\n{kind.settings}")
+        for kind in found
+        if kind.name not in ("amqtt", "mosquitto autosave")
+        and is_chosen(kind.name, _words(arguments.only))
+    ]
+    devices, seconds = arguments.devices or fleet.DEVICES, arguments.seconds or fleet.SECONDS
+    return fleet.run(kinds, _words(arguments.scenarios), devices, seconds, arguments.repeat)
+
+
 def main() -> None:
     arguments = _arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that processes are cleaned up
@@ -100,7 +132,12 @@ def main() -> None:
         f"data in {tempfile.gettempdir()}"
     )
     tell(host)
-    if arguments.what == "resume":
+    if arguments.what == "fleet":
+        texts, figures = _fleet(arguments)
+    elif arguments.what == "soak":
+        devices, seconds = arguments.devices or soak.DEVICES, arguments.seconds or soak.SECONDS
+        texts, figures = soak.run(arguments.stores, devices, seconds)
+    elif arguments.what == "resume":
         texts, figures = resuming.run(
             arguments.stores,
             sizes=_sizes(arguments),

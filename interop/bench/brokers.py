@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -17,6 +18,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
+
+import trustme
 
 from interop.bench.client import HOST, Link, Lost
 from interop.bench.clustering import JOINED
@@ -28,6 +31,7 @@ STOP_S: Final = 20.0
 _TICKS: Final = os.sysconf("SC_CLK_TCK")
 _SERVE: Final = (sys.executable, "-c", "from broker_ext.cli import main; main()", "serve")
 _ROOT: Final = Path(__file__).resolve().parents[2]
+_PEM: Final = "broker.pem"
 
 _MOSQUITTO: Final = """\
 listener {port} {host}
@@ -36,6 +40,7 @@ persistence true
 persistence_location {directory}/
 max_queued_messages 0
 max_queued_bytes 0
+set_tcp_nodelay true
 user root
 """
 
@@ -55,16 +60,22 @@ class Kind:
     slow: bool = False
     sealed: bool = False
     cluster: bool = False
+    tls: bool = False
 
     def command(self, directory: Path, port: int, options: dict[str, Any]) -> Sequence[str]:
         """What starts it. Writes its configuration into the directory."""
+        pem = str(directory / _PEM)
         if self.store:
             config = directory / "broker.yaml"
             plugins = {
                 "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True},
                 "broker_ext.DurableSessionPlugin": options,
             }
-            config.write_text(json.dumps({"plugins": plugins}))
+            sections: dict[str, Any] = {"plugins": plugins}
+            if self.tls:
+                listener = {"type": "tcp", "ssl": True, "certfile": pem, "keyfile": pem}
+                sections["listeners"] = {"default": listener}
+            config.write_text(json.dumps(sections))
             if self.cluster:
                 program = (sys.executable, "-m", "interop.bench.clustering", str(directory))
                 return (*program, str(port), "--store", self.store, "--config", str(config))
@@ -83,6 +94,8 @@ class Kind:
             return (sys.executable, "-m", "amqtt.scripts.broker_script", "-c", str(config))
         config = directory / "mosquitto.conf"
         text = _MOSQUITTO.format(port=port, host=HOST, directory=directory) + self.settings
+        if self.tls:
+            text += f"certfile {pem}\nkeyfile {pem}\n"
         config.write_text(text)
         return (self.program, "-c", str(config))
 
@@ -134,6 +147,15 @@ def installed(
     return kinds
 
 
+def _certify(pem: Path) -> ssl.SSLContext:
+    """Write a broker's key (ECDSA P-256) and certificate. Returns a context that trusts it."""
+    authority = trustme.CA()
+    authority.issue_cert(HOST).private_key_and_cert_chain_pem.write_to_path(pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    authority.configure_trust(context)
+    return context
+
+
 def free_port() -> int:
     with socket.socket() as probe:
         probe.bind((HOST, 0))
@@ -156,6 +178,8 @@ class Broker:
     def __init__(self, kind: Kind, directory: Path, options: dict[str, Any] | None = None) -> None:
         self.kind = kind
         self.port = free_port()
+        self.tls = _certify(directory / _PEM) if kind.tls else None
+        self._data = directory / "data"
         self._log = directory / "broker.log"
         self._joined = directory / JOINED if kind.cluster else directory
         command = kind.command(directory, self.port, options or {})
@@ -182,7 +206,7 @@ class Broker:
                 last = self._log.read_text(errors="replace")[-500:]
                 raise Lost(f"{self.kind.name} ended with {self._process.returncode}: {last}")
             try:
-                Link(self.port, "probe", clean=True, timeout_s=5).leave()
+                Link(self.port, "probe", clean=True, timeout_s=5, tls=self.tls).leave()
             except Lost:
                 if time.monotonic() > end:
                     raise Lost(f"{self.kind.name} does not listen") from None
@@ -205,6 +229,10 @@ class Broker:
     def rss(self) -> tuple[int, int]:
         """See rss_bytes."""
         return rss_bytes(self._process.pid)
+
+    def disk_bytes(self) -> int:
+        """What the files of our data directory take."""
+        return sum(file.stat().st_blocks * 512 for file in self._data.rglob("*"))
 
     def kill(self) -> None:
         """SIGKILL, and whatever it has started."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import select
 import socket
+import ssl
 import time
 from dataclasses import dataclass, field
 from typing import Final
@@ -54,11 +55,19 @@ class Link:
     """
 
     def __init__(
-        self, port: int, client_id: str, *, clean: bool = False, timeout_s: float = ANSWER_S
+        self,
+        port: int,
+        client_id: str,
+        *,
+        clean: bool = False,
+        timeout_s: float = ANSWER_S,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         try:
             self.sock = socket.create_connection((HOST, port), timeout=timeout_s)
             self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if tls is not None:
+                self.sock = tls.wrap_socket(self.sock, server_hostname=HOST)
             self.began = time.monotonic()
             self.sock.sendall(connect_packet(client_id, clean=clean))
             self.rest = b""

@@ -8,6 +8,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+pytestmark = pytest.mark.campaign
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -57,6 +61,21 @@ def test_brokers(tmp_path: Path) -> None:
         *("goals, of this run", "≤ 0.30"),
     ):
         assert row in text
+
+
+def test_fleet(tmp_path):
+    text, figures = bench(tmp_path, "fleet", "--only", "sqlite", "--scenarios", "tcp,wake")
+    (steady,) = figures.pop("steady tcp")["durable sqlite"]
+    assert 0 < steady["p50_ms"] <= steady["p99_ms"]
+    assert len(figures) == 6
+    assert all(found["durable sqlite"][0]["per_s"] > 0 for found in figures.values())
+    assert "wake tls" in text
+
+
+def test_soak(tmp_path):
+    _, figures = bench(tmp_path, "soak", "--stores", "lmdb")
+    last = figures["lmdb"][-1]
+    assert min(last["returns"], last["memory MB"], last["disk MB"]) > 0
 
 
 def test_resume(tmp_path: Path) -> None:

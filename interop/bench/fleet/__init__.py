@@ -1,0 +1,1 @@
+"""Load in the shape of a fleet: many persistent sessions, each with one message in flight."""

@@ -1,0 +1,107 @@
+"""``python -m interop.bench fleet``: each shape on fresh brokers in turn, over TCP and TLS."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from itertools import product
+from typing import Final, TypeAlias
+
+from interop.bench.brokers import Broker, Kind, fresh
+from interop.bench.client import Lost
+from interop.bench.comparing import is_chosen, tell
+from interop.bench.fleet.load import Fleet, raise_file_limit
+from interop.bench.fleet.shapes import SHAPES
+from interop.bench.table import median, number, table
+
+Figures: TypeAlias = dict[str, float]
+
+DEVICES: Final = 1000
+SECONDS: Final = 3.0
+_TITLES: Final = {
+    "per_s": "deliveries a second",
+    "cpu_us": "CPU a delivery, µs",
+    "p50_ms": "median latency, ms",
+    "p99_ms": "99th percentile, ms",
+    "client_kb": "memory a connection, kB",
+}
+
+
+def _saturate(broker: Broker, fleet: Fleet, shape: str, devices: int, seconds: float) -> Figures:
+    start = SHAPES[shape](fleet, devices)
+    cpu_s, began_s = broker.cpu_s(), time.monotonic()
+    start()
+    while fleet.is_running and time.monotonic() < began_s + seconds:
+        fleet.poll(0.05)
+    fleet.drain()
+    return {
+        "per_s": fleet.delivered / (time.monotonic() - began_s),
+        "cpu_us": (broker.cpu_s() - cpu_s) * 1e6 / fleet.delivered,
+    }
+
+
+def _steady(broker: Broker, fleet: Fleet, devices: int, seconds: float) -> Figures:
+    """Each device reports once a second to one backend, whether or not the broker keeps up."""
+    _, empty_bytes = broker.rss()
+    fleet.connect("backend", 1, "f/+/up")
+    publishers = fleet.connect("device", devices)
+    latencies_s: list[float] = []
+    fleet.on_message = lambda _, sent_s: latencies_s.append(time.monotonic() - sent_s)
+    cpu_s, began_s = broker.cpu_s(), time.monotonic()
+    while (elapsed_s := time.monotonic() - began_s) < seconds:
+        while fleet.published < elapsed_s * devices:
+            device = fleet.published % devices
+            publishers[device].publish(b"f/%d/up" % device)
+        fleet.poll(0.001)
+    fleet.drain()
+    percentiles_s = statistics.quantiles(latencies_s, n=100, method="inclusive")
+    return {
+        "cpu_us": (broker.cpu_s() - cpu_s) * 1e6 / fleet.delivered,
+        "p50_ms": percentiles_s[49] * 1e3,
+        "p99_ms": percentiles_s[98] * 1e3,
+        "client_kb": (broker.rss()[1] - empty_bytes) / devices / 1e3,
+    }
+
+
+def _measure(kind: Kind, shape: str, devices: int, seconds: float) -> Figures:
+    """Raises Lost if a message is missing or arrives twice, or a session is reset."""
+    with fresh(kind) as broker, closing(Fleet(broker.port, broker.tls)) as fleet:
+        if shape == "steady":
+            figures = _steady(broker, fleet, devices, seconds)
+        else:
+            figures = _saturate(broker, fleet, shape, devices, seconds)
+    if fleet.duplicates:
+        raise Lost(f"{kind.name}, {shape}: {fleet.duplicates} messages arrived twice")
+    return figures
+
+
+def run(
+    kinds: Sequence[Kind], chosen: Sequence[str], devices: int, seconds: float, repeat: int
+) -> tuple[list[str], dict[str, dict[str, list[Figures]]]]:
+    """Return tables of medians, and the figures by scenario and broker."""
+    raise_file_limit()
+    runs: dict[str, dict[str, list[Figures]]] = defaultdict(lambda: defaultdict(list))
+    for transport, shape in product(("tcp", "tls"), (*SHAPES, "steady")):
+        scenario = f"{shape} {transport}"
+        if not is_chosen(scenario, chosen):
+            continue
+        tell(scenario)
+        for _, kind in product(range(repeat), kinds):
+            figures = _measure(replace(kind, tls=transport == "tls"), shape, devices, seconds)
+            runs[scenario][kind.name].append(figures)
+
+    texts = [f"{devices:,} devices, {seconds:g} s a run, medians of {repeat}"]
+    for key, title in _TITLES.items():
+        rows = []
+        for scenario, by_broker in runs.items():
+            medians = [median(one.get(key) for one in found) for found in by_broker.values()]
+            if None not in medians:
+                rows.append([scenario, *map(number, medians)])
+        if rows:
+            texts.append(table([title, *(kind.name for kind in kinds)], rows))
+    texts.append("\n".join(f"{kind.name}: {kind.note}" for kind in kinds))
+    return texts, runs

@@ -1,0 +1,183 @@
+"""Thousands of MQTT 3.1.1 clients on one selector, cheap enough to measure a broker in C.
+
+Every packet has a Remaining Length of one byte, and every message QoS 1.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import selectors
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from struct import Struct
+from typing import Final
+
+from broker_ext.wire import DISCONNECT, PACKET_ID, PUBACK_HEAD, Connect, encode, publish_head
+from interop.bench.client import HOST, USER, Lost, subscribe_packet
+from interop.bench.packets import PACKET_IDS
+
+PAYLOAD_BYTES: Final = 64
+PATIENCE_S: Final = 90.0
+KEEP_ALIVE_S: Final = 3600
+CONNECTING_MAX: Final = 80
+"""Below the listen backlog of the brokers."""
+
+_STAMP: Final = Struct(">IId")
+"""A payload begins with its device, its number in the run, and the time at which it was sent."""
+_CONNACK, _PUBLISH, _PUBACK, _SUBACK = 2, 3, 4, 9
+
+
+class Client:
+    """One connection of a persistent session. answers_due: CONNACK, SUBACK and PUBACKs."""
+
+    def __init__(self, fleet: Fleet, client_id: str, topic_filter: str = "") -> None:
+        self._fleet = fleet
+        self._client_id = client_id
+        self._rest = b""
+        self._sent = 0
+        self.answers_due = 0
+        self._socket = fleet.dial()
+        fleet.selector.register(self._socket, selectors.EVENT_READ, self)
+        hello = encode(Connect(4, client_id.encode(), False, KEEP_ALIVE_S, username=USER))
+        if topic_filter:
+            self._ask(hello + subscribe_packet(topic_filter, 1), answers=2)
+        else:
+            self._ask(hello)
+
+    def _ask(self, data: bytes, answers: int = 1) -> None:
+        self.answers_due += answers
+        self._fleet.answers_due += answers
+        self._socket.sendall(data)
+
+    def publish(self, topic: bytes, device: int = 0, *, retain: bool = False) -> None:
+        fleet = self._fleet
+        self._sent += 1
+        fleet.published += 1
+        fleet.undelivered[fleet.published] = fleet.receivers
+        head = publish_head(0x33 if retain else 0x32, topic, 2 + PAYLOAD_BYTES)
+        stamp = _STAMP.pack(device, fleet.published, time.monotonic())
+        noise = os.urandom(PAYLOAD_BYTES - _STAMP.size)
+        self._ask(head + PACKET_ID[self._sent % PACKET_IDS + 1] + stamp + noise)
+
+    def read(self) -> None:
+        """Handle what has arrived, and acknowledge its messages. Raises Lost."""
+        try:
+            chunk = self._socket.recv(1 << 16)
+        except ssl.SSLWantReadError:  # a session ticket, or part of a record
+            return
+        if not chunk:
+            raise Lost(f"the broker closed {self._client_id}")
+        data, at = self._rest + chunk, 0
+        acknowledgements, stamps = [], []
+        was_waiting = self.answers_due
+        while at + 2 <= len(data) and (end := at + 2 + data[at + 1]) <= len(data):
+            if data[at] >> 4 == _PUBLISH:
+                payload = end - PAYLOAD_BYTES
+                acknowledgements.append(PUBACK_HEAD + data[payload - 2 : payload])
+                stamps.append(_STAMP.unpack_from(data, payload))
+            else:
+                self._answered(data[at:end])
+            at = end
+        self._rest = data[at:]
+        if acknowledgements:
+            self._socket.sendall(b"".join(acknowledgements))
+        for stamp in stamps:
+            self._fleet.arrived(*stamp)
+        if was_waiting and not self.answers_due:
+            self._fleet.on_answered(self)
+
+    def _answered(self, packet: bytes) -> None:
+        kind = packet[0] >> 4
+        if kind != _PUBACK and (kind, packet[-1]) not in ((_CONNACK, 0), (_SUBACK, 1)):
+            raise Lost(f"{self._client_id} was refused: {packet.hex()}")
+        if kind == _CONNACK:
+            if self._client_id in self._fleet.sessions and not packet[2]:
+                raise Lost(f"the session of {self._client_id} was reset")
+            self._fleet.sessions.add(self._client_id)
+        self.answers_due -= 1
+        self._fleet.answers_due -= 1
+
+    def leave(self) -> None:
+        self._socket.sendall(DISCONNECT)
+        self.close()
+
+    def close(self) -> None:
+        self._fleet.selector.unregister(self._socket)
+        self._socket.close()
+
+
+class Fleet:
+    """The clients of one run, and the account of their messages.
+
+    receivers: how many clients get each message. undelivered: message -> those still without it.
+    on_message: gets the device and the time of sending. on_answered: a client has all its answers.
+    """
+
+    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
+        self._port = port
+        self._tls = tls
+        self.selector = selectors.DefaultSelector()
+        self.sessions: set[str] = set()
+        self.receivers = 1
+        self.undelivered: dict[int, int] = {}
+        self.answers_due = self.published = self.delivered = self.duplicates = 0
+        self.is_running = True
+        self.on_message: Callable[[int, float], None] = lambda *_: None
+        self.on_answered: Callable[[Client], None] = lambda _: None
+
+    def dial(self) -> socket.socket:
+        connection = socket.create_connection((HOST, self._port), timeout=PATIENCE_S)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._tls is not None:
+            connection = self._tls.wrap_socket(connection, server_hostname=HOST)
+        connection.setblocking(False)
+        return connection
+
+    def connect(self, prefix: str, count: int, topic_filter: str = "") -> list[Client]:
+        """Connect clients and wait for their answers. ``{n}`` in the filter is their number."""
+        clients = []
+        for n in range(count):
+            clients.append(Client(self, f"{prefix}{n}", topic_filter.format(n=n)))
+            self.until(lambda: self.answers_due < CONNECTING_MAX)
+        self.until(lambda: not self.answers_due)
+        return clients
+
+    def arrived(self, device: int, number: int, sent_s: float) -> None:
+        waiting = self.undelivered.pop(number, 0)
+        if not waiting:
+            self.duplicates += 1
+            return
+        if waiting > 1:
+            self.undelivered[number] = waiting - 1
+        self.delivered += 1
+        self.on_message(device, sent_s)
+
+    def poll(self, timeout_s: float) -> None:
+        for key, _ in self.selector.select(timeout_s):
+            key.data.read()
+
+    def until(self, is_done: Callable[[], bool]) -> None:
+        end_s = time.monotonic() + PATIENCE_S
+        while not is_done():
+            if time.monotonic() > end_s:
+                raise Lost(f"{len(self.undelivered)} messages, {self.answers_due} answers missing")
+            self.poll(0.05)
+
+    def drain(self) -> None:
+        """Stop publishing, and wait until everything has arrived. Raises Lost."""
+        self.is_running = False
+        self.until(lambda: not self.undelivered and not self.answers_due)
+
+    def close(self) -> None:
+        for key in list(self.selector.get_map().values()):
+            key.data.close()
+        self.selector.close()
+
+
+def raise_file_limit() -> None:
+    """Allow as many sockets as the system does, here and in the brokers that are started."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
