@@ -145,6 +145,15 @@ def test_docs_names_the_pages_when_there_is_no_such_page() -> None:
     assert "there is no page 'client'; there are configuration, " in result.output
 
 
+def test_docs_prints_every_example_that_the_manual_links():
+    manual = "\n".join(page for name, page in DOCS.items() if name != "README.md")
+    linked = {ROOT / path for path in re.findall(r"\]\(\.\./\.\./(interop/[^)#]+)", manual)}
+    files = [path for path in linked if not path.is_dir()]
+    assert files
+    for path in files:
+        assert CliRunner().invoke(app, ["docs", path.name]).output == path.read_text()
+
+
 def anchors(page: str) -> set[str]:
     heads = re.findall(r"^#+ (.*)$", page, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", head).lower().replace(" ", "-") for head in heads}

@@ -206,7 +206,12 @@ def demo(
 
 @app.command()
 def docs(
-    page: Annotated[str | None, typer.Argument(metavar="PAGE", help="Name of a page.")] = None,
+    page: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="PAGE", help="A page, or a file that it links, such as secure.yaml."
+        ),
+    ] = None,
 ) -> None:
     """Print a page of the manual. Without PAGE, list the pages."""
     from broker_ext.cli import manual  # noqa: PLC0415 - not for `--help`

@@ -1,14 +1,16 @@
-"""`docs`: the pages of the manual, which the package ships as Markdown files."""
+"""`docs`: the pages of the manual, and the example files that they link."""
 
 from __future__ import annotations
 
 import sys
-from importlib.resources import files
+from pathlib import Path
 from typing import Final
 
 import typer
 
 from broker_ext.admin.errors import CannotOperate
+
+_DOCS: Final = Path(__file__).parents[1] / "docs"
 
 PAGES: Final = (
     "configuration",
@@ -28,13 +30,14 @@ PAGES: Final = (
 
 
 def show(name: str | None) -> None:
-    """Print a page; without a name, what pages there are. Raises CannotOperate."""
+    """Print a page or an example; without a name, what pages there are. Raises CannotOperate."""
     if name is None:
         for page in PAGES:
             typer.echo(f"{page:15}{_summary(_read(page))}")
         return
     if name not in PAGES:
-        raise CannotOperate(f"there is no page {name!r}; there are {', '.join(PAGES)}")
+        typer.echo(_example(name), nl=False)
+        return
     text = _read(name)
     if not sys.stdout.isatty():
         typer.echo(text, nl=False)
@@ -46,7 +49,20 @@ def show(name: str | None) -> None:
 
 
 def _read(page: str) -> str:
-    return (files("broker_ext") / "docs" / f"{page}.md").read_text(encoding="utf-8")
+    return (_DOCS / f"{page}.md").read_text(encoding="utf-8")
+
+
+def _example(name: str) -> str:
+    """A wheel has the examples beside the pages, a checkout in ``interop``."""
+    root = _DOCS if (_DOCS / "examples").is_dir() else _DOCS.parents[1] / "interop"
+    found = sorted([*root.glob("examples/*"), *root.glob("deploy/*")])
+    examples = {path.name: path for path in found if path.is_file()}
+    if name not in examples:
+        raise CannotOperate(
+            f"there is no page {name!r}; there are {', '.join(PAGES)}, "
+            f"and the examples {', '.join(examples)}"
+        )
+    return examples[name].read_text(encoding="utf-8")
 
 
 def _summary(text: str) -> str:
