@@ -47,9 +47,20 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
     option = config.option
     if getattr(option, "numprocesses", 0) is not None or "PYTEST_XDIST_WORKER" in os.environ:
         return  # chosen by hand, or one of the workers
-    if not option.usepdb and not any(".py" in argument for argument in config.args):
+    if not option.usepdb and not _names_files(config):
         option.numprocesses = min(os.cpu_count() or 1, WORKERS_MAX)
         option.dist = "worksteal"
+
+
+def pytest_configure(config):
+    """Leave the campaigns out of a run of whole folders, unless the command line selects tests."""
+    option = config.option
+    if not (option.markexpr or option.keyword or option.long or _names_files(config)):
+        option.markexpr = "not campaign"
+
+
+def _names_files(config):
+    return any(".py" in argument for argument in config.args)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
