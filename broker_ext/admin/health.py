@@ -78,29 +78,31 @@ class Health:
         """Sessions lose messages when the history reaches its cap."""
         log, bytes_max = await self._broker.store.log(), self._broker.bytes_max
         if not bytes_max:
-            return Check("sessions", "ok", "the history has no cap")
+            return Check("sessions", "ok", "the history has no size limit")
         share = log.bytes / bytes_max
         if share < HISTORY_SHARE_MAX:
             return Check("sessions", "ok", f"the history takes {share:.0%} of max_bytes")
-        reason = (
-            f"the history takes {share:.0%} of max_bytes: the sessions that hold most start anew"
-        )
+        reason = f"the history takes {share:.0%} of max_bytes: the largest backlogs are at risk"
         return Check("sessions", "warning", reason)
 
     def _sinks(self) -> Check:
         sinks = self._broker.sinks.sinks
         failing = [one.name for one in sinks if one.dispatcher.pauses.is_failing]
         if failing:
-            return Check("sinks", "warning", f"they cannot deliver: {', '.join(failing)}")
-        return Check("sinks", "ok", "each one delivers" if sinks else "there are none")
+            return Check("sinks", "warning", f"cannot deliver: {', '.join(failing)}")
+        return Check("sinks", "ok", "all are delivering" if sinks else "none configured")
 
 
 def _cluster(cluster: Cluster) -> Check:
     """A standby passes its clients on, so it serves them while there is an owner."""
     nodes = cluster.nodes()
     owner = owner_of(nodes)
+    if owner != cluster.name and cluster.trouble:
+        return Check("cluster", "failing", cluster.trouble)
     if not owner:
         return Check("cluster", "failing", "no node owns the sessions")
+    if differing := [one.node for one in nodes if one.differences]:
+        return Check("cluster", "warning", f"options differ on {', '.join(differing)}")
     if owner != cluster.name:
         (own,) = (one for one in nodes if one.node == cluster.name)
         reason = f"standby, {own.behind} records behind; node {owner} owns the sessions"

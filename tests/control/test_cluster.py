@@ -70,6 +70,20 @@ async def test_a_standby_answers_for_itself_only(broker: Broker, tmp_path: Path)
         )
 
 
+async def test_health_reports_differing_options_and_a_standby_in_trouble(broker, tmp_path):
+    cluster = broker.hub.cluster = FakeCluster(OWNER, STANDBY._replace(differences=("max_age",)))
+    cluster.name, broker.hub.is_loaded = "site-2", False
+    async with site_of(broker, tmp_path) as operator:
+        for trouble, status, state, reason in (
+            ("", 200, "warning", "options differ on site-2"),
+            ("no link to the owner", 503, "failing", "no link to the owner"),
+        ):
+            cluster.trouble = trouble
+            found, answer = await operator.ask("GET", "/health/ready")
+            assert found == status
+            assert {"name": "cluster", "state": state, "reason": reason} in answer["checks"]
+
+
 async def test_an_owner_that_cannot_write_is_not_ready(broker: Broker, tmp_path: Path) -> None:
     cluster = broker.hub.cluster = FakeCluster()
     async with site_of(broker, tmp_path) as operator:
