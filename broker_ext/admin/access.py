@@ -36,16 +36,16 @@ class Access:
             and headers.get("Sec-Fetch-Dest") != "document"
         )
         if is_embedded or (origin is not None and _host_of(origin) != host.lower()):
-            raise Refused(403, "a page of another origin may not ask")
+            raise Refused(403, "cross-origin requests are not allowed")
         kind, _, given = headers.get("Authorization", "").partition(" ")
         if kind.lower() == "bearer":
             if compare_digest(given.strip().encode(errors="replace"), self.token.encode()):
                 return Caller(address, may_write=True)
-            raise Refused(401, "that is not the token")
+            raise Refused(401, "wrong admin token")
         if not self.is_open:
-            raise Refused(401, "this needs the token")
+            raise Refused(401, "the admin token is required")
         if not _is_plain(host):
-            raise Refused(403, "ask for this site by its address, or as localhost")
+            raise Refused(403, "without the token, Host must be an IP address or localhost")
         return Caller(address, may_write=False)
 
 

@@ -35,13 +35,13 @@ COUNTERS: Final = {
     "delivered": "Messages that were sent to clients for the first time.",
     "redelivered": "Messages that were sent to clients again.",
     "settled": "Messages that clients acknowledged.",
-    "queued_qos0": "Messages of QoS 0 that were kept for clients that were away.",
+    "queued_qos0": "QoS 0 messages that were queued for offline clients.",
     "feeds": "Subscriptions that read from a position of the client's own.",
-    "feeds_refused": "Such subscriptions that were refused.",
-    "resumed": "Sessions that continued where they were.",
-    "rebound": "Sessions that continued unchecked in another generation of the database.",
+    "feeds_refused": "Subscriptions with a position that were refused.",
+    "resumed": "Sessions that resumed.",
+    "rebound": "Sessions that resumed unchecked in another generation of the database.",
     "verified": "Sessions that read up to the end of the history.",
-    "expired": "Sessions that were deleted because their client stayed away.",
+    "expired": "Sessions that expired.",
     "gaps": "Gaps in the history that sessions skipped.",
     "fenced": "Writes refused because another connection owns the session.",
     "claims_not_held": "Writes refused because another claim has the delivery.",
@@ -52,7 +52,7 @@ COUNTERS: Final = {
 """Count of ``Figures`` -> what it is."""
 
 LABELLED: Final = {
-    ("dropped", "reason", "Messages that were not delivered to a client."): {
+    ("dropped", "reason", "Accepted messages that did not reach a subscriber."): {
         reason.value: reason.name.lower() for reason in Drop
     },
     ("refused", "reason", "Messages that were not taken from a publisher, or not retained."): {
@@ -117,9 +117,7 @@ def _counters(broker: Broker) -> Iterator[Metric]:
         for figure, reason in reasons.items():
             family.add_metric([reason], getattr(figures, figure))
         yield family
-    resets = CounterMetricFamily(
-        _named("resets"), "Sessions that lost their place and started anew.", labels=["reason"]
-    )
+    resets = CounterMetricFamily(_named("resets"), "Sessions that were reset.", labels=["reason"])
     for reason, times in (dict.fromkeys(RESETS, 0) | figures.resets).items():
         resets.add_metric([reason], times)
     yield resets
@@ -137,8 +135,8 @@ def _holders(urgent: Mapping[bytes, Holding]) -> list[Metric]:
             _named(name), f"{meaning}, for the most urgent ones.", labels=["client_id"]
         )
         for name, meaning in (
-            ("session_waiting_messages", "Messages that wait for a session"),
-            ("session_held_bytes", "History that is kept for a session"),
+            ("session_waiting_messages", "Messages queued for a session"),
+            ("session_held_bytes", "Bytes queued for a session"),
         )
     )
     for client_id, holding in islice(urgent.items(), HOLDERS_MAX):
@@ -150,7 +148,7 @@ def _holders(urgent: Mapping[bytes, Holding]) -> list[Metric]:
 def _gauges(broker: Broker, log: LogState) -> Iterator[Metric]:
     for name, meaning, value in (
         ("connections_open", "Network connections.", len(broker.reception.connections)),
-        ("sessions_connected", "Sessions whose client is there.", len(broker.registry.owners)),
+        ("sessions_connected", "Connected sessions.", len(broker.registry.owners)),
         ("history_bytes", "Size of the history.", log.bytes),
         ("history_max_bytes", "Size that the history may have; 0 = any.", broker.bytes_max),
         ("history_messages", "Messages in the history.", log.messages),
@@ -161,7 +159,11 @@ def _gauges(broker: Broker, log: LogState) -> Iterator[Metric]:
             "1 while the store writes, else 0.",
             broker.is_writing,
         ),
-        ("store_waiting_bytes", "What waits for the disk.", broker.committer.waiting_bytes),
+        (
+            "store_waiting_bytes",
+            "Bytes that are not committed yet.",
+            broker.committer.waiting_bytes,
+        ),
     ):
         yield GaugeMetricFamily(_named(name), meaning, value=value)
 

@@ -96,7 +96,7 @@ class Operations:
                 return error(421, _where_to_ask(self.broker))
             given = read_arguments(self._arguments[name], body)
             if not caller.may_write and (name in WRITES or given.get("payload")):
-                return error(401, "this needs the token")
+                return error(401, "the admin token is required")
         except Refused as refusal:
             return error(refusal.code, str(refusal))
         status, answer = await self._carry_out(name, operation, given)

@@ -44,16 +44,16 @@ server [MQTT-3.1.2-8]."""
 FORGOTTEN_MAX: Final = 100
 """Records that are looked at in one request, and sessions deleted at the same time."""
 
-GONE: Final = Words(b"its session is gone")
+GONE: Final = Words(b"the session was deleted")
 LOST: Final = {
-    "409": "the database is another one",
-    "410": "messages that waited for it were deleted",
+    "409": "the database generation changed",
+    "410": "queued messages were deleted",
 }
 OUTLOOK: Final = {
-    Verdict.RESUME: "it continues where it was",
-    Verdict.REBIND: "it continues unchecked",
-    Verdict.SKIP: "it continues behind a gap",
-    Verdict.RESET: "it starts anew",
+    Verdict.RESUME: "resumes",
+    Verdict.REBIND: "resumes unchecked",
+    Verdict.SKIP: "resumes after a gap",
+    Verdict.RESET: "is reset",
 }
 
 
@@ -211,7 +211,7 @@ async def _forgotten(place: Place, client_ids: list[bytes]) -> int:
     try:
         return sum(await asyncio.gather(*map(place.forget, client_ids)))
     except GaveUpError:
-        raise Refused(409, "a session is not free in time; try again") from None
+        raise Refused(409, "a session is busy connecting; try again") from None
 
 
 def _is_session(broker: Broker, record: Consumer) -> bool:

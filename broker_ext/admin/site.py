@@ -14,6 +14,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
+from broker_ext.access.files import read_text
 from broker_ext.admin.access import Access
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import Operations
@@ -161,10 +162,7 @@ def _token(file: Path) -> str:
 
 
 def _read_token(file: Path) -> str:
-    try:
-        token = file.read_text("utf-8-sig").strip()
-    except UnicodeDecodeError:
-        raise ValueError(f"{file} is not UTF-8") from None
+    token = read_text(file).strip()
     if len(token) < TOKEN_CHARACTERS_MIN:
         raise ValueError(f"{file} has no token of at least {TOKEN_CHARACTERS_MIN} characters")
     if not token.isprintable():

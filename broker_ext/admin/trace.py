@@ -52,7 +52,7 @@ class _Traced(NamedTuple):
     def ahead(self, position: str) -> _Fate:
         """Of a consumer that has not come to it."""
         if self.message is None:
-            return _Fate("lost", f"{position}, and the history does not have it any more")
+            return _Fate("lost", f"{position}, and the message was deleted")
         if self.given_up:
             return _Fate(self.given_up, f"{position}, and it is not delivered any more")
         return _Fate("waits", position)
@@ -60,9 +60,9 @@ class _Traced(NamedTuple):
     def passed(self, position: str) -> _Fate:
         """Of a consumer that is past it."""
         if self.is_sure:
-            why = f"{position}; it is not under way, and there is no dead letter"
+            why = f"{position}; it is neither in flight nor a dead letter"
             return _Fate("delivered", why)
-        return _Fate("delivered or given up", f"{position}, and it may have been given up")
+        return _Fate("delivered or given up", f"{position}, and the message may have been dropped")
 
 
 async def trace(
@@ -79,7 +79,7 @@ async def trace(
         reason = f"the history does not have message {offset} any more; name its topic, too"
         raise Refused(410, reason)
     if message is not None and name not in {b"", message.topic}:
-        raise Refused(404, f"message {offset} is of another topic")
+        raise Refused(404, f"message {offset} has a different topic")
     given_up = None if message is None else await _given_up(broker, message)
     traced = _Traced(
         offset,
@@ -213,7 +213,7 @@ async def _subscribers(
             if not since or holder.client_id == HISTORY_CLIENT_ID:
                 continue
             if traced.offset <= min(since):
-                why = f"it subscribed behind message {min(since)}"
+                why = f"it subscribed after message {min(since)}"
                 fate = _Fate("not subscribed then", why)
             else:
                 fate = await _fate(broker.store, traced, holder)
@@ -244,7 +244,7 @@ async def _fate(store: Store, traced: _Traced, holder: Holder) -> _Fate:
     if client_id in traced.letters:
         return _Fate("dead letter", "see `outbox dead-letters`")
     if offset in holder.under_way:
-        return _Fate("under way", "it was claimed, and is not acknowledged")
+        return _Fate("under way", "not acknowledged yet")
     position = holder.after
     is_own = traced.message is not None and traced.message.origin == client_id
     if is_own or (offset > position and holder.under_way):

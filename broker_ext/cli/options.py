@@ -19,14 +19,14 @@ DEFAULT_DATA = Path("amqtt-durable-data")
 
 DataOption = Annotated[Path, typer.Option("--data", help="Data directory.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-LimitOption = Annotated[int, typer.Option(min=1, help="How many at most.")]
+LimitOption = Annotated[int, typer.Option(min=1, help="Maximum number of rows.")]
 KeyFileOption = Annotated[
     Path | None,
-    typer.Option(help="Keys of a sealed store, in a file (see `keygen`).", show_default=False),
+    typer.Option(help="Key file of an encrypted store (see `keygen`).", show_default=False),
 ]
 KeyEnvOption = Annotated[
     str | None,
-    typer.Option(metavar="NAME", help="Its keys, in an environment variable.", show_default=False),
+    typer.Option(metavar="NAME", help="Environment variable with the keys.", show_default=False),
 ]
 
 
@@ -36,7 +36,7 @@ def duration(text: str) -> int:
 
     seconds = amount(text, "Seconds")
     if seconds is None:
-        raise typer.BadParameter(f"{text!r} is no time such as 90d or 12h")
+        raise typer.BadParameter(f"{text!r} is not a time such as 90d or 12h")
     return int(seconds * 1000)
 
 
@@ -53,7 +53,7 @@ def moment(text: str) -> int:
     try:
         when = datetime.fromisoformat(text)
     except ValueError:
-        reason = f"{text!r} is no time such as 2026-05-17T08:30, or 2h for two hours ago"
+        reason = f"{text!r} is not a time such as 2026-05-17T08:30, or 2h for two hours ago"
         raise typer.BadParameter(reason) from None
     return int((when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp() * 1000)
 

@@ -38,11 +38,11 @@ LETTERS: Final[Columns] = {
     "id": lambda one: str(one["id"]),
     "queue": lambda one: readable(one["queue"]),
     "client id": lambda one: readable(one["destination"]) or "-",
-    "died": lambda one: date(one["ended_ms"]),
+    "failed at": lambda one: date(one["ended_ms"]),
     "topic": lambda one: readable(one.get("topic", "-")),
     "attempts": lambda one: str(one["attempts"]),
     "failure": lambda one: one["failure"],
-    "what was said": lambda one: readable(one["said"]) or "-",
+    "response": lambda one: readable(one["said"]) or "-",
 }
 AUDIT: Final[Columns] = {
     "number": lambda one: str(one["number"]),
@@ -56,13 +56,13 @@ AUDIT: Final[Columns] = {
 
 @app.callback()
 def _outbox() -> None:
-    """What sinks have to send, and dead letters.
+    """Inspect webhook and bridge queues, and dead letters.
 
-    The broker answers or, if none runs, the store. Then a sealed store needs its keys.
+    Works with or without a running broker. Without one, an encrypted store needs its keys.
     """
 
 
-QueueOption = Annotated[str | None, typer.Option("--queue", help="Of this sink only.")]
+QueueOption = Annotated[str | None, typer.Option("--queue", help="Only this sink or queue.")]
 
 
 @app.command()
@@ -70,7 +70,7 @@ QueueOption = Annotated[str | None, typer.Option("--queue", help="Of this sink o
 def backlog(
     place: BrokerOrStore, as_json: JsonOption = False, _unmask: UnmaskOption = False
 ) -> None:
-    """Count messages by state, and how long the oldest has been due."""
+    """Show the backlog of each webhook, bridge and queue."""
     _print(place.ask("outbox_backlog"), QUEUES, as_json=as_json)
 
 
@@ -83,7 +83,7 @@ def dead_letters(
     as_json: JsonOption = False,
     _unmask: UnmaskOption = False,
 ) -> None:
-    """List messages that are not tried again."""
+    """List messages that will not be retried."""
     _print(list(islice(_letters(place, queue), limit)), LETTERS, as_json=as_json)
 
 
@@ -92,11 +92,13 @@ def dead_letters(
 def show(
     place: BrokerOrStore,
     message_id: Annotated[int, typer.Argument(metavar="ID", min=1)],
-    payload: Annotated[bool, typer.Option("--payload", help="Its payload, too: base64.")] = False,
+    payload: Annotated[
+        bool, typer.Option("--payload", help="Include the payload, in base64.")
+    ] = False,
     as_json: JsonOption = False,
     _unmask: UnmaskOption = False,
 ) -> None:
-    """Tell everything about one message."""
+    """Show one message."""
     found = place.ask("outbox_show", message_id=message_id, payload=payload)
     if as_json:
         print_json(found)
@@ -119,9 +121,9 @@ def reissue(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Have dead letters sent again, each as a fresh message.
+    """Send dead letters again, each as a new message.
 
-    The audit has who asked. Exits with 1 if one of them was refused.
+    Recorded in the audit. Exits with 1 if any is refused.
     """
     if bool(ids) == (all_of is not None):
         raise typer.BadParameter("name the messages, or a sink with --all")
@@ -151,9 +153,9 @@ def reissue(
 @app.command()
 @at_broker_or_store
 def drop(place: BrokerOrStore, ids: Annotated[list[int], typer.Argument(metavar="ID")]) -> None:
-    """Delete dead letters, one by one.
+    """Delete dead letters.
 
-    The audit has who asked. Exits with 1 if one of them is no dead letter.
+    Recorded in the audit. Exits with 1 if an ID is not a dead letter.
     """
     actor, is_done = _actor(), True
     for message_id in ids:
@@ -190,7 +192,7 @@ def purge(
     dead_days: DaysOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete messages that ended long ago."""
+    """Delete old finished messages and dead letters."""
     done = kept_ms("--done", done, done_days, default_days=30)
     dead = kept_ms("--dead", dead, dead_days, default_days=90)
     if queue is not None:
@@ -210,7 +212,7 @@ def purge(
 @app.command()
 @at_broker_or_store
 def audit(place: BrokerOrStore, as_json: JsonOption = False) -> None:
-    """List who had which dead letter reissued."""
+    """List who reissued or deleted which dead letter."""
     page = place.ask("outbox_audit", limit=PAGE)
     found: list[dict[str, Any]] = page["records"]
     while page["next"]:

@@ -23,7 +23,7 @@ from broker_ext.cli.printing import (
 
 app = typer.Typer()
 
-GROUP: Final = ("group", "kind", "connected", "stored", "lag", "waiting", "under way")
+GROUP: Final = ("group", "kind", "connected", "stored", "lag", "waiting", "in flight")
 RETAINED: Final = ("topic", "QoS", "bytes", "from", "expires")
 EVERY: Final = 1 << 60
 
@@ -31,15 +31,10 @@ EVERY: Final = 1 << 60
 @app.command()
 def top(
     data: DataOption = DEFAULT_DATA,
-    once: Annotated[bool, typer.Option("--once", help="Print it once, and end.")] = False,
-    every: Annotated[
-        float, typer.Option(min=0.5, metavar="SECONDS", help="How often it is brought up to date.")
-    ] = 2,
+    once: Annotated[bool, typer.Option("--once", help="Print once and exit.")] = False,
+    every: Annotated[float, typer.Option(min=0.5, metavar="SECONDS", help="Refresh interval.")] = 2,
 ) -> None:
-    """Watch what is stored, what flows, and who waits.
-
-    It goes on until Ctrl-C.
-    """
+    """Watch traffic, backlogs and losses, until Ctrl-C."""
     from broker_ext.cli import top as live  # noqa: PLC0415 - rich is for this only
 
     with contextlib.suppress(KeyboardInterrupt):
@@ -48,10 +43,7 @@ def top(
 
 @app.command()
 def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None:
-    """Tell how much history is kept, and who will lose messages.
-
-    The cap takes history from the sessions that hold most.
-    """
+    """Show the size of the history, and who lost or may lose messages."""
     found, losses = call(data, "history"), call(data, "losses")
     if as_json:
         print_json({**found, "losses": losses})
@@ -92,14 +84,14 @@ def _retained(one: dict[str, Any]) -> tuple[str, ...]:
 def events(
     client_id: Annotated[str, typer.Argument(metavar="[CLIENT_ID]", show_default=False)] = "",
     data: DataOption = DEFAULT_DATA,
-    kind: Annotated[str, typer.Option(help="Of this kind only, such as reset.")] = "",
-    follow: Annotated[bool, typer.Option("--follow", help="Go on with what happens now.")] = False,
+    kind: Annotated[str, typer.Option(help="Only this kind, such as reset.")] = "",
+    follow: Annotated[bool, typer.Option("--follow", help="Keep printing new events.")] = False,
     limit: LimitOption = 100,
     as_json: JsonOption = False,
 ) -> None:
-    """Tell who connected, who left and why, and who was refused.
+    """List connects, disconnects, refusals, resets and other events.
 
-    The broker keeps the newest 10,000 events. With --json each is a line.
+    With --json, prints one object per line.
     """
     which: dict[str, Any] = {"client_id": client_id, "kind": kind, "limit": limit}
     wait_s = int(ANSWER_S) if follow else 0
@@ -117,25 +109,25 @@ def events(
 def groups(
     data: DataOption = DEFAULT_DATA, limit: LimitOption = 1000, as_json: JsonOption = False
 ) -> None:
-    """List the groups of shared subscriptions of a running broker.
+    """List shared subscriptions.
 
-    connected, stored: members that are connected, and whose session is stored; lag: entries of the
-    history behind its cursor; waiting: messages that nobody has room for; under way: with members.
+    connected, stored: members that are online, and that have a persistent session. lag: offsets
+    behind the newest message. waiting: not assigned to a member yet.
     """
     listing(data, "groups", GROUP, _group, limit=limit, as_json=as_json)
 
 
 def _group(row: dict[str, Any]) -> tuple[str, ...]:
     names = ("members", "durable_members", "lag", "waiting", "under_way")
-    kind = "durable" if row["durable"] else "transient"
+    kind = "persistent" if row["durable"] else "clean"
     return (readable(row["name"]), kind, *(str(row[name]) for name in names))
 
 
 @app.command()
 def figures(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None:
-    """Print what a running broker has counted since its start.
+    """Print the broker's counters since its start.
 
-    writing: False while the store cannot write; waiting_bytes: what waits for the disk.
+    writing: False while the store cannot write. waiting_bytes: not committed yet.
     """
     found = call(data, "figures")
     if as_json:

@@ -49,9 +49,9 @@ def history_line(found: dict[str, Any], losses: dict[str, Any]) -> str:
     told = [f"history {size(found['bytes'])}{allowed}", f"{found['messages']:,} messages"]
     if found["full_ms"]:
         left_ms = max(found["full_ms"] - time.time() * 1000, 0)
-        told.append(f"full in {lasting(left_ms)} if it grows as in the last hour")
+        told.append(f"full in {lasting(left_ms)} at the last hour's rate")
     if losses["largest"]:
-        told.append(f"held by {readable(losses['largest'])}")
+        told.append(f"largest backlog: {readable(losses['largest'])}")
     if not found["writing"]:
         told.append("THE STORE CANNOT WRITE")
     return ", ".join(told)

@@ -25,7 +25,7 @@ from broker_ext.cli.printing import (
 
 app = typer.Typer()
 
-COLUMNS: Final = ("client id", "state", "for", "waits", "oldest", "holds", "if it came now")
+COLUMNS: Final = ("client id", "state", "for", "backlog", "oldest", "size", "on reconnect")
 MOST: Final = 10_000
 """What a broker counts for a session."""
 
@@ -40,9 +40,9 @@ def sessions(
     as_json: JsonOption = False,
     _unmask: UnmaskOption = False,
 ) -> None:
-    """List sessions, and what waits for each.
+    """List sessions and their backlogs, the most urgent first.
 
-    waits: messages that match and that it has not acknowledged; holds: bytes of them.
+    backlog: queued and in-flight messages. size: bytes of those that are queued.
     """
     limit = limit or (1000 if as_json else 100)
     listing(data, "sessions", COLUMNS, columns, limit=limit, as_json=as_json)
@@ -50,15 +50,15 @@ def sessions(
 
 def columns(row: dict[str, Any]) -> tuple[str, ...]:
     """A session in one line."""
-    state = "connected" if row["connected"] else "away"
+    state = "connected" if row["connected"] else "offline"
     head = readable(row["client_id"]), state, ago(row["since_ms"])
     if row["kind"] == "transient":
-        return (*head, "-", "-", "-", "it starts anew: transient")
+        return (*head, "-", "-", "-", "clean session")
     waits = f"{MOST:,} or more" if row["waits"] == MOST else f"{row['waits']:,}"
     holds = size(row["holds"]) if row["holds"] else "-"
     outlook = row["now"]["text"]
     if row["loses_ms"]:
-        outlook += f"; it loses messages in {lasting(row['loses_ms'] - time.time() * 1000)}"
+        outlook += f"; loses messages in {lasting(row['loses_ms'] - time.time() * 1000)}"
     return (*head, waits, ago(row["oldest_ms"]), holds, outlook)
 
 
@@ -68,10 +68,7 @@ def session(
     data: DataOption = DEFAULT_DATA,
     as_json: JsonOption = False,
 ) -> None:
-    """Tell everything about one session.
-
-    Its subscriptions, what waits by topic, deliveries under way, and its events.
-    """
+    """Show a session: subscriptions, backlog, in-flight messages and events."""
     found = call(data, "session", client_id=client_id)
     if as_json:
         print_json(found)
@@ -91,11 +88,11 @@ def _print_details(found: dict[str, Any]) -> None:
     for one in found["subscriptions"]:
         typer.echo(f"  {readable(one['filter'])} (QoS {one['qos']})")
     if found["topics"]:
-        typer.echo("\nwaits")
+        typer.echo("\nqueued")
         for one in found["topics"]:
             typer.echo(f"  {one['waits']:>6,}  {readable(one['topic'])}")
     if found["under_way"]:
-        typer.echo(f"\nunder way: {found['under_way_count']}")
+        typer.echo(f"\nin flight: {found['under_way_count']}")
         heads = "offset", "topic", "packet id", "QoS", "state", "attempts"
         names = "offset", "topic", "packet_id", "qos", "state", "attempts"
         rows(heads, [[readable(str(one[name])) for name in names] for one in found["under_way"]])
@@ -106,9 +103,9 @@ def kick(
     client_id: Annotated[str, typer.Argument(metavar="CLIENT_ID")],
     data: DataOption = DEFAULT_DATA,
 ) -> None:
-    """Close a client's connection. Its session is kept, and it may come back at once.
+    """Disconnect a client. A persistent session is kept.
 
-    Exits with 1 if it is not connected.
+    Exits with 1 if the client is not connected.
     """
     if not call(data, "kick", client_id=client_id)["kicked"]:
         typer.echo("it is not connected")
@@ -129,14 +126,14 @@ def forget(
         typer.Option(
             parser=duration,
             metavar="TIME",
-            help="Those whose client stayed away for longer: 90d, 12h.",
+            help="Sessions offline for longer than this: 90d, 12h.",
         ),
     ] = None,
 ) -> None:
-    """Delete a session with what waits for it, and free its client id.
+    """Delete sessions with their backlogs, and free their client ids.
 
-    A client that is connected is cut off, and its will is published. Retained messages stay. The
-    broker does it or, where none runs, this command. Exits with 1 if there is no such session.
+    A connected client is disconnected, and its will is published. Retained messages stay. Works
+    with or without a running broker. Exits with 1 if no session matches.
     """
     if (client_id is None) == (user is None and older_than is None):
         raise typer.BadParameter("name a client id, or choose sessions by --user and --older-than")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -12,6 +12,9 @@ from broker_ext.cli.printing import date, print_json, readable, rows
 
 app = typer.Typer()
 
+LABELS: Final = {"waits": "queued", "under way": "in flight"}
+"""Outcomes that are printed differently from their names in JSON."""
+
 
 @app.command()
 def trace(
@@ -20,17 +23,19 @@ def trace(
     at: Annotated[
         int | None,
         typer.Option(
-            parser=moment, metavar="TIME", help="The newest one then: 2026-05-17T08:30, or 2h ago."
+            parser=moment,
+            metavar="TIME",
+            help="The newest at that time: 2026-05-17T08:30, or 2h (ago).",
         ),
     ] = None,
     data: DataOption = DEFAULT_DATA,
     limit: LimitOption = 100,
     as_json: JsonOption = False,
 ) -> None:
-    """Tell where a message went.
+    """Show what became of a message for each persistent subscriber.
 
-    It is the newest of a topic, or the one at OFFSET, which is enough while the history has it. For
-    each durable subscriber: what became of the message, and what proves it.
+    Takes the newest message of TOPIC, or the one at OFFSET. OFFSET alone is enough while the
+    message is stored.
     """
     topic, offset = ("", int(what)) if what.isdecimal() and not offset else (what, offset)
     found = call(data, "trace", topic=topic, offset=offset, at_ms=at or 0, limit=limit)
@@ -40,11 +45,16 @@ def trace(
     message = found["message"]
     stored = f", stored {date(message['stored_ms'])}" if "stored_ms" in message else ", deleted"
     typer.echo(f"message {message['offset']} of {readable(message['topic'])}{stored}")
-    counts = [f"{count:,} {outcome}" for outcome, count in found["counts"].items()]
-    typer.echo(f"{', '.join(counts) or 'no durable session has subscribed to it'}\n")
+    counts = [
+        f"{count:,} {LABELS.get(outcome, outcome)}" for outcome, count in found["counts"].items()
+    ]
+    typer.echo(f"{', '.join(counts) or 'no persistent subscriber on record'}\n")
     rows(
         ("subscriber", "outcome", "why"),
-        [(readable(r["client_id"]), r["outcome"], r["why"]) for r in found["subscribers"]],
+        [
+            (readable(r["client_id"]), LABELS.get(r["outcome"], r["outcome"]), r["why"])
+            for r in found["subscribers"]
+        ],
     )
     if found["more"]:
         typer.echo(f"and more; `--limit` is {limit}")

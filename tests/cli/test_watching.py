@@ -28,7 +28,7 @@ def test_sessions_are_listed_and_kicked(tmp_path: Path, store: str) -> None:
     data = ("--data", str(tmp_path / "data"))
     with serving(*data, "--bind", "127.0.0.1:0", "--store", store) as broker:
         heads = " ".join(run("sessions", *data).out.split())
-        assert heads == "client id state for waits oldest holds if it came now"
+        assert heads == "client id state for backlog oldest size on reconnect"
         with broker.connect() as client:
             connected(client)
             ended = run("sessions", *data)
@@ -79,8 +79,8 @@ def test_groups_are_listed(tmp_path: Path) -> None:
         client.sendall(b"\x82\x0f\x00\x01\x00\x0a$share/g/t\x01")
         assert client.recv(5) == b"\x90\x03\x00\x01\x01"
         heads, row = run("groups", *data).out.splitlines()
-        assert " ".join(heads.split()) == "group kind connected stored lag waiting under way"
-        assert row.split() == ["$share/g/t", "durable", "1", "1", "0", "0", "0"]
+        assert " ".join(heads.split()) == "group kind connected stored lag waiting in flight"
+        assert row.split() == ["$share/g/t", "persistent", "1", "1", "0", "0", "0"]
         told = json.loads(run("groups", *data, "--json").out)
         assert ([g["name"] for g in told["groups"]], told["more"]) == (["$share/g/t"], False)
 
@@ -137,7 +137,7 @@ def test_a_message_is_traced_and_a_retained_one_deleted(tmp_path: Path) -> None:
             pass
         for where in (("a/b",), ("1",), ("a/b", "1"), ("a/b", "--at", "0s")):
             ended = run("trace", *where, *data)
-            assert "thermometer-1  under way" in ended.out, ended
+            assert "thermometer-1  in flight" in ended.out, ended
         assert json.loads(run("trace", "1", *data, "--json").out)["counts"] == {"under way": 1}
         assert run("trace", "a/b", *data, "--at", "1h").code == 1
         assert run("trace", "a/b", *data, "--at", "noon").code == 2

@@ -104,15 +104,15 @@ async def test_it_says_who_waits_and_where_a_message_is(
     async with opened(broker, tmp_path, chromium) as (page, _):
 
         def look() -> None:
-            page.shows("Nobody is losing anything.", ".verdict")
-            page.shows("held by gateway-3", ".need")
+            page.shows("No backlog is at risk.", ".verdict")
+            page.shows("largest backlog: gateway-3", ".need")
             assert len(chromium.find_elements(By.CSS_SELECTOR, ".chart canvas")) == 4
             page.click("gateway-3")
-            page.shows("it continues where it was", "dialog[open]")
+            page.shows("resumes", "dialog[open]")
             page.shows("plant/7/temp 3", "dialog[open]")
             page.click("plant/7/temp")
             page.shows("from sensor", "section:has(#message)")
-            page.shows("gateway-3\twaits", "section:has(#message)")
+            page.shows("gateway-3\tqueued", "section:has(#message)")
             page.type("what", "nowhere")
             page.shows("the history has no message of 'nowhere'", "section:has(#message)")
 
@@ -125,7 +125,7 @@ async def test_it_is_live(broker: Broker, tmp_path: Path, chromium: WebDriver) -
         await broker.sleeper(b"device-7", b"a")
         await asyncio.to_thread(page.shows, "device-7", "table")
         broker.hub.committer.failing_since = 0.0
-        await asyncio.to_thread(page.shows, "The store does not write.", ".verdict.loss")
+        await asyncio.to_thread(page.shows, "The store cannot write.", ".verdict.loss")
 
 
 async def test_an_update_leaves_what_somebody_types(
@@ -138,7 +138,7 @@ async def test_an_update_leaves_what_somebody_types(
             page.until(lambda: field.get_property("value") == "a")
             field.send_keys("/b")
             broker.hub.committer.failing_since = 0.0
-            page.shows("The store does not write.", ".verdict")
+            page.shows("The store cannot write.", ".verdict")
             assert field.get_property("value") == "a/b"
 
         await asyncio.to_thread(type_slowly)
@@ -154,11 +154,11 @@ async def test_who_loses_something_is_red(tmp_path: Path, chromium: WebDriver) -
         broker.hub.hour.add(broker.hub.figures, broker.clock.now_ms(), 1 << 19)
         async with opened(broker, tmp_path, chromium) as (page, operator):
             await asyncio.to_thread(page.shows, "loses messages in 20 min.", ".verdict.loss")
-            await asyncio.to_thread(page.shows, "continues for 20 min", "td .loss")
+            await asyncio.to_thread(page.shows, "resumes for 20 min", "td .loss")
             await asyncio.to_thread(chromium.get, operator.site.url + "/#session/device-7")
             await asyncio.to_thread(page.shows, "Loses messages", "dialog[open]")
             await broker.hub.committer.delete(Prune(1, 0, 16))
-            await asyncio.to_thread(page.shows, "starts anew", "td .loss")
+            await asyncio.to_thread(page.shows, "is reset", "td .loss")
             await broker.connect(b"device-7")
             await asyncio.to_thread(page.shows, "device-7 lost messages.", ".verdict.loss")
 
@@ -167,7 +167,7 @@ async def test_a_cluster_is_shown_and_a_standby_says_who_owns_the_sessions(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     async with opened(broker, tmp_path, chromium) as (page, _):
-        await asyncio.to_thread(page.shows, "Nobody is losing anything.", ".verdict")
+        await asyncio.to_thread(page.shows, "No backlog is at risk.", ".verdict")
         assert "Nodes" not in await asyncio.to_thread(page.text, "body")
         broker.hub.cluster = FakeCluster()
         await asyncio.to_thread(page.shows, "7 records", "section:has(#nodes)")
@@ -175,7 +175,7 @@ async def test_a_cluster_is_shown_and_a_standby_says_who_owns_the_sessions(
         broker.hub.cluster.name = "site-2"
         broker.hub.is_loaded = False
         await asyncio.to_thread(page.shows, "Standby. site-1 owns the sessions.", ".verdict")
-        assert "Where is my message?" not in await asyncio.to_thread(page.text, "body")
+        assert "Trace a message" not in await asyncio.to_thread(page.text, "body")
 
 
 async def test_a_dead_letter_is_sent_again_with_the_token(
@@ -186,12 +186,12 @@ async def test_a_dead_letter_is_sent_again_with_the_token(
 
         def reissue(token: str) -> None:
             page.click("Send again")
-            page.shows("This needs the token", "dialog[open]")
+            page.shows("Admin token required", "dialog[open]")
             page.type("token", token)
 
         await asyncio.to_thread(page.shows, "rejected", "section:has(#letters)")
         await asyncio.to_thread(reissue, "not the token at all")
-        await asyncio.to_thread(page.shows, "That was not the token.", "dialog[open]")
+        await asyncio.to_thread(page.shows, "Wrong token.", "dialog[open]")
         await asyncio.to_thread(page.type, "token", operator.token)
         await asyncio.to_thread(page.shows, "There are none.", "section:has(#letters)")
     (record,) = await broker.store.outbox.audit(0, 10)
@@ -212,7 +212,7 @@ async def test_it_can_be_used_by_keyboard(
                 if chromium.switch_to.active_element.text == "device-7":
                     break
             keyboard.send_keys(Keys.ENTER).perform()
-            page.shows("it continues where it was", "dialog[open]")
+            page.shows("resumes", "dialog[open]")
             keyboard.send_keys(Keys.ESCAPE).perform()
             page.until(lambda: not chromium.find_elements(By.CSS_SELECTOR, "dialog[open]"))
 

@@ -104,20 +104,20 @@ def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
     # 1
     history, lost, following = run("history", *data).out.splitlines()
     assert history.startswith("history ")
-    assert history.endswith(", held by gateway")
+    assert history.endswith(", largest backlog: gateway")
     assert re.fullmatch("pump lost messages .* ago", lost)
     assert re.fullmatch(r"meter will lose messages in [23]\.\d h", following)
     # 2 and 3
     lines = run("sessions", "--limit", "4", *data).out.splitlines()
     heads, meter, pump, gateway, healthy, _ = [re.split("  +", line) for line in lines]
-    assert heads == ["client id", "state", "for", "waits", "oldest", "holds", "if it came now"]
+    assert heads == ["client id", "state", "for", "backlog", "oldest", "size", "on reconnect"]
     assert (meter[0], meter[3], meter[5]) == ("meter", "5", "500 B")
-    assert meter[6].startswith("it continues where it was; it loses messages in ")
-    why = "messages that waited for it were deleted (max_held_messages)"
-    assert (pump[0], pump[3], pump[6]) == ("pump", "0", f"it starts anew: {why}")
+    assert meter[6].startswith("resumes; loses messages in ")
+    why = "queued messages were deleted (max_held_messages)"
+    assert (pump[0], pump[3], pump[6]) == ("pump", "0", f"is reset: {why}")
     assert (gateway[0], gateway[3], gateway[5]) == ("gateway", "3,000", "300 kB")
-    assert gateway[6] == "it continues where it was"
-    assert (healthy[0], healthy[3], healthy[6]) == ("dev-0000", "0", "it continues where it was")
+    assert gateway[6] == "resumes"
+    assert (healthy[0], healthy[3], healthy[6]) == ("dev-0000", "0", "resumes")
     assert "3,000  g/1" in run("session", "gateway", *data).out
     # 4
     went = json.loads(run("trace", "g/1", *data, "--json").out)
@@ -136,21 +136,21 @@ def test_the_page_answers_the_five_questions(asked: Asked, chromium: WebDriver) 
     # 1
     page.shows("pump lost messages.", ".verdict.loss")
     page.shows("meter loses messages in ", ".also.loss")
-    page.shows("held by gateway", ".facts")
+    page.shows("largest backlog: gateway", ".facts")
     page.shows("1 dead letter", ".facts")
     # 2 and 3
     meter, pump, gateway, healthy = page.rows("section:has(#sessions)")[:4]
     assert (meter[0], meter[2], meter[4]) == ("meter", "5", "500 B")
-    assert re.fullmatch("continues for [23] h", meter[5])
-    assert (pump[0], pump[2], pump[5]) == ("pump", "", "starts anew")
-    assert (gateway[0], gateway[2], gateway[4:]) == ("gateway", "3,000", ["300 kB", "continues"])
-    assert (healthy[0], healthy[2], healthy[5]) == ("dev-0000", "", "continues")
+    assert re.fullmatch("resumes for [23] h", meter[5])
+    assert (pump[0], pump[2], pump[5]) == ("pump", "", "is reset")
+    assert (gateway[0], gateway[2], gateway[4:]) == ("gateway", "3,000", ["300 kB", "resumes"])
+    assert (healthy[0], healthy[2], healthy[5]) == ("dev-0000", "", "resumes")
     page.click("pump")
-    page.shows("it starts anew: messages that waited for it were deleted", "dialog[open]")
+    page.shows("is reset: queued messages were deleted", "dialog[open]")
     ActionChains(chromium).send_keys(Keys.ESCAPE).perform()
     # 4
     page.type("what", "g/1")
-    assert page.rows("section:has(#message)")[0][:2] == ["gateway", "waits"]
+    assert page.rows("section:has(#message)")[0][:2] == ["gateway", "queued"]
     # 5
     assert page.rows("section:has(#letters)")[0][:3] == ["m/1", "meter", "undeliverable"]
     page.click("Send again")

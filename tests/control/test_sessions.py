@@ -111,7 +111,7 @@ async def test_who_loses_messages_next_is_told_for_each_cause() -> None:
         assert [row["client_id"] for row in rows[:4]] == ["leaving", "old", "full", "idle"]
         assert rows[1]["loses_ms"] == now_ms + 90_000_000 - 7_200_000
         assert rows[2]["now"]["text"] == (
-            "it starts anew: messages that waited for it were deleted (max_held_messages)"
+            "is reset: queued messages were deleted (max_held_messages)"
         )
         await broker.connect(b"full")
 
@@ -220,5 +220,5 @@ async def test_a_session_that_was_reset_is_told_until_its_client_knows(broker: B
     assert now["session_present"] is False
     assert (now["code"], now["text"]) == (
         410,
-        "it starts anew: an operator has deleted the session",
+        "is reset: an operator has deleted the session",
     )

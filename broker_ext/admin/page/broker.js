@@ -21,7 +21,7 @@ async function request(path, options) {
     const wasWrong = hasToken();
     setToken("");
     const token = await askForToken(wasWrong);
-    if (!token) throw new Error("this needs the token");
+    if (!token) throw new Error("the admin token is required");
     setToken(token);
   }
 }

@@ -16,7 +16,7 @@ function Queue({ queue, destination, dead, now }) {
   return html`
     <h3>${isClients ? "For clients" : queue} <span class="soft">${destination} · ${count(dead)}</span></h3>
     <table>
-      <thead><tr><th scope="col">Topic</th>${isClients && html`<th scope="col">Client</th>`}<th scope="col">Why</th><th scope="col">Since</th><td></td></tr></thead>
+      <thead><tr><th scope="col">Topic</th>${isClients && html`<th scope="col">Client</th>`}<th scope="col">Reason</th><th scope="col">Age</th><td></td></tr></thead>
       <tbody>${letters.map((one) => html`
         <tr key=${one.id}>
           <th scope="row">${one.topic}</th>
@@ -25,7 +25,7 @@ function Queue({ queue, destination, dead, now }) {
           <td>${span(now - one.ended_ms)}</td>
           <td class="actions">
             <${Action} run=${act("outbox_reissue", one)}>Send again<//>
-            <${Action} run=${act("outbox_drop", one)} sure="Delete it">Delete<//>
+            <${Action} run=${act("outbox_drop", one)} sure="Confirm delete">Delete<//>
           </td>
         </tr>`)}</tbody>
     </table>`;

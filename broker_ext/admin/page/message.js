@@ -5,20 +5,22 @@ import { ask } from "./broker.js";
 import { count, size, time } from "./words.js";
 
 const LOSSES = new Set(["lost", "dead letter"]);
+const label = (outcome) => ({ waits: "queued", "under way": "in flight" })[outcome] ?? outcome;
 
 function Trail({ message, counts, subscribers, more }) {
   const facts = message.stored_ms
     ? [`stored ${time(message.stored_ms)}`, `from ${message.origin || "the broker"}`, `QoS ${message.qos}`, size(message.payload_bytes)]
-    : ["the history does not have it any more"];
+    : ["no longer stored"];
   return html`
-    <p><strong>${message.topic}</strong> <span class="facts">${[`message ${count(message.offset)}`, ...facts].map((fact) => html`<span>${fact}</span>`)}</span></p>
-    <p class="counts">${Object.entries(counts).map(([outcome, number]) => html`<span class=${LOSSES.has(outcome) ? "loss" : ""}><strong>${count(number)}</strong> ${outcome}</span>`)}</p>
-    <table>
-      <thead><tr><th scope="col">Subscriber</th><th scope="col">Outcome</th><th scope="col">Because</th></tr></thead>
+    <p><strong>${message.topic}</strong> <span class="facts">${[`offset ${count(message.offset)}`, ...facts].map((fact) => html`<span>${fact}</span>`)}</span></p>
+    <p class="counts">${Object.entries(counts).map(([outcome, number]) => html`<span class=${LOSSES.has(outcome) ? "loss" : ""}><strong>${count(number)}</strong> ${label(outcome)}</span>`)}</p>
+    ${subscribers.length === 0 && html`<p class="soft">No persistent subscriber on record.</p>`}
+    <table hidden=${subscribers.length === 0}>
+      <thead><tr><th scope="col">Subscriber</th><th scope="col">Outcome</th><th scope="col">Evidence</th></tr></thead>
       <tbody>${subscribers.map((one) => html`
         <tr key=${one.client_id}>
           <th scope="row"><a href="#session/${encodeURIComponent(one.client_id)}">${one.client_id}</a></th>
-          <td class=${LOSSES.has(one.outcome) ? "loss" : ""}>${one.outcome}</td>
+          <td class=${LOSSES.has(one.outcome) ? "loss" : ""}>${label(one.outcome)}</td>
           <td class="soft">${one.why}</td>
         </tr>`)}</tbody>
     </table>
@@ -41,7 +43,7 @@ export function Message({ asked }) {
   };
   useEffect(() => {
     if (!asked) return;
-    field.current.value = asked; // once: every update renders this anew, also while somebody types
+    field.current.value = asked; // once: every update renders this again, also while somebody types
     look(asked);
     document.getElementById("message").scrollIntoView();
   }, [asked]);
@@ -52,11 +54,11 @@ export function Message({ asked }) {
   };
   return html`
     <section aria-labelledby="message">
-      <h2 id="message">Where is my message?</h2>
+      <h2 id="message">Trace a message</h2>
       <form class="ask" onSubmit=${submit}>
-        <input name="what" placeholder="Topic, or number of the message" aria-label="Topic, or number of the message" ref=${field} />
+        <input name="what" placeholder="Topic or offset" aria-label="Topic or offset" ref=${field} />
         <label>before <input name="at" type="datetime-local" step="1" /></label>
-        <button>Find it</button>
+        <button>Trace</button>
       </form>
       ${failure && html`<p role="status">${failure}</p>`}
       ${trail && html`<${Trail} ...${trail} />`}

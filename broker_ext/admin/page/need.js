@@ -8,34 +8,34 @@ const To = ({ id, others = 0 }) => html`<a href="#session/${encodeURIComponent(i
 
 /** What somebody loses, a sentence each. */
 function* troubles({ history, losses: { last, next } }, now) {
-  if (!history.writing) yield "The store does not write. Publishers wait, and nothing is lost.";
+  if (!history.writing) yield "The store cannot write. Nothing is being acknowledged.";
   if (last.client_id) yield html`<${To} id=${last.client_id} others=${last.others} /> lost messages.`;
   if (next.client_id) yield html`<${To} id=${next.client_id} /> loses messages in ${span(next.at_ms - now)}${next.others > 0 && `, ${some(next.others, "other")} later`}.`;
 }
 
 export function Need({ history, losses, queues = [], cluster, at_ms: now, isThere }) {
-  if (!isThere) return html`<section class="need"><p class="verdict loss" role="status">The broker does not answer.</p></section>`;
+  if (!isThere) return html`<section class="need"><p class="verdict loss" role="status">The broker is not responding.</p></section>`;
   if (cluster && !history) {
     const sentence = cluster.owner ? `Standby. ${cluster.owner} owns the sessions.` : "No node owns the sessions.";
     return html`<section class="need"><p class="verdict ${cluster.owner ? "" : "loss"}" role="status">${sentence}</p></section>`;
   }
-  if (!history || (!losses && history.writing)) return html`<section class="need"><p class="verdict" role="status">Looking ...</p></section>`;
+  if (!history || (!losses && history.writing)) return html`<section class="need"><p class="verdict" role="status">Loading ...</p></section>`;
   const [worst, ...others] = troubles({ history, losses: losses ?? { last: {}, next: {} } }, now);
   const share = history.bytes_max ? Math.min(history.bytes / history.bytes_max, 1) : 0;
   const dead = queues.reduce((sum, queue) => sum + queue.dead, 0);
   const facts = [
     history.bytes_max ? `${size(history.bytes)} of ${size(history.bytes_max)}` : size(history.bytes),
     history.full_ms > 0 && `full in ${span(history.full_ms - now)}`,
-    losses?.largest && html`held by <${To} id=${losses.largest} />`,
+    losses?.largest && html`largest backlog: <${To} id=${losses.largest} />`,
     dead > 0 && html`<a href="#letters">${some(dead, "dead letter")}</a>`,
   ].filter(Boolean);
   return html`
     <section class="need">
       <div role="status">
-        <p class="verdict ${worst ? "loss" : ""}">${worst ?? "Nobody is losing anything."}</p>
+        <p class="verdict ${worst ? "loss" : ""}">${worst ?? "No backlog is at risk."}</p>
         ${others.map((sentence) => html`<p class="also loss">${sentence}</p>`)}
       </div>
-      <meter value=${share} max="1" aria-label="History against its cap">${Math.round(share * 100)} %</meter>
+      <meter value=${share} max="1" aria-label="History against max_bytes">${Math.round(share * 100)} %</meter>
       <p class="facts">${facts.map((fact) => html`<span>${fact}</span>`)}</p>
     </section>`;
 }

@@ -5,19 +5,23 @@ import { some } from "./words.js";
 
 const KEEPING_UP = new Set(["leader", "current"]);
 
+const problems = ({ trouble, forwarding_trouble, differences }) => [
+  trouble, forwarding_trouble, differences.length > 0 && `options differ: ${differences.join(", ")}`,
+].filter(Boolean).join("; ");
+
 export function Nodes({ node: own, nodes, servers }) {
   const late = servers.filter((one) => !KEEPING_UP.has(one.state));
   return html`
     <section aria-labelledby="nodes">
       <h2 id="nodes">Nodes</h2>
       <table>
-        <thead><tr><th scope="col">Node</th><th scope="col">Role</th><th scope="col">Behind</th><th scope="col">If the owner dies</th></tr></thead>
+        <thead><tr><th scope="col">Node</th><th scope="col">Role</th><th scope="col">Behind</th><th scope="col">Failover</th></tr></thead>
         <tbody>${nodes.map((one) => html`
           <tr key=${one.node}>
             <th scope="row">${one.node}${one.node === own && html` <span class="soft">this one</span>`}</th>
-            <td class=${{ owner: "here", away: "loss" }[one.role] ?? ""}>${one.role}</td>
+            <td class=${{ owner: "here", away: "loss" }[one.role] ?? ""}>${one.role === "away" ? "offline" : one.role}</td>
             <td>${one.behind > 0 && some(one.behind, "record")}</td>
-            <td class=${one.trouble ? "loss" : "soft"}>${one.trouble || (one.role === "standby" && "can take over")}</td>
+            <td class=${problems(one) ? "loss" : "soft"}>${problems(one) || (one.role === "standby" && "can take over")}</td>
           </tr>`)}</tbody>
       </table>
       <p class="soft">${servers.length === 0 ? html`<span class="loss">The NATS servers do not answer.</span>` : html`

@@ -41,12 +41,12 @@ function TokenForm() {
     <button class="plain" onClick=${change}>${hasToken() ? "Lock" : "Allow changes"}</button>
     <dialog ref=${dialog} class="small" aria-labelledby="token" onClose=${done}>
       <form method="dialog">
-        <h2 id="token">This needs the token</h2>
-        <p role="status">${isWrong && "That was not the token. "}It is the line in <code>admin.token</code>, in the data directory of the broker.</p>
+        <h2 id="token">Admin token required</h2>
+        <p role="status">${isWrong && "Wrong token. "}It is the line in <code>admin.token</code>, in the data directory of the broker.</p>
         <input name="token" type="password" aria-label="Token" autocomplete="off" autofocus />
         <menu>
           <button class="plain" type="button" onClick=${() => dialog.current.close("")}>Cancel</button>
-          <button value="use">Use it</button>
+          <button value="use">Unlock</button>
         </menu>
       </form>
     </dialog>`;

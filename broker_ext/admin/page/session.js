@@ -17,14 +17,14 @@ const About = ({ kind, about }) => html`${kind.replace("_", " ")} <span class="s
 
 function Facts({ told, now }) {
   const facts = [
-    [told.connected ? "Connected" : "Away", `${span(now - told.since_ms)}, MQTT ${{ 3: "3.1", 4: "3.1.1", 5: "5" }[told.version] ?? "?"}`],
+    [told.connected ? "Connected" : "Offline", `${span(now - told.since_ms)}, MQTT ${{ 3: "3.1", 4: "3.1.1", 5: "5" }[told.version] ?? "?"}`],
     told.user && ["User", told.user],
-    told.kind === "transient" && ["Kind", "Transient: it ends with its connection."],
-    told.now && ["If it came now", html`<span class=${told.now.session_present ? "" : "loss"}>${told.now.text}</span>`],
-    told.waits > 0 && ["Waits", `${waiting(told.waits)}, the oldest for ${span(now - told.oldest_ms)}`],
-    told.holds > 0 && ["Holds", size(told.holds)],
+    told.kind === "transient" && ["Kind", "Clean session: it ends with its connection."],
+    told.now && ["On reconnect", html`<span class=${told.now.session_present ? "" : "loss"}>${told.now.text}</span>`],
+    told.waits > 0 && ["Backlog", `${waiting(told.waits)}, the oldest for ${span(now - told.oldest_ms)}`],
+    told.holds > 0 && ["Size", size(told.holds)],
     told.loses_ms > 0 && ["Loses messages", html`<span class="loss">in ${span(told.loses_ms - now)}</span>`],
-    told.expires_ms > 0 && ["Deleted", `in ${span(told.expires_ms - now)}, if it stays away`],
+    told.expires_ms > 0 && ["Expires", `in ${span(told.expires_ms - now)}, if it stays offline`],
   ];
   return html`<dl>${facts.filter(Boolean).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 }
@@ -67,12 +67,12 @@ export function Session({ id, now }) {
         ${told && html`
           <${Facts} told=${told} now=${now} />
           <${List} title="Events" items=${told.events.toReversed().map((one) => html`<time>${time(one.at_ms)}</time> <${About} ...${one} />`)} />
-          <${List} title="What waits" items=${told.topics?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${count(one.waits)}</span><//>`)} />
-          <${List} title="Under way" items=${told.under_way?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${one.state}, ${some(one.attempts, "attempt")}</span><//>`)} />
+          <${List} title="Queued" items=${told.topics?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${count(one.waits)}</span><//>`)} />
+          <${List} title="In flight" items=${told.under_way?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${one.state}, ${some(one.attempts, "attempt")}</span><//>`)} />
           <${List} title="Subscriptions" items=${told.subscriptions?.map((one) => html`<code>${one.filter}</code> <span class="soft">QoS ${one.qos}</span>`)} />
           <menu>
             ${told.connected && html`<${Action} run=${() => ask("kick", { client_id: id }).then(look)}>Disconnect<//>`}
-            <${Action} run=${() => ask("forget", { client_id: id }).then(() => dialog.current.close())} sure="Delete it with all that waits">Delete<//>
+            <${Action} run=${() => ask("forget", { client_id: id }).then(() => dialog.current.close())} sure="Delete session and backlog">Delete<//>
           </menu>`}
       </article>
     </dialog>`;

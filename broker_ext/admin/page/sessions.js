@@ -7,8 +7,8 @@ import { size, span, waiting } from "./words.js";
 /** What a client would be told if it came now, in two words. */
 function Outlook({ outlook, left_ms }) {
   if (!outlook) return "";
-  if (!outlook.session_present) return html`<span class="loss" title=${outlook.text}>starts anew</span>`;
-  const words = outlook.code === 200 ? "continues" : "continues unchecked";
+  if (!outlook.session_present) return html`<span class="loss" title=${outlook.text}>is reset</span>`;
+  const words = { 200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap" }[outlook.code];
   return html`<span class=${left_ms > 0 ? "loss" : "soft"} title=${outlook.text}>${words}${left_ms > 0 && ` for ${span(left_ms)}`}</span>`;
 }
 
@@ -24,7 +24,7 @@ function Row({ one, now }) {
   return html`
     <tr>
       <th scope="row"><a href="#session/${encodeURIComponent(one.client_id)}">${one.client_id}</a></th>
-      <td class=${one.connected ? "here" : ""}>${one.connected ? "connected" : `away ${span(now - one.since_ms)}`}</td>
+      <td class=${one.connected ? "here" : ""}>${one.connected ? "connected" : `offline ${span(now - one.since_ms)}`}</td>
       <td class="number" data-name="waits">${waits ? waiting(one.waits) : ""}</td>
       <td class="number" data-name="oldest">${waits ? span(now - one.oldest_ms) : ""}</td>
       <td class="number" data-name="holds">${one.holds ? size(one.holds) : ""}</td>
@@ -53,8 +53,8 @@ export function Sessions({ first, now }) {
       ${rows.length === 0 ? html`<p class="soft">There are none yet.</p>` : html`
       <table>
         <thead><tr>
-          <th scope="col">Client</th><th scope="col">State</th><th scope="col" class="number">Waits</th>
-          <th scope="col" class="number">Oldest</th><th scope="col" class="number">Holds</th><th scope="col">If it came now</th>
+          <th scope="col">Client</th><th scope="col">State</th><th scope="col" class="number">Backlog</th>
+          <th scope="col" class="number">Oldest</th><th scope="col" class="number">Size</th><th scope="col">On reconnect</th>
         </tr></thead>
         <tbody>${rows.map((one) => html`<${Row} key=${one.client_id} one=${one} now=${now} />`)}</tbody>
       </table>`}
