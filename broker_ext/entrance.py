@@ -44,10 +44,10 @@ async def bind(host: str | None, port: int) -> list[socket.socket]:
 
 
 class Entrance:
-    """Bound sockets that let clients in, until ``close``. amqtt and websockets take it for an
+    """Bound sockets that let clients in, until ``close``. amqtt takes it for an
     ``asyncio.Server``."""
 
-    _refused_s = -QUIET_S
+    refused_s = -QUIET_S
     """When any entrance has refused a connection last."""
 
     def __init__(self, sockets: list[socket.socket], welcome: Welcome) -> None:
@@ -81,28 +81,13 @@ class Entrance:
                 self._loop.remove_reader(at)
                 self._loop.call_later(AGAIN_S, self._open, at)
                 return
-            if self._has_room(client):
+            if has_room(client):
                 client.setblocking(False)
                 task = self._loop.create_task(self._let_in(client))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             else:
                 client.close()
-
-    def _has_room(self, client: socket.socket) -> bool:
-        """Whether enough file descriptors are left. The system gives out the lowest free one."""
-        most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if most == resource.RLIM_INFINITY or client.fileno() < most - min(SPARE, most // 4):
-            return True
-        now_s = self._loop.time()
-        if now_s - Entrance._refused_s >= QUIET_S:
-            log.error(
-                "no file descriptors are left for more clients (the limit is %d, see `ulimit -n`):"
-                " new connections are refused until others end",
-                most,
-            )
-        Entrance._refused_s = now_s
-        return False
 
     async def _let_in(self, client: socket.socket) -> None:
         try:
@@ -121,3 +106,19 @@ class Entrance:
 
     async def wait_closed(self) -> None:
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def has_room(client: socket.socket) -> bool:
+    """Whether enough file descriptors are left. The system gives out the lowest free one."""
+    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if most == resource.RLIM_INFINITY or client.fileno() < most - min(SPARE, most // 4):
+        return True
+    now_s = asyncio.get_running_loop().time()
+    if now_s - Entrance.refused_s >= QUIET_S:
+        log.error(
+            "no file descriptors are left for more clients (the limit is %d, see `ulimit -n`):"
+            " new connections are refused until others end",
+            most,
+        )
+    Entrance.refused_s = now_s
+    return False
