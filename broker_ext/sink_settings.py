@@ -14,8 +14,9 @@ from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
 from typing import Any, ClassVar, Final, Literal, TypeAlias
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
+from broker_ext.access.files import BLANKS, FILE_BYTES_MAX, read_text
 from broker_ext.validation import (
     Seconds,
     WholeSeconds,
@@ -45,6 +46,9 @@ _RANGES: Final = {
     "inflight": (1, 10_000),
 }
 """Option of some sink -> the lowest and the highest value."""
+
+SECRET_BYTES_MAX: Final = 65_535
+"""The longest password of MQTT."""
 
 Start: TypeAlias = Literal["head", "earliest"] | int
 
@@ -98,8 +102,9 @@ class SinkSettings(ABC):
             for delay in self.retry:
                 check_number("retry", delay, 0.001, 30 * 86_400)
             for option in fields(self):
-                if option.name in _RANGES:
-                    check_number(option.name, getattr(self, option.name), *_RANGES[option.name])
+                value = getattr(self, option.name)
+                if option.name in _RANGES and value is not None:
+                    check_number(option.name, value, *_RANGES[option.name])
         except ValueError as error:
             raise self.bad(str(error)) from None
 
@@ -125,23 +130,22 @@ class WebhookSettings(SinkSettings):
     secret_file: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
     header_files: Mapping[str, str] = field(default_factory=dict)
+    dead_letter_on: tuple[int, ...] = ()
+    proxy: str = ""
+    proxy_auth_file: str = ""
 
     def __post_init__(self) -> None:
         # no zero-argument super(): a slotted dataclass is made twice
         SinkSettings.__post_init__(self)
-        try:
-            url = urlsplit(self.url)
-            port = url.port
-        except ValueError:
-            raise self.bad("url is not a URL") from None
-        if url.scheme not in {"http", "https"} or not url.hostname or port == 0:
-            raise self.bad("url must be http://... or https://...")
-        if url.username is not None or url.password is not None:
-            raise self.bad("url has a user in it; put an Authorization header in header_files")
-        if url.fragment:
-            raise self.bad("url has a fragment, which is never sent")
+        url = self._checked("url", self.url, "put an Authorization header in header_files")
         if self.tls is not None and url.scheme == "http":
             raise self.bad("tls is for an https:// url")
+        if self.proxy:
+            self._checked("proxy", self.proxy, "put user:password in proxy_auth_file")
+        elif self.proxy_auth_file:
+            raise self.bad("proxy_auth_file without proxy")
+        if not all(300 <= status <= 599 for status in self.dead_letter_on):
+            raise self.bad("dead_letter_on takes HTTP status codes from 300 to 599")
         for name, value in (*self.headers.items(), *self.header_files.items()):
             if not _HEADER.fullmatch(name) or not value.isprintable() or not value.isascii():
                 raise self.bad(f"header {name!r} cannot be sent")
@@ -149,6 +153,20 @@ class WebhookSettings(SinkSettings):
                 raise self.bad(f"header {name!r} is set by us")
         if self.headers.keys() & self.header_files.keys():
             raise self.bad("a header is in headers and in header_files")
+
+    def _checked(self, option: str, text: str, login_hint: str) -> SplitResult:
+        try:
+            url = urlsplit(text)
+            port = url.port
+        except ValueError:
+            raise self.bad(f"{option} is not a URL") from None
+        if url.scheme not in {"http", "https"} or not url.hostname or port == 0:
+            raise self.bad(f"{option} must be http://... or https://...")
+        if url.username is not None or url.password is not None:
+            raise self.bad(f"{option} has a user in it; {login_hint}")
+        if url.fragment:
+            raise self.bad(f"{option} has a fragment, which is never sent")
+        return url
 
     @property
     def destination(self) -> str:
@@ -172,7 +190,7 @@ class BridgeSettings(SinkSettings):
     retain: bool = True
     topic_prefix: str = ""
     keep_alive: WholeSeconds = 60
-    inflight: int = 100
+    inflight: int | None = None
 
     def __post_init__(self) -> None:
         SinkSettings.__post_init__(self)
@@ -182,6 +200,12 @@ class BridgeSettings(SinkSettings):
             raise self.bad("password_file without username")
         if set(self.topic_prefix) & set("+#\0"):
             raise self.bad("topic_prefix has a wildcard in it")
+
+    @property
+    def window(self) -> int:
+        """``inflight``, or its default. An MQTT 3.1.1 broker cannot announce its limit, and
+        Mosquitto acknowledges and then discards the QoS 2 messages beyond it."""
+        return self.inflight or (1 if (self.version, self.qos) == (4, 2) else 100)
 
     @property
     def destination(self) -> str:
@@ -250,12 +274,19 @@ def tls_context(settings: TlsSettings | None) -> ssl.SSLContext:
 
 
 def read_secret(option: str, path: str) -> bytes:
-    """Read the file of an option, without the end of its last line. Raises ValueError, which names
-    both, if the file is empty or cannot be read."""
+    """Read the file of an option. Text loses its byte order mark and the white space around it,
+    other content only a final line end. Raises ValueError, which names option and file."""
+    file = Path(path).expanduser()
     try:
-        secret = Path(path).expanduser().read_bytes().rstrip(b"\r\n")
-    except OSError as error:
-        raise _unusable(option, path, error, "it cannot be read") from None
+        secret = read_text(file).strip(f"{BLANKS}\r\n").encode()
+    except ValueError:
+        try:
+            with file.open("rb") as opened:
+                secret = opened.read(FILE_BYTES_MAX).rstrip(b"\r\n")
+        except OSError as error:
+            raise _unusable(option, path, error, "it cannot be read") from None
+    if len(secret) > SECRET_BYTES_MAX:
+        raise ValueError(f"{option} {path}: it has more than {SECRET_BYTES_MAX} bytes")
     if not secret:
         raise ValueError(f"{option} {path}: it is empty")
     return secret

@@ -4,12 +4,15 @@ Rule 1. A message is delivered when the other broker has answered PUBACK or PUBC
         code below 0x80.
 Rule 2. A bridge has one connection and keeps the order of the history. If the connection ends, the
         bridge connects again after 1 s, 2 s, 4 s, ... 60 s. Messages that were under way go first,
-        with their packet ids and DUP = 1.
+        with their packet ids and DUP = 1, and one at a time: if one of them breaks the connection,
+        those behind it are not sent over and over.
 Rule 3. With MQTT 5 the other broker keeps the session meanwhile, so a message of QoS 2 arrives
         exactly once. After a restart of *this* broker, and with MQTT 3.1.1, the session is a new
         one: packet ids begin anew, and the other broker could take a new message for an old one.
 Rule 4. If LOSSES_MAX connections in a row end without an acknowledgement, the first message under
         way has failed: it may be what breaks them. It is tried again later, and the others go on.
+Rule 5. The limits in the CONNACK hold: Receive Maximum, Maximum Packet Size, Maximum QoS, Retain
+        Available and Server Keep Alive.
 """
 
 from __future__ import annotations
@@ -33,7 +36,9 @@ from broker_ext.wire import (
     Connack,
     Connect,
     Decoder,
+    Disconnect,
     Packet,
+    Pingresp,
     Properties,
     Property,
     Puback,
@@ -55,6 +60,8 @@ BACK_OFF_S: Final = (1.0, 60.0)
 SESSION_S: Final = 24 * 3600
 """How long the other broker is asked to keep the session (MQTT 5)."""
 LOSSES_MAX: Final = 3
+MOSQUITTO_INFLIGHT: Final = 20
+"""The default of its max_inflight_messages."""
 PACKET_IDS: Final = 65_535
 READ_BYTES: Final = 64 << 10
 
@@ -74,14 +81,16 @@ def failure_of(reason: int) -> Failure:
 
 
 class _Flight:
-    """A message on its way. packet_id: 0 = not sent yet. is_received: the PUBREC came."""
+    """A message on its way. packet_id: 0 = not sent yet. is_received: the PUBREC came. is_resent:
+    it was in flight when a connection ended."""
 
-    __slots__ = ("is_received", "out", "packet_id", "settled")
+    __slots__ = ("is_received", "is_resent", "out", "packet_id", "settled")
 
     def __init__(self, out: Outgoing) -> None:
         self.out = out
         self.packet_id = 0
         self.is_received = False
+        self.is_resent = False
         self.settled: asyncio.Future[Sent] = asyncio.get_running_loop().create_future()
 
 
@@ -91,8 +100,9 @@ class Bridge:
     ordered = True
 
     def __init__(self, settings: BridgeSettings, clock: Clock, *, client_id: str) -> None:
-        self.window = settings.inflight
+        self.window = settings.window
         self.is_ready = False
+        self.problem = ""
         self._settings = settings
         self._clock = clock
         self._client_id = (settings.client_id or client_id).encode()
@@ -102,13 +112,16 @@ class Bridge:
         self._is_new = True
         """Whether the other broker is to begin a new session."""
         self._bytes_max = 0
+        self._qos_max = settings.qos
+        self._retains = settings.retain
         self._ping_s = 0.0
         self._next_id = 0
         self._flying: dict[int, _Flight] = {}
         self._waiting: deque[_Flight] = deque()
         self._losses = 0
-        self._problem = ""
-        self._on_ready: Callable[[], None]
+        self._overdue: _Flight | None = None
+        """The oldest message in flight when the last PINGRESP came."""
+        self._on_change: Callable[[], None]
         self._keeping: asyncio.Task[None] | None = None
 
     # -------------------------------------------------------------------- the connection
@@ -121,9 +134,18 @@ class Bridge:
             self._password = read_secret("password_file", settings.password_file)
         self._tls = tls
 
-    async def open(self, on_ready: Callable[[], None]) -> None:
-        self._on_ready = on_ready
+    async def open(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
         self.read_files()
+        settings = self._settings
+        if (settings.version, settings.qos) == (4, 2) and self.window > MOSQUITTO_INFLIGHT:
+            log.warning(
+                "sink %r: inflight is %d; Mosquitto silently discards QoS 2 messages of MQTT 3.1.1"
+                " beyond its max_inflight_messages (%d by default)",
+                settings.name,
+                self.window,
+                MOSQUITTO_INFLIGHT,
+            )
         self._keeping = asyncio.ensure_future(self._keep_connected())
 
     async def _keep_connected(self) -> None:
@@ -133,8 +155,8 @@ class Bridge:
             if self.is_ready:
                 self.is_ready = False
                 wait_s = BACK_OFF_S[0]
-                self._count_loss()
-            self._log(why)
+                self._count_loss(why)
+            self._set_problem(why)
             await asyncio.sleep(wait_s)
             wait_s = min(wait_s * 2, BACK_OFF_S[1])
 
@@ -149,6 +171,8 @@ class Bridge:
             return "no answer in time"
         except OSError as error:
             return f"no connection ({error.strerror or type(error).__name__})"
+        except UnicodeError:
+            return "no connection (host is not a valid name)"
         self._writer = writer
         writer.write(encode(self._connect()))
         try:
@@ -187,39 +211,69 @@ class Bridge:
                 self._write(PINGREQ)
                 continue
             if not data:
-                break
+                return "the connection was lost"
             is_pinged = False
             for packet in decoder.feed(data):
-                if not isinstance(packet, Connack):
-                    self._handle(packet)
-                elif packet.reason:
-                    return f"refused: {self._text_of(packet.reason)}"
-                elif not self.is_ready:
-                    self._accepted(packet)
-        return "the connection was lost"
+                if why := self._handle(packet):
+                    return why
+        hint = "" if self.is_ready else "; check port, tls and version"
+        return f"a malformed answer ({decoder.error.what}){hint}"
+
+    def _handle(self, packet: Packet) -> str:
+        """Handle a packet. Returns why the connection has to end, "" = it goes on."""
+        if isinstance(packet, Puback | Pubrec | Pubcomp):
+            self._acknowledged(packet)
+        elif isinstance(packet, Connack) and not self.is_ready:
+            terms = packet.properties or Properties(())
+            if packet.reason:
+                return f"refused: {self._text_of(packet.reason)}"
+            if terms.get(Property.MAXIMUM_QOS, 2) == 0:
+                return "the remote broker has Maximum QoS 0, so it acknowledges nothing"
+            self._adopt(terms)
+            self._resume(session_present=packet.session_present)
+        elif isinstance(packet, Disconnect):
+            return f"disconnected: {Reason(packet.reason).text}"
+        elif isinstance(packet, Pingresp):
+            oldest = next(iter(self._flying.values()), None)
+            if oldest is not None and oldest is self._overdue:
+                return "a message was not acknowledged in time"
+            self._overdue = oldest
+        return ""
 
     def _text_of(self, reason: int) -> str:
         return Reason(reason).text if self._settings.version == 5 else CONNACK_CODES[reason]
 
-    def _accepted(self, connack: Connack) -> None:
-        """Begin to send: messages that were under way go first."""
-        self._log("")
-        terms = connack.properties or Properties(())
-        self.window = min(self._settings.inflight, terms.get(Property.RECEIVE_MAXIMUM, PACKET_IDS))
+    def _adopt(self, terms: Properties) -> None:
+        """Rule 5."""
+        settings = self._settings
+        qos_max = min(settings.qos, terms.get(Property.MAXIMUM_QOS, 2))
+        retains = settings.retain and bool(terms.get(Property.RETAIN_AVAILABLE, 1))
+        if qos_max < self._qos_max:
+            log.warning("sink %r: the remote broker has Maximum QoS 1: using that", settings.name)
+        if self._retains and not retains:
+            log.warning("sink %r: the remote broker cannot retain: clearing RETAIN", settings.name)
+        self._qos_max, self._retains = qos_max, retains
+        self.window = min(settings.window, terms.get(Property.RECEIVE_MAXIMUM, PACKET_IDS))
         self._bytes_max = terms.get(Property.MAXIMUM_PACKET_SIZE, 0)
-        keep_alive_s = terms.get(Property.SERVER_KEEP_ALIVE, self._settings.keep_alive)
+        keep_alive_s = terms.get(Property.SERVER_KEEP_ALIVE, settings.keep_alive)
         self._ping_s = 0.75 * (keep_alive_s or 65_535)
-        if not connack.session_present:
-            for flight in self._flying.values():  # the other broker does not know its PUBREC
-                flight.is_received = False
+
+    def _resume(self, *, session_present: bool) -> None:
+        """Begin to send: messages that were in flight go first."""
         self._waiting.extendleft(reversed(self._flying.values()))
         self._flying.clear()
+        for flight in self._waiting:
+            flight.is_resent = flight.packet_id > 0
+            flight.is_received &= session_present  # else the remote broker has forgotten it
+        if not self._losses:  # else only an acknowledgement shows that it works
+            self.problem = ""
+        self._overdue = None
         self._is_new = False
         self.is_ready = True
         self._send_waiting()
-        self._on_ready()
+        self._on_change()
 
-    def _count_loss(self) -> None:
+    def _count_loss(self, why: str) -> None:
         """Rule 4. The next session is a new one, because the packet id must be free again."""
         if not self._flying:
             return
@@ -228,18 +282,12 @@ class Bridge:
             self._losses = 0
             self._is_new = True
             failed = self._flying.pop(next(iter(self._flying)))
-            _settle(failed, Sent(Failure.INDETERMINATE, f"{LOSSES_MAX} connections were lost"))
+            _settle(failed, Sent(Failure.INDETERMINATE, f"{LOSSES_MAX} times in a row: {why}"))
 
-    def _log(self, problem: str) -> None:
-        """Log each change of the connection once. problem: "" = it is connected."""
-        if problem == self._problem:
-            return
-        self._problem = problem
-        name, where = self._settings.name, self._settings.destination
-        if problem:
-            log.warning("sink %r: %s: %s; trying again", name, where, problem)
-        else:
-            log.info("sink %r: connected to %s", name, where)
+    def _set_problem(self, problem: str) -> None:
+        if problem != self.problem:
+            self.problem = problem
+            self._on_change()
 
     def _write(self, data: bytes) -> None:
         if self._writer is not None:
@@ -264,13 +312,15 @@ class Bridge:
     def _send_waiting(self) -> None:
         """Send waiting messages in their order, as many as the other broker accepts."""
         while self.is_ready and self._waiting and len(self._flying) < self.window:
+            if self._flying and next(iter(self._flying.values())).is_resent:
+                return
             flight = self._waiting.popleft()
             if flight.settled.done():
                 continue
             try:
                 data = self._packet(flight)
-            except UnencodablePacket:
-                _settle(flight, Sent(Failure.REJECTED, "it cannot be a PUBLISH"))
+            except UnencodablePacket as error:
+                _settle(flight, Sent(Failure.REJECTED, str(error)))
                 continue
             self._flying[flight.packet_id] = flight
             self._write(data)
@@ -280,8 +330,7 @@ class Bridge:
         if flight.is_received:
             return PUBREL_HEAD + PACKET_ID[flight.packet_id]
         settings, message = self._settings, flight.out.message
-        is_again = flight.packet_id > 0
-        if not is_again:
+        if not flight.is_resent:
             flight.packet_id = self._free_id()
         rest = message.payload
         if settings.version == 5:
@@ -290,12 +339,13 @@ class Bridge:
                 left_s = max((message.expires_ms - self._clock.now_ms()) // 1000, 1)
                 expiry = bytes((Property.MESSAGE_EXPIRY_INTERVAL,)) + FOUR.write(left_s)
             rest = properties_field(expiry + message.properties) + rest
-        is_retained = settings.retain and bool(message.flags & RETAINED)
-        first = 0x30 | is_again << 3 | min(message.qos or 1, settings.qos) << 1 | is_retained
+        is_retained = self._retains and bool(message.flags & RETAINED)
+        qos = min(message.qos or 1, self._qos_max)
+        first = 0x30 | flight.is_resent << 3 | qos << 1 | is_retained
         topic = settings.topic_prefix.encode() + message.topic
         data = publish_head(first, topic, 2 + len(rest)) + PACKET_ID[flight.packet_id] + rest
         if 0 < self._bytes_max < len(data):
-            raise UnencodablePacket("the other broker takes no packet that large")
+            raise UnencodablePacket("it exceeds the remote broker's Maximum Packet Size")
         return data
 
     def _free_id(self) -> int:
@@ -305,22 +355,26 @@ class Bridge:
             if self._next_id not in self._flying:
                 return self._next_id
 
-    def _handle(self, packet: Packet) -> None:
+    def _acknowledged(self, packet: Puback | Pubrec | Pubcomp) -> None:
+        flight = self._flying.get(packet.packet_id)
+        if flight is None:
+            # Mosquitto repeats its PUBRECs on resume. A PUBREL now would free the packet id, and
+            # the PUBLISH that still waits to be resent would count as a new message.
+            return
         if isinstance(packet, Pubrec) and packet.reason < 0x80:
-            flight = self._flying.get(packet.packet_id)
-            if flight is not None:
-                flight.is_received = True
+            flight.is_received = True
             self._write(PUBREL_HEAD + PACKET_ID[packet.packet_id])
-        elif isinstance(packet, Puback | Pubrec | Pubcomp):
-            self._losses = 0
-            flight = self._flying.pop(packet.packet_id, None)
-            if flight is None:
-                return
-            # in a PUBCOMP: the PUBREL had arrived before the connection was lost
-            reason = 0 if packet.reason == _NOT_FOUND else packet.reason
-            failure = failure_of(reason)
-            _settle(flight, Sent(failure, f"reason 0x{reason:02X}") if failure else Sent())
-            self._send_waiting()
+            return
+        del self._flying[packet.packet_id]
+        self._losses = 0
+        # in a PUBCOMP: the PUBREL had arrived before the connection was lost
+        reason = 0 if packet.reason == _NOT_FOUND else packet.reason
+        sent = Sent()
+        if failure := failure_of(reason):
+            sent = Sent(failure, f"reason 0x{reason:02X}, {Reason(reason).text}")
+        _settle(flight, sent)
+        self._set_problem("")
+        self._send_waiting()
 
 
 def _settle(flight: _Flight, sent: Sent) -> None:

@@ -1,8 +1,9 @@
 """Sends the messages of one sink: claims them in the outbox, hands them to the sink's sender, and
 settles them.
 
-Rule 1. A message that was certainly not sent is released, and no attempt counts: if the destination
-        could not be reached, and if a pause or the stop begins before its turn.
+Rule 1. A message that was certainly not taken is released, and no attempt counts: if the
+        destination is unreachable or refuses the sink as a whole, and if a pause or the stop begins
+        before its turn.
 Rule 2. A message that may have been sent is never released. A sink holds it until the broker ends;
         the next start ends all leases, and it is sent again.
 Rule 3. If a lease ended, the message may be what killed the broker. It is sent while no other
@@ -23,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from broker_ext.figures import SinkFigures
+from broker_ext.figures import Drop, SinkFigures
 from storage.api import Entry, Outcome
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
@@ -48,6 +49,8 @@ PAUSE_MS: Final = (1_000, 60_000)
 """The first and the longest pause of a destination that fails."""
 PATIENCE: Final = 5
 """Errors in a row that a destination may answer before it gets a pause."""
+REJECTIONS_MAX: Final = 100
+"""Rejections in a row that point to a fault of the destination, such as a wrong ACL."""
 
 
 class Outgoing(NamedTuple):
@@ -71,7 +74,7 @@ class Outgoing(NamedTuple):
 class Sent(NamedTuple):
     """The result of a send.
 
-    failure: NONE = the receiver has the message; UNAVAILABLE = certainly nothing was sent.
+    failure: NONE = the receiver has the message; UNAVAILABLE = it certainly took nothing.
     detail: our own words for the log ("HTTP 503"). retry_at_ms: when the receiver wants to be asked
     again, 0 = it did not say. said: the first line of its answer, for the dead letter only.
     """
@@ -95,10 +98,12 @@ class Sender(Protocol):
     """Whether messages are sent in the order of the history."""
     is_ready: bool
     """Whether messages can be sent now."""
+    problem: str
+    """What is wrong with its connection, "" = nothing. It has no secret."""
 
-    async def open(self, on_ready: Callable[[], None]) -> None:
-        """Prepare to send; connects to nobody yet. on_ready: called when ``is_ready`` becomes true.
-        Raises ValueError as ``read_files``."""
+    async def open(self, on_change: Callable[[], None]) -> None:
+        """Prepare to send; connects to nobody yet. on_change: called when ``is_ready`` becomes true
+        or ``problem`` changes. Raises ValueError as ``read_files``."""
         ...
 
     def read_files(self) -> None:
@@ -120,14 +125,20 @@ class Pauses:
     """Decides when a destination that fails gets no messages. Times are ``now_ms`` of the clock.
 
     A pause begins if the destination cannot be reached, asks for fewer messages, or answers
-    PATIENCE errors in a row. It lasts as long as the destination asks for, or else 1 s, 2 s, 4 s,
-    ... 60 s. After it, one message is sent first; the others follow if that gets an answer.
+    PATIENCE errors in a row. It lasts 1 s, 2 s, 4 s, ... 60 s, or longer if the destination asks
+    for that. After it, one message is sent first; the others follow if that gets an answer.
+
+    From REJECTIONS_MAX on, each rejection begins the shortest pause: a backlog does not turn into
+    dead letters before anybody can react, and a run of bad messages still ends.
     """
 
     def __init__(self) -> None:
         self.until_ms = 0
+        self.why = ""
+        """The cause of the last pause."""
         self._count = 0
         self._errors = 0
+        self._rejections = 0
 
     @property
     def is_failing(self) -> bool:
@@ -145,8 +156,12 @@ class Pauses:
         is_paused = now_ms < self.until_ms  # the send was under way when the pause began
         if sent.failure in {Failure.NONE, Failure.REJECTED}:
             self._errors = 0
-            self._count = self._count if is_paused else 0
-            return False
+            self._rejections = self._rejections + 1 if sent.failure else 0
+            if not is_paused:
+                self._count = 0
+                if self._rejections >= REJECTIONS_MAX:
+                    self._begin(f"every message is rejected ({sent.detail})", now_ms, 0)
+            return self.is_failing and not is_paused
         if sent.failure not in {Failure.THROTTLED, Failure.UNAVAILABLE, Failure.INDETERMINATE}:
             return False  # it says nothing about the destination
         if is_paused:
@@ -156,12 +171,16 @@ class Pauses:
         is_unclear = sent.failure is Failure.INDETERMINATE and not sent.retry_at_ms
         if is_unclear and not self.is_failing and self._errors < PATIENCE:
             return False
+        self._begin(sent.detail or sent.failure.name.lower(), now_ms, sent.retry_at_ms)
+        return True
+
+    def _begin(self, why: str, now_ms: int, not_before_ms: int) -> None:
+        self.why = why
         self._errors = 0
         self._count += 1
         shortest_ms, longest_ms = PAUSE_MS
         pause_ms = min(shortest_ms << min(self._count - 1, 16), longest_ms)
-        self.until_ms = sent.retry_at_ms or now_ms + pause_ms
-        return True
+        self.until_ms = max(now_ms + pause_ms, not_before_ms)
 
 
 class Dispatcher:
@@ -172,6 +191,8 @@ class Dispatcher:
     join: has ``collect`` called when the open batch is closed.
     on_ended: called for each message that will not be sent again, with the size of its payload,
         None = not known.
+    on_trouble: called with the reason why the destination takes no messages, "" = it takes them.
+    drop: counts messages that are given up.
     """
 
     def __init__(
@@ -185,6 +206,8 @@ class Dispatcher:
         retry_delays_ms: tuple[int, ...],
         join: Callable[[], None],
         on_ended: Callable[[int | None], None],
+        on_trouble: Callable[[str], None],
+        drop: Callable[[Drop, int], None],
     ) -> None:
         self.name = name
         self.pauses = Pauses()
@@ -198,6 +221,8 @@ class Dispatcher:
         self._retry_delays_ms = retry_delays_ms
         self._join = join
         self._on_ended = on_ended
+        self._on_trouble = on_trouble
+        self._drop = drop
         self._waiting: deque[Message] = deque()
         self._sends: dict[int, asyncio.Task[None]] = {}
         self._settlements: list[tuple[Settle, Done]] = []
@@ -217,6 +242,11 @@ class Dispatcher:
         """Look for messages that are due."""
         self.is_due = True
         self._go_on()
+
+    def retry_now(self) -> None:
+        """End a pause: the credentials may have changed."""
+        self.pauses.until_ms = 0
+        self.wake()
 
     def look(self, oldest_due_ms: int) -> None:
         """Go on if a pause has ended, or the first waiting message is due (each second).
@@ -272,6 +302,8 @@ class Dispatcher:
             )
         self._figures.dead += len(claimed.unreadable)
         self._figures.expired += len(claimed.expired)
+        self._drop(Drop.DAMAGED, len(claimed.unreadable))
+        self._drop(Drop.EXPIRED, len(claimed.expired))
         for _ in claimed.expired + claimed.unreadable:
             self._on_ended(None)
         self.is_due |= claimed.more
@@ -279,6 +311,8 @@ class Dispatcher:
 
     def _go_on(self) -> None:
         """Send what waits, and claim more, if that is worth a commit."""
+        paused = self.pauses.why if self.pauses.is_failing else ""
+        self._on_trouble(self._sender.problem or paused)
         if self._is_stopping or self.pauses.until_ms > self._clock.now_ms():
             self._release_waiting()
             return
@@ -317,7 +351,7 @@ class Dispatcher:
         if self.pauses.note(sent, now_ms):
             pause_s = (self.pauses.until_ms - now_ms) / 1000
             why = sent.failure.name.lower(), sent.detail
-            log.warning("sink %r: %s (%s); the next attempt is in %.0f s", self.name, *why, pause_s)
+            log.debug("sink %r: %s (%s); the next attempt is in %.0f s", self.name, *why, pause_s)
         if sent.failure is Failure.UNAVAILABLE:
             self._release(message)
         else:
@@ -341,7 +375,7 @@ class Dispatcher:
         self._forget(message)
         op = Settle(message.credential, now_ms)
         if sent.failure:
-            due_ms = sent.retry_at_ms or next_attempt_ms(message, now_ms, self._retry_delays_ms)
+            due_ms = max(sent.retry_at_ms, next_attempt_ms(message, now_ms, self._retry_delays_ms))
             said = b": ".join(filter(None, (sent.detail.encode(), sent.said)))
             op = Settle(message.credential, now_ms, sent.failure, due_ms, said)
         if not self._settlements:
@@ -366,6 +400,7 @@ class Dispatcher:
             figures.last_done_ms = self._clock.now_ms()
         elif state is State.DEAD:
             figures.dead += 1
+            self._drop(Drop.SINK_FAILED, 1)
             log.warning(
                 "sink %r: message %d is a dead letter after attempt %d: %s (%s)",
                 self.name,
@@ -376,6 +411,7 @@ class Dispatcher:
             )
         elif state is State.EXPIRED:
             figures.expired += 1
+            self._drop(Drop.EXPIRED, 1)
         else:
             figures.retried += 1
         if state not in LIVE:

@@ -95,6 +95,9 @@ class Sink:
         self.name = settings.name
         self.client_id = SINK_PREFIX + settings.name.encode()
         self.figures = SinkFigures()
+        self.trouble = ""
+        """Why the destination takes no messages, "" = it takes them. It has no secret."""
+        self.trouble_since_ms = 0
         self.cursor: Cursor
         self.sender = sender_of(settings, self.committer.clock, log_state.db_id)
         self.dispatcher = Dispatcher(
@@ -106,6 +109,8 @@ class Sink:
             retry_delays_ms=tuple(int(s * 1000) for s in settings.retry),
             join=self._join,
             on_ended=self._ended,
+            on_trouble=self._set_trouble,
+            drop=router.figures.drop,
         )
         self._consumer_id = 0
         self._incarnation = b""
@@ -148,6 +153,18 @@ class Sink:
         await self.dispatcher.stop(GRACE_S)
         await self.sender.close()
 
+    def _set_trouble(self, trouble: str) -> None:
+        if trouble == self.trouble:
+            return
+        where = self.settings.destination
+        if trouble:
+            self.trouble_since_ms = self.trouble_since_ms or self.committer.clock.now_ms()
+            self.losses.events.add("sink_paused", sink=self.name, to=where, why=trouble)
+        else:
+            self.trouble_since_ms = 0
+            self.losses.events.add("sink_resumed", sink=self.name, to=where)
+        self.trouble = trouble
+
     # ------------------------------------------------------------ from the history to the outbox
 
     def offer(self, entry: Entry, qos: int, options: Options, /) -> None:
@@ -175,7 +192,7 @@ class Sink:
         del qos, options
         if not self.has_room:
             return False
-        if 0 < entry.expires_ms <= self.committer.clock.now_ms():
+        if self.router.has_expired(entry):
             self.figures.expired += 1
             return True
         if not self._taken:

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, cast
 
+from broker_ext.figures import Drop
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
@@ -89,6 +90,7 @@ class Sinks:
                 log.error("sink %r keeps what it had: %s", sink.name, error)  # noqa: TRY400
             else:
                 log.info("sink %r has read its files again", sink.name)
+                sink.dispatcher.retry_now()
 
     def wake(self) -> None:
         """Have the sinks look for messages that are due: one was reissued."""
@@ -128,6 +130,7 @@ class Sinks:
             reaped = cast("Reaped", await self.committer.apply(op))
             for message_id in reaped.waiting + reaped.dead:
                 log.warning("outbox: the lease of message %d has ended", message_id)
+            self.router.figures.drop(Drop.SINK_FAILED, len(reaped.dead))
             more = reaped.more
 
     async def _trim(self, queues: Sequence[Backlog]) -> None:

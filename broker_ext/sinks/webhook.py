@@ -9,7 +9,8 @@ is the bytes of its line.
 | answers 2xx | is done |
 | answers 408, 425, 500 or above | may have arrived (indeterminate): it is sent again |
 | answers 429 | is sent again (throttled) |
-| answers any other 4xx, or a redirect | is a dead letter (rejected) |
+| answers with a redirect, or one of ENDPOINT_FAULTS | waits, and the sink pauses (unavailable) |
+| answers any other 4xx | is a dead letter (rejected) |
 | cannot be reached | was not sent (unavailable) |
 | breaks the connection, or does not answer in time | may have arrived: it is sent again |
 """
@@ -18,15 +19,17 @@ from __future__ import annotations
 
 import base64
 import binascii
+import codecs
 import hashlib
 import hmac
 import json
+import re
 import ssl
 from collections.abc import Callable, Sequence
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import aiohttp
 from yarl import URL
@@ -48,6 +51,8 @@ RETRY_AFTER_MS_MAX: Final = 24 * 3600 * 1000
 IDLE_S: Final = 15.0
 """Common servers keep an unused connection longer. If the server closes it while a request begins,
 nobody knows whether the message arrived."""
+ENDPOINT_FAULTS: Final = frozenset({401, 402, 403, 404, 405, 407, 410, 414, 421, 426})
+"""Answers about the URL or the credentials, which every other message would get too."""
 _BINARY: Final = "application/octet-stream"
 
 
@@ -59,7 +64,18 @@ def failure_of(status: int) -> Failure:
         return Failure.THROTTLED
     if status in {408, 425} or status >= 500:
         return Failure.INDETERMINATE
+    if status < 400 or status in ENDPOINT_FAULTS:
+        return Failure.UNAVAILABLE
     return Failure.REJECTED
+
+
+def request_url(text: str) -> URL:
+    """Return a URL with path and query as written: a signed URL breaks if %2F becomes /. Only what
+    cannot stand in a request is percent-encoded."""
+    parts = urlsplit(text)
+    target = f"{parts.path or '/'}?{parts.query}" if parts.query else parts.path
+    target = re.sub(r"%(?![0-9A-Fa-f]{2})", "%25", target)
+    return URL(str(URL(text).origin()) + quote(target, safe="%/?:@!$&'()*+,;="), encoded=True)
 
 
 def retry_after_ms(value: str | None, wall_ms: int) -> int:
@@ -166,12 +182,14 @@ class Webhook:
 
     ordered = False
     is_ready = True
+    problem = ""
 
     def __init__(self, settings: WebhookSettings, clock: Clock) -> None:
         self.window = settings.workers
         self._settings = settings
         self._clock = clock
-        self._url = URL(settings.url)
+        self._url = request_url(settings.url)
+        self._proxy: URL | None = None
         self._keys: tuple[bytes, ...] = ()
         self._headers: dict[str, str] = {}
         self._tls: ssl.SSLContext | bool = True
@@ -182,15 +200,17 @@ class Webhook:
         keys: tuple[bytes, ...] = ()
         if settings.secret_file:
             lines = read_secret("secret_file", settings.secret_file).splitlines()
-            keys = tuple(signing_key(line.strip()) for line in lines if line.strip())
+            secrets = (line.removeprefix(codecs.BOM_UTF8).strip() for line in lines)
+            keys = tuple(signing_key(secret) for secret in secrets if secret)
         headers = dict(settings.headers)
         for name, path in settings.header_files.items():
             headers[name] = _header(name, read_secret(f"header_files: {name}", path))
         tls = tls_context(settings.tls) if self._url.scheme == "https" else True
+        self._proxy = _proxy(settings)
         self._keys, self._headers, self._tls = keys, headers, tls
 
-    async def open(self, on_ready: Callable[[], None]) -> None:
-        del on_ready  # always
+    async def open(self, on_change: Callable[[], None]) -> None:
+        del on_change  # it is always ready
         settings = self._settings
         self.read_files()
         self._session = aiohttp.ClientSession(
@@ -211,14 +231,19 @@ class Webhook:
                 headers=self._headers_of(out, body),
                 allow_redirects=False,
                 ssl=self._tls,
+                proxy=self._proxy,
             ) as answer:
                 failure = failure_of(answer.status)
+                if answer.status in self._settings.dead_letter_on:
+                    failure = Failure.REJECTED
                 retry_at_ms = 0
                 if failure not in {Failure.NONE, Failure.REJECTED}:
                     asked = answer.headers.get("retry-after")
                     delay_ms = retry_after_ms(asked, self._clock.wall_ms())
                     retry_at_ms = self._clock.now_ms() + delay_ms if delay_ms else 0
                 said = await _first_line(answer)
+        except aiohttp.ClientHttpProxyError as error:
+            return Sent(Failure.UNAVAILABLE, f"the proxy answered HTTP {error.status}")
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             return Sent(Failure.UNAVAILABLE, _reason(error))
         except (aiohttp.ClientError, OSError) as error:
@@ -252,6 +277,21 @@ class Webhook:
             await session.close()
 
 
+def _proxy(settings: WebhookSettings) -> URL | None:
+    """Return the proxy's URL with its login. Raises ValueError."""
+    if not settings.proxy:
+        return None
+    url = URL(settings.proxy)
+    if not settings.proxy_auth_file:
+        return url
+    login = read_secret("proxy_auth_file", settings.proxy_auth_file).decode("latin-1")
+    user, colon, password = login.partition(":")
+    if not (colon and login.isascii() and login.isprintable()):
+        what = "it must have one line, user:password, in ASCII"
+        raise ValueError(f"proxy_auth_file {settings.proxy_auth_file}: {what}")
+    return url.with_user(user).with_password(password)
+
+
 def _header(name: str, value: bytes) -> str:
     text = value.decode("ascii", "replace")
     if not text.isprintable() or not text.isascii():
@@ -261,6 +301,8 @@ def _header(name: str, value: bytes) -> str:
 
 def _reason(error: Exception) -> str:
     """Why there is no connection."""
+    if isinstance(error, aiohttp.ClientProxyConnectionError):
+        return "no connection to the proxy"
     if isinstance(error, aiohttp.ClientSSLError):
         return "TLS failed"
     if isinstance(error, aiohttp.ClientConnectorDNSError):

@@ -30,7 +30,7 @@ class Receiver(BaseHTTPRequestHandler):
         try:
             alert = secret.verify(body, self.headers)
         except WebhookVerificationError:
-            self.send_error(403)  # the broker does not try again: the message is a dead letter
+            self.send_error(403)  # the sink pauses and alarms until its secret is right
             return
         with db:  # the broker sends a message again until it reads a 2xx
             row = (self.headers["Webhook-Id"], alert["topic"], alert["payload"])

@@ -18,6 +18,7 @@ PATIENCE_S = 20.0
 class Request:
     headers: dict[str, str]
     body: bytes
+    target: str
 
     @property
     def event_id(self) -> str:
@@ -78,7 +79,8 @@ class Receiver:
             await runner.cleanup()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
-        seen = Request({k.lower(): v for k, v in request.headers.items()}, await request.read())
+        headers = {k.lower(): v for k, v in request.headers.items()}
+        seen = Request(headers, await request.read(), request.raw_path)
         self.requests.append(seen)
         self._came.set()
         self.under_way += 1

@@ -134,7 +134,7 @@ async def test_qos_2_is_exactly_once_over_a_broker_that_is_away_for_long(
         await remote.stop()
         bridge = sink(broker, "up").sender
         assert isinstance(bridge, bridge_module.Bridge)
-        await until(lambda: "no connection" in bridge._problem)
+        await until(lambda: "no connection" in bridge.problem)
         await asyncio.sleep(0.3)  # some more attempts
         remote.completes = True
         await remote.start()
@@ -178,14 +178,14 @@ async def test_nothing_is_claimed_while_there_is_no_connection(
     async with running(backend, sinks=to(remote, outstanding=20)) as broker:
         await publish(broker, *(b"%d" % n for n in range(100)))
         await until(lambda: sink(broker, "up").figures.fed == 20)
-        await until(lambda: "trying again" in caplog.text)
+        await until(lambda: "sink_paused" in caplog.text)
         assert (await backlog(broker, "up"))[1:3] == (20, 0)
         await remote.start()
         await done(broker, 100, "up")
         assert {m.attempts for m in [await message(broker, n) for n in range(1, 101)]} == {1}
-    told = [r.getMessage() for r in caplog.records if "trying again" in r.message]
+    told = [r.getMessage() for r in caplog.records if "sink_paused" in r.message]
     assert len(told) == 1, "once, however often it is tried"
-    assert any("connected to mqtt://127.0.0.1" in r.getMessage() for r in caplog.records)
+    assert any("sink_resumed" in r.getMessage() for r in caplog.records)
     await remote.stop()
 
 
@@ -436,3 +436,12 @@ async def test_between_two_brokers_of_ours(backend: Backend) -> None:
             assert [packet.payload for packet in got] == [b"%d" % n for n in range(200)]
             assert {packet.topic for packet in got} == {b"site/alerts/a"}
             await done(broker, 200, "up")
+
+
+async def test_a_broker_that_answers_pings_but_no_publish_gets_it_again() -> None:
+    async with scripted() as remote, running(sinks=to(remote, keep_alive=1)) as broker:
+        remote.decide = lambda packet: 0 if packet.dup else "keep"
+        await publish(broker, b"1")
+        await done(broker, 1, "up")
+        assert remote.payloads() == [b"1"]
+        assert not sink(broker, "up").trouble

@@ -133,10 +133,10 @@ def test_a_name_is_plain(name: str) -> None:
         read(HOOK, name)
 
 
-def test_a_secret_is_the_file_without_the_end_of_its_line(tmp_path: Path) -> None:
+def test_a_secret_is_the_file_without_the_white_space_around_it(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     path.write_bytes(b" s3cret \r\n")
-    assert read_secret("secret_file", str(path)) == b" s3cret "
+    assert read_secret("secret_file", str(path)) == b"s3cret"
     path.write_bytes(b"\n")
     with pytest.raises(ValueError, match="is empty"):
         read_secret("secret_file", str(path))

@@ -65,8 +65,9 @@ async def webhook(
     ("status", "failure"),
     [
         *((status, Failure.NONE) for status in (200, 201, 202, 204, 299)),
-        *((status, Failure.REJECTED) for status in (300, 301, 302, 307, 308, 304)),
-        *((status, Failure.REJECTED) for status in (400, 401, 403, 404, 409, 410, 413, 422, 499)),
+        *((status, Failure.UNAVAILABLE) for status in (300, 301, 302, 307, 308, 304)),
+        *((status, Failure.UNAVAILABLE) for status in (401, 403, 404, 405, 407, 410)),
+        *((status, Failure.REJECTED) for status in (400, 409, 413, 415, 422, 499)),
         (408, Failure.INDETERMINATE),
         (425, Failure.INDETERMINATE),
         (429, Failure.THROTTLED),
