@@ -6,6 +6,10 @@ from a file or from an environment variable, a line each:
     # the first one seals, the others only open what they sealed
     2026-11 qkqLS2cmR3A0cBWJCcAXMmzOxnCmjqPGKMlRzQcqYOY=
     2025-03 9mTI9FpX2OdTTvFzUj0rUBnfO9HPnLKSxJkVPEEyc4A=
+    # amqtt-durable key file version 1
+
+The version line may stand anywhere, and a file without one has version 1. It is a comment, so that
+earlier releases can read the file.
 
 In a variable a comma may stand for the end of a line. Others must not be able to read the file, and
 its group must not be able to write it.
@@ -17,6 +21,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import codecs
 import os
 import re
 import secrets
@@ -25,6 +30,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from storage.durable import make_directory, write_file
 from storage.errors import KeysUnusable
 
 KEY_BYTES: Final = 32
@@ -32,6 +38,9 @@ KEY_BYTES: Final = 32
 
 FILE_BYTES_MAX: Final = 65_536
 KEYS_MAX: Final = 256
+
+VERSION: Final = 1
+_VERSION_LINE: Final = "# amqtt-durable key file version "
 
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]{43}=?")
@@ -104,16 +113,21 @@ def _read(file: Path) -> str:
         raise KeysUnusable(str(file), error.strerror or "it cannot be read") from error
     if len(raw) > FILE_BYTES_MAX:
         raise KeysUnusable(str(file), f"it has more than {FILE_BYTES_MAX} bytes")
+    is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return raw.decode("ascii")
+        return raw.decode("utf-16" if is_wide else "utf-8-sig")
     except UnicodeDecodeError:
-        raise KeysUnusable(str(file), "it is not ASCII text") from None
+        raise KeysUnusable(str(file), "it is not UTF-8 text") from None
 
 
 def _parse(text: str, source: str) -> Keyring:
     """Raises KeysUnusable, which names lines by their numbers."""
+    stated = re.search(rf"{_VERSION_LINE}(\d{{1,9}})", text)
+    if stated and int(stated[1]) > VERSION:
+        reason = f"it has key file version {stated[1]}, which needs a newer amqtt-durable"
+        raise KeysUnusable(source, reason)
     keys: list[Key] = []
-    for number, line in enumerate(text.splitlines(), start=1):
+    for number, line in enumerate(text.replace("\ufeff", "").splitlines(), start=1):
         words = line.partition("#")[0].split()
         if not words:
             continue
@@ -157,15 +171,15 @@ def add_key(file: Path, key_id: str) -> None:
     """
     if not _ID.fullmatch(key_id) or looks_like_a_key(key_id):
         raise KeysUnusable(str(file), "a key id has 1 to 64 letters, digits, dots and dashes")
-    before = ""
+    before = f"{_VERSION_LINE}{VERSION}\n"
     if file.exists():
         before = _read(file)
         if _parse(before, str(file)).get(key_id) is not None:
             raise KeysUnusable(str(file), f"it has a key {key_id} already")
     secret = base64.b64encode(secrets.token_bytes(KEY_BYTES)).decode("ascii")
     try:
-        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        replace_file(file, f"{key_id} {secret}\n{before}")
+        make_directory(file.parent)
+        write_file(file, f"{key_id} {secret}\n{before}")
     except OSError as error:
         raise KeysUnusable(str(file), error.strerror or "it cannot be written") from error
 

@@ -67,7 +67,7 @@ def test_a_key_file_may_be_read_by_its_group(tmp_path: Path, mode: int) -> None:
         (f"a {ONE[:-2]}!=\n", "line 1 is not the base64"),
         (f"a {ONE}\na {TWO}\n", "id of line 2 is there twice"),
         (f"a {ONE}\nb {ONE}\n", "key of line 2 is there twice"),
-        (f"ä {ONE}\n", "not ASCII"),
+        (f"ä {ONE}\n", "line 1 is not a key id"),
         (f"{ONE} a\n", "line 1 is not a key id"),
         ("a" * 70_000, "more than 65536 bytes"),
     ],
@@ -173,3 +173,22 @@ def test_no_two_threads_take_one_nonce() -> None:
             pool.map(lambda _: [xaes.seal(b"x", b"")[4:28] for _ in range(2500)], range(4))
         )
     assert len({nonce for some in found for nonce in some}) == 10_000
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\r\n", "\r", " \t\n \n", "\xa0\n"])
+def test_a_key_file_is_read_however_an_editor_saved_it(tmp_path, encoding, end):
+    file = key_file(tmp_path, "")
+    file.write_bytes(f"a\t{ONE}{end}# März{end}  b  {TWO}".encode(encoding))
+    assert read_keys(file=file).current.secret == bytes(range(32))
+    add_key(file, "c")
+    ring = read_keys(file=file)
+    assert ring.get("a").secret + ring.get("b").secret == bytes(range(64))
+
+
+def test_a_key_file_of_a_newer_version_is_refused_by_name(tmp_path):
+    file = tmp_path / "keys"
+    add_key(file, "a")
+    file.write_text("a line of tomorrow\n" + file.read_text().replace("version 1", "version 2"))
+    with pytest.raises(KeysUnusable, match="key file version 2"):
+        read_keys(file=file)
