@@ -23,15 +23,17 @@ import sqlite3
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Literal, TypeAlias, TypeVar
 
-from storage.disk.identity import Sidecar, sync_directory
+from storage.disk.identity import Sidecar
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.store import FILES, SIDECAR
+from storage.durable import make_directory, sync_directory, sync_file
 from storage.errors import StoreCorrupt, StoreUnavailable, StoreUnusable
-from storage.kv import Database, Space, WriteTxn
+from storage.kv import Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, Identity, MetaDamaged, read_ends, read_identity
 from storage.sealing.database import guarded, unlock
 from storage.sealing.keys import Keyring
@@ -126,7 +128,7 @@ def replacing(directory: Path, kind: Kind) -> Iterator[Path]:
     Returns the name of the new file. If it is still there at the end, it is removed; so are files
     of an operation that was killed. Raises StoreLocked, StoreUnavailable, OSError.
     """
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(directory)
     with locked(directory):
         _remove(files_in(directory, incoming=True))
         try:
@@ -233,13 +235,14 @@ def put_rows(space: Space, rows: Iterable[tuple[bytes, bytes]], txn: WriteTxn) -
         txn.put(space, key, value)
 
 
-def sync_file(file: Path) -> None:
-    """Write a file to the disk. Raises OSError."""
-    fd = os.open(file, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+def copy_rows(old: ReadTxn, new: Database) -> int:
+    """Copy every row of every space in bounded transactions. Returns how many."""
+    count = 0
+    for space in Space:
+        for rows in batches(old.scan(space), lambda row: len(row[0]) + len(row[1])):
+            new.write(partial(put_rows, space, rows))
+            count += len(rows)
+    return count
 
 
 # -------------------------------------------------------------------------- putting in place

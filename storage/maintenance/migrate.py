@@ -1,19 +1,17 @@
-"""Migration: every row of a database is written anew, for the other kind of database."""
+"""Migration: every row of a database is copied to the other kind of database."""
 
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
-from functools import partial
 from pathlib import Path
 
 from storage.disk.identity import mint
 from storage.engine.check import check
 from storage.errors import StoreCorrupt, StoreUnusable
-from storage.kv import Database, ReadTxn, Space
 from storage.maintenance.files import (
     Kind,
     Step,
-    batches,
+    copy_rows,
     database_file,
     files_in,
     identity_of,
@@ -23,7 +21,6 @@ from storage.maintenance.files import (
     open_database,
     opened_with,
     put_in_place,
-    put_rows,
     replacing,
     silent,
 )
@@ -65,7 +62,7 @@ def migrate(
         minted = mint(identity)
         with closing(open_database(incoming, target, create=True)) as new:
             step("copying")
-            rows = old.read(lambda txn: _copy(txn, new))
+            rows = old.read(lambda txn: copy_rows(txn, new))
             step("checking the copy")
             if violations := opened_with(keyring, new, data).read(check):
                 reason = (
@@ -76,13 +73,3 @@ def migrate(
             new.write(minted.renew)
         opened.close()
         return rows, put_in_place(incoming, target, minted, ends.head, keep_in=keep_in)
-
-
-def _copy(old: ReadTxn, new: Database) -> int:
-    """Copy every row of every space in bounded transactions. Returns how many."""
-    count = 0
-    for space in Space:
-        for rows in batches(old.scan(space), lambda row: len(row[0]) + len(row[1])):
-            new.write(partial(put_rows, space, rows))
-            count += len(rows)
-    return count

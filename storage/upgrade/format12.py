@@ -1,0 +1,105 @@
+"""Store format 12, frozen.
+
+Spaces with messages have a tree each. The others share one, where a key begins with 0x7f + the
+number of its space: the table `meta` in SQLite, and `shared` in LMDB.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from struct import Struct
+from typing import Final
+from zlib import crc32
+
+from storage.api import Entry, RetainedDue, Subscription
+from storage.sealing.keys import Keyring
+from storage.upgrade.layouts import (
+    ENTRY,
+    MASK,
+    MESSAGE_SPACES,
+    NONE,
+    SPACES,
+    Fields,
+    OldBlock,
+    OldStore,
+    checked,
+    decode_entries,
+)
+from storage.upgrade.trees import Damaged
+
+_ENDS: Final = Fields(
+    "head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q bytes_max:Q _:Q"
+    " next_message:Q next_claim:Q next_queue:Q next_audit:Q"
+)
+_SUBSCRIPTION: Final = Struct(">BBIQQQH")
+_BLOCK: Final = Struct(">BHQII")
+_ALL_DELETED: Final = 1
+"""Flag of a block that has neither names nor a table."""
+
+
+def decode_block(first: int, raw: bytes) -> OldBlock:
+    """Decode a block of the store, or of a log record of version 1. Raises Damaged."""
+    flags, count, stored_ms, names_bytes, crc = _BLOCK.unpack_from(raw.ljust(_BLOCK.size))
+    table_at = _BLOCK.size + names_bytes
+    bodies_at = table_at + (0 if flags & _ALL_DELETED else count * ENTRY.size)
+    names, table = raw[_BLOCK.size : table_at], raw[table_at:bodies_at]
+    if crc32(raw[: _BLOCK.size - 4] + names + table, first & MASK) != crc:
+        raise Damaged(f"the block at offset {first} is damaged")
+    entries = decode_entries(first, names, table, raw[bodies_at:])
+    return OldBlock(first, first + count - 1, stored_ms, entries)
+
+
+class Format12(OldStore):
+    """See OldStore."""
+
+    FORMAT = 12
+    CONSUMER = Fields(
+        "generation:16s expiry_s:Q user_bytes:H incarnation:16s cursor:Q next_claim:Q next_held:Q"
+        " next_packet_id:H detached_ms:Q created_ms:Q version:B qos0_after:Q _:24s"
+    )
+    OUTBOX = Fields(
+        "state:B failure:B has_body:B attempts:H attempts_max:H queue:Q created_ms:Q due_ms:Q"
+        " until_ms:Q ended_ms:Q expires_ms:Q offset:Q claim:Q reissue_of:Q reissued_as:Q"
+        " body_bytes:Q key:16s supersede:16s"
+    )
+
+    def _place(self, space: str) -> tuple[str, bytes]:
+        if space == "meta" or space in MESSAGE_SPACES:
+            return space, b""
+        return "shared" if self.trees.kind == "lmdb" else "meta", bytes((0x7F + SPACES[space],))
+
+    def _read_ends(self) -> dict[str, int]:
+        return _ENDS.read(self._meta(b"ends"))[0]
+
+    def _record(self, raw: bytes, seed: int, what: str) -> bytes:
+        return checked(raw, seed, what)
+
+    def _block(self, first: int, raw: bytes) -> OldBlock:
+        return decode_block(first, raw)
+
+    def _member(self, claim: bytes) -> tuple[int, bytes]:
+        return int.from_bytes(claim[:8]), claim[8:]
+
+    def _subscription(self, packed: bytes) -> Subscription:
+        qos, options, identifier, start, behind, through, size = _SUBSCRIPTION.unpack_from(packed)
+        names = packed[_SUBSCRIPTION.size :]
+        due = None if behind == NONE else RetainedDue(behind, through, names[:size])
+        return Subscription(names[size:], qos, start, options, identifier, due)
+
+    def unlock(self, keyring: Keyring | None, path: str) -> None:
+        """A key row has the id that rows are bound to, and an encrypted byte: 1 = there may be
+        plain rows."""
+        has_plain = False
+        for key, packed in self._key_rows():
+            self._bound_id = packed[:16]
+            has_plain |= self._add_key(key, packed[16:], keyring, path) != b"\x00"
+            self.sealed = dict.fromkeys(MESSAGE_SPACES, has_plain)
+
+    def applied(self) -> tuple[int, bytes] | None:
+        if not self._get("meta", b"applied"):
+            return None
+        packed = self._meta(b"applied")
+        return int.from_bytes(packed[:8]), packed[8:]
+
+    def lent(self) -> Iterator[tuple[bytes, Entry | None]]:
+        return ((key, self._message(raw) if raw else None) for key, raw in self._rows("lent"))
