@@ -17,7 +17,15 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from broker_ext.wire import Auth, Connect, Properties, Property, PropertyValue, Reason
+from broker_ext.wire import (
+    Auth,
+    Connect,
+    Properties,
+    Property,
+    PropertyValue,
+    ProtocolError,
+    Reason,
+)
 
 log = logging.getLogger("amqtt_durable.connection")
 
@@ -147,8 +155,8 @@ class Authentication:
             self.under_way = False
             self._answer = None
 
-    def answer(self, packet: Auth) -> bool:
-        """Take the client's answer. Returns False if the packet is none [MQTT5-4.12.0-3],
+    def answer(self, packet: Auth) -> None:
+        """Take the client's answer. Raises MalformedPacket if the packet is none [MQTT5-4.12.0-3],
         [MQTT5-4.12.0-5]."""
         waiting = self._answer
         if (
@@ -157,10 +165,9 @@ class Authentication:
             or packet.reason != Reason.CONTINUE_AUTHENTICATION
             or method_of(packet.properties) != self.method
         ):
-            return False
+            raise ProtocolError("an AUTH packet that nothing called for", "MQTT5-4.12.0-6")
         assert packet.properties is not None
         waiting.set_result(packet.properties.get(Property.AUTHENTICATION_DATA))
-        return True
 
     def stop(self) -> None:
         """End the exchange, because the connection has ended."""

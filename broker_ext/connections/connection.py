@@ -1,496 +1,543 @@
-"""One network connection: reads packets, and hands them to the session. The base class ``Channel``
-writes.
+"""One network connection: its life from accept to close, and the parts that do its work.
 
-Rule 1. Most packets are handled at once, without an await. Packets that take time (a SUBSCRIBE that
-        is saved, or anything that a plugin is asked about) go into the inbox, and one coroutine
-        handles them in order. While it is busy, later packets queue behind them, except
-        acknowledgements and PINGREQ.
-Rule 2. A malformed packet ends this connection and nothing else; the bytes behind it are not read.
-        Any function may raise MalformedPacket. It is caught where packets are taken from the
-        socket or the inbox.
-Rule 3. The bytes behind a CONNECT are not decoded until the client is accepted
-        (``connections.strangers``).
+    Channel     writes, flow control, closing      always
+    Timer       keep alive and other timeouts      always
+    Handshake   CONNECT and authentication         until the CONNECT is answered
+    Inbound     all later packets of the client    from the CONNACK to the end
+    Mqtt5       limits, properties, topic aliases  for MQTT 5
+
+There is no task and no stream reader for a connection: the event loop calls ``data_received``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine
+from dataclasses import KW_ONLY, dataclass, field
+from enum import Enum, auto
+from math import inf
 from typing import Final
 
 from broker_ext.connections.authentication import Authentication, method_of
-from broker_ext.connections.channel import (
-    COMPLAINED,
-    LOST,
-    WITH_WILL,
-    Channel,
-    Guard,
-    Reception,
-    Transport,
-)
-from broker_ext.connections.inbox import Inbox
-from broker_ext.connections.mqtt5 import Mqtt5, keep_alive_s, valid_payload
-from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
-from broker_ext.sessions.allowance import NotVerifiedError
-from broker_ext.sessions.peer import DISCONNECTED, End
+from broker_ext.connections.channel import LINGER_S, Channel, Pause
+from broker_ext.connections.ends import ANSWER_TOO_LARGE, BY_CLIENT, KEEP_ALIVE, LOST, UNREAD
+from broker_ext.connections.guard import Acl, Guard
+from broker_ext.connections.handshake import Handshake
+from broker_ext.connections.inbound import Inbound
+from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, with_words
+from broker_ext.connections.reception import Reception
+from broker_ext.connections.timers import Timer
+from broker_ext.connections.transport import Transport, left_in_socket
+from broker_ext.delivery.ledger import Flight
+from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
-    PINGRESP,
-    Auth,
+    PACKET_ID,
     Connack,
     Connect,
     Decoder,
     Disconnect,
     MalformedPacket,
     Packet,
-    Pingreq,
     Property,
-    ProtocolError,
-    Puback,
-    Pubcomp,
-    Publish,
-    Pubrec,
-    Pubrel,
     Reason,
-    Subscribe,
-    Unsubscribe,
     Words,
     encode,
+    publish_head,
+    return_code,
+    valid_reason,
 )
+from broker_ext.wire.kinds import CONNACK
+from storage.api import Entry
+from storage.rows.names import NameCache
 
 log = logging.getLogger("amqtt_durable.connection")
 
-HELD_BYTES_MAX: Final = 64 << 10
-"""Bytes that a client may send behind a CONNECT that is not answered. More stay in the socket."""
+DRAIN_S: Final = 60.0
+"""How long the packets of a client that has hung up may wait for plugins and the store."""
+DRAINING_BYTES: Final = 8 << 10
+"""About the memory of such a connection, beside its packets."""
+HEADS_MAX: Final = 32_768
+HEADS_BYTES_MAX: Final = 2 << 20
+"""Limits of the cache of PUBLISH headers: their number, and the bytes of their topics."""
 
-FAILED: Final = End("connection lost", reason=Reason.UNSPECIFIED_ERROR)
-REFUSED = End("authentication refused", reason=Reason.NOT_AUTHORIZED)
-
-_NEVER_QUEUED: Final = frozenset({Puback, Pubrec, Pubrel, Pubcomp, Pingreq})
+_heads: NameCache[tuple[int, bytes, int], bytes] = NameCache(HEADS_MAX, HEADS_BYTES_MAX)
 
 
-class Connection(Channel):
-    """Reads the packets of one client."""
+class State(Enum):
+    """The life of a connection. It may skip states, and never goes back."""
 
-    __slots__ = ("_authenticating", "_inbox")
+    NEW = auto()
+    """No CONNECT has arrived yet."""
+    CONNECTING = auto()
+    """The CONNECT is being handled."""
+    CONNECTED = auto()
+    """The client has its session."""
+    DRAINING = auto()
+    """The socket is gone, but packets that came through it are still being handled."""
+    CLOSING = auto()
+    """The connection has ended; the socket is not gone yet."""
+    CLOSED = auto()
 
-    def __init__(
-        self, reception: Reception, transport: Transport, guard: Guard, *, peername: str
-    ) -> None:
-        super().__init__(reception, transport, guard, peername=peername)
-        self._authenticating: asyncio.Task[None] | None = None
-        self._inbox = Inbox()
+
+# slots save memory for each client, and time for each message
+@dataclass(slots=True, weakref_slot=True, eq=False, repr=False)
+class Connection(asyncio.Protocol):
+    """One client. Implements ``sessions.peer.Peer`` and ``connections.link.Link``."""
+
+    reception: Reception
+    transport: Transport
+    guard: Guard
+    peername: str
+
+    _: KW_ONLY
+    acl: Acl | None = None
+    """Answers in place of the guard's ``may_`` methods, if no plugin has to be awaited."""
+    elsewhere: bytes = b""
+    """Server Reference for an MQTT 5 client that has to use another address; b"" = none."""
+
+    refuse_with: Reason | None = None
+    """The answer to its CONNECT, if the listener takes no more clients."""
+
+    state: State = State.NEW
+    ended: End | None = None
+    """Why it has ended, from CLOSING on."""
+    congested: bool = False
+    confirmed: bool = False
+
+    session: Session | None = None
+    handshake: Handshake | None = None
+    inbound: Inbound | None = None
+    mqtt5: Mqtt5 | None = None
+
+    version: int = 4
+    is_bridge: bool = False
+    receive_maximum: int = ANY.receive_maximum
+    packet_bytes_max: int = ANY.packet_bytes_max
+    will_flags: int = 0
+    """``Entry.flags`` that the guard adds to the client's will."""
+    since_ms: int = 0
+    published: int = 0
+    delivered: int = 0
+    """Numbers of messages, from the client and to it."""
+    _names: tuple[bytes, bytes] = b"", b""
+    """Client id and user, for events."""
+    _silence_max_s: float = inf
+    _gone: asyncio.Future[None] | None = None
+
+    registry: Registry = field(init=False)
+    decoder: Decoder = field(init=False)
+    timer: Timer = field(init=False)
+    channel: Channel = field(init=False)
+
+    def __post_init__(self) -> None:
+        reception = self.reception
+        self.registry = reception.registry
+        settings = self.registry.settings
+        self.decoder = Decoder(
+            packet_bytes_max=settings.max_packet_bytes,
+            connect_bytes_max=settings.max_connect_bytes,
+            names=reception.names,
+        )
+        self.timer = Timer(reception.timers, self._check_timeouts)
+        self.timer.limit(settings.connect_timeout_s)
+        self.channel = Channel(reception, self.transport, self.timer)
+        if self.guard.slow:
+            self.channel.on_sent = self.guard.packet_sent
+        self.registry.figures.connections += 1
         reception.connections.add(self)
 
+    def __repr__(self) -> str:
+        return f"<connection {self.peername}>"
+
     @property
-    def is_behind(self) -> bool:
-        return self._inbox.is_full
+    def address(self) -> str:
+        """Host of the client, without the port."""
+        return self.peername.rpartition(":")[0]
 
-    def finish(self, end: End) -> None:
-        self._inbox.clear()
-        super().finish(end)
+    @property
+    def closed(self) -> bool:
+        return self.ended is not None and self.state is State.CLOSED
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.reception.connections.discard(self)
-        self.reception.strangers.forget(self)
-        super().connection_lost(exc)
+    def _note(self, kind: str, **about: object) -> None:
+        """Record an event of this connection."""
+        client_id, user = self._names
+        self.reception.events.add(
+            kind, client_id, user=user, address=self.peername, version=self.version, **about
+        )
 
     # ----------------------------------------------------------------------------------- reading
 
     def data_received(self, data: bytes) -> None:
-        self.heard = True
-        if self.closed or self.ended is not None:
+        if self.ended is not None:
             return
-        session = self.session
-        if session is None:
-            self._read_stranger(data)
-            return
+        reception = self.reception
+        self.timer.heard = reception.timers.tick
         packets = self.decoder.feed(data)
+        if reception.traffic is not None:
+            reception.traffic.received(len(data), packets)
+        if self.inbound is None:
+            self._read_unaccepted(len(data), packets)
+            return
         if not self.confirmed:
-            self._confirm(session, packets)
-        self._read(session, packets)
+            self._confirm(packets)
+        self.inbound.handle(packets)
 
-    def _read(self, session: Session, packets: list[Packet]) -> None:
-        """Handle packets, then the malformed one behind them, if there is one."""
-        try:
-            if packets:
-                self._handle(session, packets)
-        except MalformedPacket as error:
-            self._malformed(error)
-        if self.decoder.error is not None and self.ended is None and not self._inbox.is_busy:
-            self._malformed(self.decoder.error)  # else after the packets in the inbox
-
-    def _confirm(self, session: Session, packets: list[Packet]) -> None:
+    def _confirm(self, packets: list[Packet]) -> None:
         """Note that the client knows of its session, because it sent something after the CONNACK.
         A DISCONNECT does not count: a client may send it because no CONNACK came."""
         if packets:
             self.confirmed = type(packets[0]) is not Disconnect
         else:
             self.confirmed = self.decoder.error is not None
-        if self.confirmed:
-            session.confirm()
+        if self.confirmed and self.session is not None:
+            self.session.confirm()
 
-    # --------------------------------------------------------------------- before it is accepted
-
-    def _read_stranger(self, data: bytes) -> None:
-        """Read the CONNECT of a client that is not accepted yet, and its AUTH packets."""
-        self.reception.strangers.received(self, len(data))
+    def _read_unaccepted(self, size: int, packets: list[Packet]) -> None:
+        self.reception.strangers.received(self, size)
+        if self.decoder.error is not None:
+            self.malformed(self.decoder.error)
         if self.ended is not None:
-            return
-        decoder = self.decoder
-        packets = decoder.feed(data)
-        if decoder.error is not None:
-            self._malformed(decoder.error)
             return
         for packet in packets:  # one at most
             assert type(packet) is Connect
-            self._set_version(packet)
-            self._connecting = self._loop.create_task(self._connect(packet))
-        if self.mqtt5 is not None and self.mqtt5.authentication.method is not None:
-            self._authenticate(decoder)
-        if decoder.holds and decoder.pending_bytes > HELD_BYTES_MAX:
-            self.pause()
+            self._begin(packet)
+        if self.handshake is not None:
+            self.handshake.data_held()
 
-    def _set_version(self, connect: Connect) -> None:
-        """Set what depends on the version of MQTT."""
+    def stop_reading(self) -> asyncio.Task[None] | None:
+        """Read nothing more, because the broker stops. Returns the task that handles messages that
+        were read, if there is one."""
+        self.channel.pause(Pause.SHUTDOWN)
+        inbox = self.inbound.inbox if self.inbound is not None else None
+        return inbox.task if inbox is not None and inbox.outlives_socket else None
+
+    # ----------------------------------------------------------------------------------- CONNECT
+
+    def _begin(self, connect: Connect) -> None:
+        self.state = State.CONNECTING
         self.version = connect.version
-        self.named = connect.client_id, connect.username or b""
-        if connect.version < 5:
-            return
-        settings = self.settings
-        authentication = Authentication(
-            self.guard.exchange,
-            self.send,
-            method=method_of(connect.properties),
-            timeout_s=settings.connect_timeout_s,
-        )
-        self.mqtt5 = Mqtt5(connect, settings, authentication)
-        self.receive_maximum = self.mqtt5.terms.receive_maximum
-        self.packet_bytes_max = self.mqtt5.terms.packet_bytes_max
-
-    def _authenticate(self, decoder: Decoder) -> None:
-        """Handle AUTH and DISCONNECT: a client that named a method sends nothing else until its
-        CONNACK [MQTT5-3.1.2-30]."""
-        try:
-            while self.ended is None and (packet := decoder.next_held()) is not None:
-                if type(packet) is Auth:
-                    self._auth(packet)
-                elif type(packet) is Disconnect:
-                    self.finish(LOST)
-                else:
-                    what = "a packet in the middle of an authentication"
-                    raise ProtocolError(what, "MQTT5-3.1.2-30")
-        except MalformedPacket as error:
-            self._malformed(error)
-        if decoder.error is not None:
-            self._malformed(decoder.error)
-
-    def give_way(self) -> None:
-        """End the connection: clients that are not accepted use too much memory, and this one has
-        waited longest."""
-        log.warning("client %s gives way: too much waits to be accepted", self.peername)
-        if self._connecting is not None:
-            self.refuse(Reason.SERVER_BUSY, b"too many clients at once")
-        else:
-            self.finish(LOST)
-
-    async def _connect(self, packet: Connect) -> None:
-        """Handle the CONNECT, then the packets that came right behind it."""
-        if self.ended is not None:
-            return
-        try:
-            self.guard.packet_received(packet)
-            await self.registry.connect(self, packet)
-            self._connecting = None
-            if self.session is None or self.closed:
-                if self.ended is None:
-                    self.finish(LOST)
-            elif self.ended is None:
-                self._accepted(self.session, packet)
-        except Exception:
-            # a bug of ours in one CONNECT must not stop the broker; the client may try again
-            log.exception("CONNECT of %r failed", packet.client_id)
-            if self.session is None:
-                self.refuse(Reason.SERVER_UNAVAILABLE)
-            else:
-                self.finish(FAILED)
-        finally:
-            self._connecting = None
-
-    def _accepted(self, session: Session, connect: Connect) -> None:
-        """Go on after the CONNACK: read the packets that came behind the CONNECT."""
-        self.reception.strangers.forget(self)
-        seconds = connect.keep_alive_s
-        if self.mqtt5 is not None:
-            seconds = keep_alive_s(self.settings, seconds)
-        if seconds:
-            delay = self.settings.timeout_disconnect_delay_s
-            self.silent_after_s = (seconds + delay) * 1.5  # [MQTT-3.1.2-24]
-        self.heard = True
-        self._read(session, self.decoder.accept())
-        self.resume_when_room()
-
-    # ----------------------------------------------------------------------------------- packets
-
-    def _handle(self, session: Session, packets: list[Packet]) -> None:
-        if self.guard.slow or self._inbox.is_busy:
-            self._queue(session, packets)
-            return
-        committer = self.committer
-        before = committer.waiting_bytes
-        five = self.mqtt5
-        for i, packet in enumerate(packets):
-            kind = type(packet)
-            if kind is Publish:
-                self._publish(session, packet if five is None else five.received(packet))  # type: ignore[arg-type]
-            elif kind is Puback:
-                session.out.puback(packet[0])  # type: ignore[misc]
-            elif kind in _NEVER_QUEUED:
-                self.answer(session, packet)
-            elif kind is Subscribe and subscribe_now(self, session, packet):  # type: ignore[arg-type]
-                pass
-            else:
-                self._queue(session, packets[i:])
-                break
-            if self.ended is not None:
-                return
-        session.send_more()
-        if committer.waiting_bytes > before and committer.must_wait():
-            self.pause_for_room()  # only publishers: others are served while a disk hangs (P11)
-
-    def _publish(self, session: Session, packet: Publish) -> None:
-        """Hand a message to the session, or answer why it is not taken."""
-        flags, topic, packet_id, payload, properties = packet
-        if topic[:1] == b"$":
-            # applications must not use it [MQTT-4.7.2-1], but it is no error: refuse the message
-            self._refuse_message(session, packet, Reason.TOPIC_NAME_INVALID)
-            return
-        expires_ms, forwarded = 0, b""
-        if properties is not None:
-            if not valid_payload(properties, payload):
-                self._refuse_message(session, packet, Reason.PAYLOAD_FORMAT_INVALID)
-                return
-            interval_s = properties.get(Property.MESSAGE_EXPIRY_INTERVAL)
-            if interval_s is not None:
-                expires_ms = self.committer.clock.now_ms() + interval_s * 1000
-            forwarded = properties.forwarded()
-        self.figures.published += 1
-        self.published += 1
-        session.receive(
-            topic,
-            payload,
-            (flags >> 1) & 3,
-            packet_id,
-            retain=bool(flags & 1),
-            expires_ms=expires_ms,
-            properties=forwarded,
-        )
-
-    def _refuse_message(self, session: Session, packet: Publish, reason: Reason) -> None:
-        """Drop a message, and answer why. MQTT 3.1.1 cannot say no, so there it is acknowledged
-        [MQTT-3.3.5-2]."""
-        if packet.qos == 1:
-            self.acknowledge(encode(Puback(packet.packet_id, reason), self.version), stored=False)
-        elif packet.qos == 2:
-            if self.mqtt5 is None or packet.packet_id in session.inbound:
-                session.inbound.add(packet.packet_id)
-                reason = Reason.SUCCESS  # in MQTT 5: an earlier message with this id was taken
-            self.acknowledge(encode(Pubrec(packet.packet_id, reason), self.version), stored=False)
-
-    def answer(self, session: Session, packet: Packet) -> None:
-        """Handle an acknowledgement of the client, PUBREL or PINGREQ."""
-        match packet:
-            case Puback():
-                session.out.puback(packet.packet_id)
-            case Pubrec():
-                if packet.reason < Reason.UNSPECIFIED_ERROR:
-                    session.pubrec(packet.packet_id)
-                else:
-                    session.out.refused(packet.packet_id)
-            case Pubrel():
-                session.pubrel(packet.packet_id)
-            case Pubcomp():
-                session.out.pubcomp(packet.packet_id)
-            case Pingreq():
-                self.write(PINGRESP)
-            case _:
-                raise AssertionError(packet)
-
-    # ------------------------------------------------------------------------------ the inbox
-
-    def _queue(self, session: Session, packets: list[Packet]) -> None:
-        """Handle packets in order, behind those that take time."""
-        for packet in packets:
-            if type(packet) is Auth:
-                self._auth(packet)
-            elif type(packet) in _NEVER_QUEUED:
-                self.guard.packet_received(packet)
-                self.answer(session, packet)
-            else:
-                self._inbox.add(packet)
-                if type(packet) is Publish and self.mqtt5 is not None:
-                    # count it now, since the PUBREL of an earlier message does not queue
-                    self.mqtt5.count(packet)
-        session.send_more()
-        self._inbox.start(self._handle_queued)
-        if self._inbox.is_full:
-            self.pause()
-
-    async def _handle_queued(self) -> None:
-        """Handle the packets of the inbox, one after the other."""
-        inbox = self._inbox
-        try:
-            while self.ended is None and (packet := inbox.take()) is not None:
-                await self._handle_slowly(packet)
-        except MalformedPacket as error:
-            self._malformed(error)
-        except Exception:
-            log.exception("client %r: a packet could not be handled", self.peername)
-            self.finish(FAILED)
-        finally:
-            inbox.done()
-            self.resume_when_room()
-        if self.ended is None:
-            if self.session is not None:
-                self.session.send_more()
-            if self.decoder.error is not None:
-                self._malformed(self.decoder.error)
-
-    async def _handle_slowly(self, packet: Packet) -> None:
-        """Handle a packet that takes time, or that came behind one."""
-        session = self.session
-        assert session is not None
-        if type(packet) is Publish and self.mqtt5 is not None:
-            packet = self.mqtt5.received(packet)
-        self.guard.packet_received(packet)
-        match packet:
-            case Publish():
-                await self._publish_if_permitted(session, packet)
-            case Subscribe():
-                await subscribe(self, session, packet)
-            case Unsubscribe():
-                await unsubscribe(self, session, packet)
-            case Disconnect():
-                self._disconnect(session, packet)
-            case _:
-                self.answer(session, packet)
-
-    async def _publish_if_permitted(self, session: Session, packet: Publish) -> None:
-        guard = self.guard
-        guard.message_received(packet, permitted=None)
-        if packet.topic[:1] != b"$":
-            if not await guard.may_publish(packet.topic):
-                guard.message_received(packet, permitted=False)
-                self._refuse_message(session, packet, Reason.NOT_AUTHORIZED)
-                return
-            if self.ended is not None or session.sealed:
-                return
-            guard.message_received(packet, permitted=True)
-        committer = self.committer
-        before = committer.waiting_bytes
-        self._publish(session, packet)
-        if committer.waiting_bytes > before and committer.must_wait():
-            self.pause_for_room()
-
-    def _disconnect(self, session: Session, packet: Disconnect) -> None:
-        if self.mqtt5 is not None:
-            self.mqtt5.leave(packet)
-            session.expiry_s = self.mqtt5.terms.granted_expiry_s(self.settings)
-        if packet.reason >= Reason.UNSPECIFIED_ERROR:
-            self.finish(COMPLAINED)
-        else:
-            self.finish(WITH_WILL if packet.reason else DISCONNECTED)
-
-    # ---------------------------------------------------------------------------- authentication
-
-    async def authenticate(self, connect: Connect) -> bytes | Reason:
-        """Return the user of a CONNECT (b"" = anonymous), or why it is refused."""
-        failures = self.reception.failures
-        if failures.are_too_many(self.address) and not self.guard.remembers(connect):
-            return Reason.CONNECTION_RATE_EXCEEDED
-        try:
-            user = await self._ask_for_user(connect)
-        except NotVerifiedError:
-            return Reason.CONNECTION_RATE_EXCEEDED
-        if user in {Reason.BAD_USER_NAME_OR_PASSWORD, Reason.NOT_AUTHORIZED}:
-            failures.count(self.address)
-        return user
-
-    async def _ask_for_user(self, connect: Connect) -> bytes | Reason:
-        five = self.mqtt5
-        if five is not None and method_of(connect.properties) is not None:
-            user = await five.authentication.begin(connect)
-            if not five.can_accept(connect):
-                return Reason.PACKET_TOO_LARGE
-            if not isinstance(user, Reason):
-                self.guard.accepted(connect, user)
-            return user
-        known = await self.guard.authenticate(connect)
-        if known is None:
-            named = connect.username is not None or connect.password is not None
-            return Reason.BAD_USER_NAME_OR_PASSWORD if named else Reason.NOT_AUTHORIZED
-        return known
-
-    def _auth(self, packet: Auth) -> None:
-        """Handle an answer in an authentication that is under way, or begin a new one."""
-        assert self.mqtt5 is not None
-        authentication = self.mqtt5.authentication
-        if authentication.answer(packet):
-            return
-        if self.session is not None and authentication.begins_again(packet):
-            self._authenticating = asyncio.ensure_future(
-                self._authenticate_again(self.session, packet)
+        self.is_bridge = connect.is_bridge
+        self._names = connect.client_id, connect.username or b""
+        if connect.version == 5:
+            settings = self.registry.settings
+            authentication = Authentication(
+                self.guard.exchange,
+                self.send,
+                method=method_of(connect.properties),
+                timeout_s=settings.connect_timeout_s,
             )
-            return
-        raise ProtocolError("an AUTH packet that nothing called for", "MQTT5-4.12.0-6")
-
-    async def _authenticate_again(self, session: Session, packet: Auth) -> None:
-        """Authenticate the client again; other packets are handled meanwhile [MQTT5-4.12.1-1]."""
-        assert self.mqtt5 is not None
-        told = await self.mqtt5.authentication.again(packet, session.client_id, session.user)
-        if self.ended is not None:
-            return
-        if told is None:
-            self.finish(REFUSED)
-        else:
-            self.send(Auth(Reason.SUCCESS, told))
-
-    # -------------------------------------------------------------------------- for the registry
+            mqtt5 = self.mqtt5 = Mqtt5(connect, settings, authentication)
+            self.receive_maximum = mqtt5.terms.receive_maximum
+            self.packet_bytes_max = mqtt5.terms.packet_bytes_max
+            self.channel.on_acknowledged = mqtt5.in_flight.written
+        self.handshake = Handshake(self, connect, self._open)
 
     def refusal(self, connect: Connect) -> Reason | None:
-        """Return why a CONNECT of MQTT 5 cannot be accepted from anybody, None = it can."""
-        if self.mqtt5 is None:
-            return None
+        """Return why a CONNECT cannot be accepted from anybody, None = it can."""
+        if self.mqtt5 is None or self.refuse_with is not None:
+            return self.refuse_with
         return Reason.USE_ANOTHER_SERVER if self.elsewhere else self.mqtt5.refuses(connect)
+
+    def authenticate(self, connect: Connect) -> Coroutine[None, None, bytes | Reason]:
+        """Return the user of a CONNECT (b"" = anonymous), or why it is refused."""
+        assert self.handshake is not None
+        return self.handshake.authenticate(connect)
 
     def expiry_s(self, connect: Connect) -> int | None:
         """Return how long the session is kept after its connection, None = for ever. Before MQTT 5,
-        Clean Session means both: begin anew, and keep nothing."""
+        Clean Session means both: discard the old session, and do not keep the new one."""
         if self.mqtt5 is not None:
-            return self.mqtt5.terms.granted_expiry_s(self.settings)
-        return 0 if connect.clean_start else self.settings.session_expiry_interval_s
+            return self.mqtt5.expiry_s
+        return 0 if connect.clean_start else self.registry.settings.session_expiry_interval_s
+
+    def accept(self, connect: Connect, *, session_present: bool, words: Words) -> None:
+        """Send the CONNACK that accepts. words: what became of the stored session, for MQTT 5."""
+        session = self.session
+        assert session is not None
+        self._names = connect.client_id, session.user
+        self.since_ms = self.registry.committer.clock.now_ms()
+        made = "new" if session.durable else "transient"
+        self._note("connected", session="resumed" if session_present else made)
+        if self.mqtt5 is None:
+            self.send(Connack(session_present))
+        else:
+            self.send(self.mqtt5.connack(connect, session_present, words))
+        self.guard.connected(session)
+
+    def _open(self, connect: Connect) -> None:
+        """Go on after the CONNACK, with the packets that came behind the CONNECT."""
+        assert self.session is not None
+        self.handshake = None
+        inbound = self.inbound = Inbound(self, self.session)
+        if self.state is State.CONNECTING:
+            self.state = State.CONNECTED
+            self.reception.strangers.forget(self)
+            self._start_keep_alive(connect.keep_alive_s)
+        packets = self.decoder.accept()
+        if self.reception.traffic is not None:
+            self.reception.traffic.received(0, packets)
+        inbound.handle(packets)
+        self.channel.resume(Pause.CONNECT)
+        if inbound.inbox is None:
+            self.caught_up()
+
+    def refuse(self, reason: Reason, text: bytes = b"") -> None:
+        """Answer a CONNECT with a reason why not, and close [MQTT-3.2.2-5]."""
+        if self.ended is None:
+            self.registry.figures.connects_refused += 1
+            self._note("refused", code=int(reason), why=text.decode() or reason.text)
+            self.finish(LOST, self._refusing_connack(reason, text))
+
+    def _refusing_connack(self, reason: int, text: bytes = b"") -> bytes | None:
+        if self.decoder.level != 5:
+            return encode(Connack(False, return_code(reason)))
+        if self.mqtt5 is None:  # nothing is known of what it takes
+            return encode(Connack(False, reason), 5)
+        is_elsewhere = reason == Reason.USE_ANOTHER_SERVER
+        pairs = ((Property.SERVER_REFERENCE, self.elsewhere),) if is_elsewhere else ()
+        return self.mqtt5.encode(Connack(False, reason, with_words(Words(text), pairs)))
+
+    # ------------------------------------------------------------------------------------ rights
 
     async def may_subscribe(self, topic_filter: bytes) -> bool:
-        """Whether the topic plugins permit it."""
+        """Whether the client may have a subscription."""
         return await self.guard.may_subscribe(topic_filter)
 
     def may_receive(self, topic: bytes) -> bool | Awaitable[bool]:
         """Whether the client may receive a topic. Awaitable if a plugin has to be asked."""
+        if self.acl is not None:
+            return self.acl.may_receive(topic)
         return self.guard.may_receive(topic)
 
-    def accept(self, connect: Connect, *, session_present: bool, words: Words) -> None:
-        """Send the CONNACK that accepts. words: why no session is present, for MQTT 5."""
-        session = self.session
-        assert session is not None
-        self.named = connect.client_id, session.user
-        self.since_ms = self.committer.clock.now_ms()
-        made = "new" if session.durable else "transient"
-        self.note("connected", session="resumed" if session_present else made)
-        five = self.mqtt5
-        self.send(
-            Connack(session_present)
-            if five is None
-            else five.connack(connect, session_present, words)
-        )
-        self.guard.connected(session)
+    # ----------------------------------------------------------------------------------- writing
+
+    def write(self, data: bytes) -> None:
+        """Send whole packets."""
+        self.channel.write(data)
+
+    def send(self, packet: Packet) -> None:
+        """Send any packet but PUBLISH, within the limits of the client."""
+        data = encode(packet, self.version) if self.mqtt5 is None else self.mqtt5.encode(packet)
+        if data is None:
+            self.finish(ANSWER_TOO_LARGE)
+        else:
+            self.channel.write(data)
+
+    def publish(
+        self,
+        entry: Entry,
+        qos: int,
+        packet_id: int,
+        *,
+        dup: bool,
+        retain: bool,
+        identifiers: bytes = b"",
+        flight: Flight | None = None,  # noqa: ARG002 - a GuardedConnection needs it
+    ) -> None:
+        """Send a PUBLISH. identifiers: encoded Subscription Identifiers."""
+        topic = entry.topic
+        payload = entry.payload
+        if self.mqtt5 is not None:
+            now_ms = self.registry.committer.clock.now_ms() if entry.expires_ms else 0
+            topic, properties = self.mqtt5.head_and_properties(entry, identifiers, now_ms)
+            payload = properties + payload
+        self.delivered += 1
+        first = 0x30 | (qos << 1) | (8 if dup else 0) | retain
+        size = len(payload) + 2 if qos else len(payload)
+        key = (first, topic, size)
+        head = _heads.get(key)
+        if head is None:
+            head = publish_head(first, topic, size)
+            _heads.keep(key, head, len(topic))
+        parts = (head, PACKET_ID[packet_id], payload) if qos else (head, payload)
+        self.channel.write_message(parts, size)
+
+    def unsent(self) -> list[int]:
+        """Return nothing: ``publish`` has sent everything."""
+        return []
+
+    def acknowledge(self, data: bytes, *, stored: bool) -> None:
+        """Send an acknowledgement in its turn. stored: after the commit of the open batch (P1)."""
+        self.channel.acknowledge(data, stored)
+
+    @property
+    def awaiting(self) -> bool:
+        """Whether an acknowledgement waits for a commit."""
+        return bool(self.channel.uncommitted)
+
+    def pause_writing(self) -> None:
+        self.congested = True
+        self.channel.congested()
+
+    def resume_writing(self) -> None:
+        self.congested = False
+        self.channel.relieved()
+        if self.session is not None and self.ended is None:
+            self.session.send_more()
+
+    # ---------------------------------------------------------------------------------- timeouts
+
+    def _start_keep_alive(self, seconds: int) -> None:
+        settings = self.registry.settings
+        if self.mqtt5 is not None:
+            seconds = keep_alive_s(settings, seconds)
+        if seconds:  # [MQTT-3.1.2-24]
+            self._silence_max_s = (seconds + settings.timeout_disconnect_delay_s) * 1.5
+        self.timer.restart_keep_alive()
+
+    def overdue(self, now_s: float) -> None:
+        """Check the timeouts now."""
+        self.reception.check_deadlines(now_s)
+
+    def _check_timeouts(self, now_s: float) -> float:
+        """End the connection if its time is over. Returns when to check again."""
+        due_s = self._due_s()
+        if now_s < due_s:
+            return due_s
+        if self.state is State.CLOSING:
+            self.transport.abort()
+            return inf
+        if self.state is State.CONNECTED:
+            self.finish(UNREAD if self.channel.paused else KEEP_ALIVE)
+        elif self.state is State.NEW:
+            log.info("client %s sent no CONNECT in time; closing", self.peername)
+            self.finish(LOST)
+        else:
+            log.warning("client %s: its last packets were not handled in time", self.peername)
+            self.finish(LOST)
+        return self.timer.deadline_s
+
+    def _due_s(self) -> float:
+        """Return when the connection times out: never while it waits for the broker."""
+        if self.state is State.CONNECTING:
+            return inf
+        if self.state is not State.CONNECTED or Pause.UNREAD in self.channel.paused:
+            return self.timer.deadline_s
+        return inf if self.channel.paused else self.timer.heard.ended_s + self._silence_max_s
+
+    # ----------------------------------------------------------------------------------- the end
+
+    def malformed(self, error: MalformedPacket) -> None:
+        """End the connection because of a packet that breaks the protocol."""
+        if self.ended is not None:
+            return
+        self.registry.figures.malformed += 1
+        reason = error.reason_code
+        words = Words(f"{error.what} [{error.clause}]".encode())
+        connack = None
+        if self.session is None:
+            self._note("refused", code=int(reason), why=words.text.decode())
+            # only a CONNECT is answered, if its version has a code for the error
+            has_code = self.decoder.level == 5 and valid_reason(CONNACK, reason)
+            if has_code or reason == Reason.UNSUPPORTED_PROTOCOL_VERSION:
+                self.version = 5 if has_code else self.version
+                connack = self._refusing_connack(reason, words.text)
+        self.finish(End("malformed packet", reason=reason, words=words), connack)
+
+    def give_way(self) -> None:
+        """End the connection, because ``Strangers`` needs its memory."""
+        log.warning("client %s is dropped: too many connections wait to be served", self.peername)
+        if self.state is State.CONNECTING:
+            self.refuse(Reason.SERVER_BUSY, b"too many clients at once")
+        else:
+            self.finish(LOST)
+
+    def finish(self, end: End, last_packet: bytes | None = None) -> None:
+        """End the session for this reason, send what was written, and close the socket."""
+        if self.ended is not None:
+            return
+        has_socket = self.state is not State.DRAINING
+        if self.inbound is not None:
+            end = self.inbound.close(end)
+        self.state, self.ended = State.CLOSING, end
+        if self.session is not None:
+            self._leave(self.session, end)
+            if self.mqtt5 is not None and end.reason:
+                last_packet = self.mqtt5.encode(Disconnect(end.reason, with_words(end.words)))
+        if self.mqtt5 is not None:
+            self.mqtt5.authentication.stop()
+        if has_socket:
+            self._close_socket(end, last_packet)
+        else:
+            self._release()
+
+    def finished(self, end: End) -> asyncio.Future[None]:
+        """Call ``finish``. Returns a future that is done when the socket is gone."""
+        gone = self._gone = self.reception.loop.create_future()
+        self.finish(end)
+        return gone
+
+    def _leave(self, session: Session, end: End) -> None:
+        seconds = (self.registry.committer.clock.now_ms() - self.since_ms) / 1000
+        counts = {"published": self.published, "delivered": self.delivered}
+        why = {"why": end.words.text.decode()} if end.words.text else {}
+        self._note("disconnected", reason=end.name, seconds=seconds, **counts, **why)
+        self.registry.leave(session, end)
+        self.guard.disconnected(session, end)
+
+    def _close_socket(self, end: End, last_packet: bytes | None) -> None:
+        if last_packet is not None:
+            self.channel.write(last_packet)
+            self.channel.close(half=True)
+        elif end is KEEP_ALIVE:  # nobody is there to close the other side
+            self.channel.lost()
+            self.transport.abort()
+        else:
+            self.channel.close(half=self.session is not None and end not in BY_CLIENT)
+        self.timer.limit(LINGER_S)
+
+    def eof_received(self) -> bool:
+        """Close: the client has closed its side, so nothing can be delivered any more."""
+        self.channel.flush()
+        self.channel.lost()
+        return False
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.channel.lost()
+        if self.ended is None:
+            self.congested = True  # the session sends nothing more
+            for data in left_in_socket(self.transport, exc):
+                self.data_received(data)
+        if self.ended is not None:
+            self._release()
+            return
+        self.state = State.DRAINING
+        if size := self._unhandled_bytes():
+            self.timer.limit(DRAIN_S)
+            self.reception.strangers.received(self, size + DRAINING_BYTES)
+        else:
+            self.finish(LOST)
+
+    def _unhandled_bytes(self) -> int:
+        """Return the size of the packets that must be handled although the client has hung up."""
+        if self.inbound is None:
+            # a client need not wait for its CONNACK before it publishes (section 3.1.4)
+            return self.decoder.pending_bytes if self.decoder.holds_publish else 0
+        inbox = self.inbound.inbox
+        return inbox.bytes if inbox is not None and inbox.outlives_socket else 0
+
+    def caught_up(self) -> None:
+        """Note that all packets are handled."""
+        if self.state is State.DRAINING:
+            self.finish(LOST)
+
+    async def drained(self) -> None:
+        """Wait for the last packets of a client that has left, before its next connection takes
+        over. Half of the time of that CONNECT is left to it."""
+        inbox = self.inbound.inbox if self.inbound is not None else None
+        if inbox is not None and (self.state is State.DRAINING or inbox.disconnect is not None):
+            await asyncio.wait([inbox.task], timeout=self.registry.settings.takeover_timeout_s / 2)
+
+    def _release(self) -> None:
+        self.state = State.CLOSED
+        self.timer.stop()
+        self.reception.connections.discard(self)
+        self.reception.strangers.forget(self)
+        self.guard.closed()
+        if self._gone is not None:
+            self._gone.set_result(None)
+        # breaks reference cycles, so that the memory is freed without the garbage collector
+        self.session = self.handshake = self.inbound = self.mqtt5 = None

@@ -17,13 +17,15 @@ import logging
 from collections import OrderedDict
 from typing import Any, Final, NamedTuple
 
-from broker_ext.connections.channel import Guard, Reception, Transport
 from broker_ext.connections.connection import Connection
+from broker_ext.connections.guard import Guard
+from broker_ext.connections.reception import Reception
+from broker_ext.connections.transport import Transport
 from broker_ext.delivery.ledger import SETTLED, Flight
+from broker_ext.figures import Drop
 from broker_ext.sessions.peer import End
-from broker_ext.sessions.session import Session
-from broker_ext.wire import Packet, Puback, Pubrec, Reason
-from storage.api import Entry
+from broker_ext.wire import Reason
+from storage.api import RECEIVED, Entry
 
 log = logging.getLogger("amqtt_durable.connection")
 
@@ -86,7 +88,7 @@ class GuardedConnection(Connection):
         self._next -= 1
         self._unasked[packet_id or self._next] = _Message(entry, qos, packet_id, how, flight)
         self._bytes += len(entry.payload)
-        settings = self.settings
+        settings = self.registry.settings
         if (
             len(self._unasked) >= settings.max_queued_messages
             or self._bytes >= settings.max_queued_bytes
@@ -99,11 +101,6 @@ class GuardedConnection(Connection):
         message = self._unasked.pop(key, None)
         if message is not None:
             self._bytes -= len(message.entry.payload)
-
-    def answer(self, session: Session, packet: Packet) -> None:
-        super().answer(session, packet)
-        if isinstance(packet, (Puback, Pubrec)):  # of what an earlier connection sent
-            self._take(packet.packet_id)
 
     def unsent(self) -> list[int]:
         """Return the packet ids of the messages that wait, and drop them."""
@@ -122,13 +119,9 @@ class GuardedConnection(Connection):
     def resume_writing(self) -> None:
         self._is_socket_full = False
         if self._is_full:
-            self._has_read()
+            self.channel.relieved()
         else:
             super().resume_writing()
-
-    def _unread(self, size: int) -> None:
-        if self._is_socket_full:  # else a plugin is slow, not the client
-            super()._unread(size)
 
     # ---------------------------------------------------------------------- asking
 
@@ -162,12 +155,15 @@ class GuardedConnection(Connection):
         session = self.session
         if session is None or (flight is not None and qos and flight.state & SETTLED):
             return  # its group has given it to another member
+        own = session.out.flights.get(packet_id)
+        if qos and (own is None or own.state & RECEIVED):
+            return  # the client has acknowledged what an earlier connection sent
         if is_permitted:
             super().publish(entry, qos, packet_id, **how)
             return
-        figures = self.figures
+        figures = self.registry.figures
         figures.delivered -= 1
-        figures.forbidden += 1
+        figures.drop(Drop.FORBIDDEN)
         if entry.topic not in self._refused and len(self._refused) < REFUSED_LOGGED_MAX:
             self._refused.add(entry.topic)
             log.info("%r is not allowed to receive %r", session.client_id, entry.topic)

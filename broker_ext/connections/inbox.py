@@ -1,17 +1,12 @@
-"""Packets of a connection that take time, and those behind them, in order.
-
-A SUBSCRIBE waits until it is saved, and a PUBLISH waits for topic plugins. One coroutine handles
-them.
-"""
+"""Packets that wait for a plugin or for the store, and those behind them, in order."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
 from typing import Final
 
-from broker_ext.wire import Packet, Properties, Publish, Subscribe, Unsubscribe
+from broker_ext.wire import Disconnect, Packet, Properties, Publish, Subscribe, Unsubscribe
 
 BYTES_MAX: Final = 256 << 10
 """Size of the packets in the inbox. Beyond it the broker does not read from the socket."""
@@ -20,46 +15,37 @@ ITEM_BYTES: Final = 128
 
 
 class Inbox:
-    """The queue of one connection."""
+    """The queue of one connection. It exists only while it has packets.
 
-    __slots__ = ("_bytes", "_packets", "_task")
+    task: handles the packets. packets: the first one is being handled. bytes: of all that were
+    added. disconnect: the client's DISCONNECT, if that is among them.
+    """
 
-    def __init__(self) -> None:
-        self._packets: deque[Packet] = deque()
-        self._bytes = 0  # of all packets since it was empty
-        self._task: asyncio.Task[None] | None = None
+    __slots__ = ("bytes", "disconnect", "packets", "task")
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether a packet is being handled, so that new ones have to queue."""
-        return self._task is not None or bool(self._packets)
+    def __init__(self, task: asyncio.Task[None]) -> None:
+        self.task = task
+        self.packets: deque[Packet] = deque()
+        self.bytes = 0
+        self.disconnect: Disconnect | None = None
 
     @property
     def is_full(self) -> bool:
         """Whether the connection has to stop reading."""
-        return self._bytes > BYTES_MAX
+        return self.bytes > BYTES_MAX
+
+    @property
+    def outlives_socket(self) -> bool:
+        """Whether it has a packet that a client may send without waiting for an answer."""
+        return self.disconnect is not None or any(type(one) is Publish for one in self.packets)
 
     def add(self, packet: Packet) -> None:
-        """Append a packet. Call ``start`` afterwards."""
-        self._packets.append(packet)
-        self._bytes += _size(packet)
-
-    def start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
-        """Start the coroutine that handles the packets, unless it runs."""
-        if self._packets and self._task is None:
-            self._task = asyncio.ensure_future(work())
-
-    def take(self) -> Packet | None:
-        """Remove and return the next packet, None = there is none."""
-        return self._packets.popleft() if self._packets else None
-
-    def done(self) -> None:
-        """Note that the coroutine has ended."""
-        self._task = None
-        self._bytes = 0
-
-    def clear(self) -> None:
-        self._packets.clear()
+        """Append a packet. Nothing may follow a DISCONNECT [MQTT-3.14.4-2]."""
+        if self.disconnect is None:
+            self.packets.append(packet)
+            self.bytes += _size(packet)
+            if type(packet) is Disconnect:
+                self.disconnect = packet
 
 
 def _size(packet: Packet) -> int:

@@ -45,6 +45,8 @@ _DISCONNECTS: Final = frozenset(
     {0, 4, 0x80, 0x81, 0x82, 0x83, 0x90, 0x93, 0x94, 0x95, 0x96, 0x97, 0x98, 0x99}
 )
 """Reason codes that a client may send in DISCONNECT (table 3-10)."""
+_BRIDGE_STATES: Final = b"$SYS/broker/connection/"
+_WORDS: Final = (Property.USER_PROPERTY, Property.REASON_STRING)
 _PUBACK: Final = 0x40
 _PUBREC: Final = 0x50
 _PUBCOMP: Final = 0x70
@@ -136,7 +138,9 @@ def _refuses_will(will: ConnectWill, settings: Settings) -> Reason | None:
         return Reason.QOS_NOT_SUPPORTED  # [MQTT5-3.2.2-12]
     if will.retain and not settings.retain_available:
         return Reason.RETAIN_NOT_SUPPORTED  # [MQTT5-3.2.2-13]
-    if will.topic.startswith(b"$") or not settings.allows_name(will.topic):
+    # Mosquitto gives its bridges a will under $SYS; they are let in, and it is not published
+    is_reserved = will.topic.startswith(b"$") and not will.topic.startswith(_BRIDGE_STATES)
+    if is_reserved or not settings.allows_name(will.topic):
         return Reason.TOPIC_NAME_INVALID
     if not valid_payload(will.properties, will.payload):
         return Reason.PAYLOAD_FORMAT_INVALID
@@ -231,6 +235,11 @@ class Mqtt5:
         self._aliases_in = AliasesIn(settings.topic_alias_maximum, settings.max_topic_bytes)
         self._aliases = Aliases(self.terms.aliases_max) if self.terms.aliases_max else None
 
+    @property
+    def expiry_s(self) -> int | None:
+        """How long the session is kept after this connection, None = for ever."""
+        return self.terms.granted_expiry_s(self.settings)
+
     def refuses(self, connect: Connect) -> Reason | None:
         """Return why a CONNECT cannot be accepted from anybody, None = it can."""
         if connect.will is not None:
@@ -241,7 +250,7 @@ class Mqtt5:
 
     def can_accept(self, connect: Connect) -> bool:
         """Whether the CONNACK fits into the Maximum Packet Size of the client."""
-        return self.encode(self.connack(connect)) is not None
+        return not self.terms.packet_bytes_max or self.encode(self.connack(connect)) is not None
 
     # ------------------------------------------------------------------ what is received
 
@@ -273,7 +282,7 @@ class Mqtt5:
         """Count a PUBLISH; a second time changes nothing. Raises MalformedPacket if the client has
         sent more than our Receive Maximum."""
         if packet.packet_id and not self.in_flight.begin(packet.packet_id):
-            what = "more messages under way than the receive maximum"
+            what = "more messages in flight than the receive maximum"
             raise MalformedPacket(what, "MQTT5-3.3.4-9", Reason.RECEIVE_MAXIMUM_EXCEEDED)
 
     # ---------------------------------------------------------------------- what is sent
@@ -281,13 +290,14 @@ class Mqtt5:
     def encode(self, packet: Packet) -> bytes | None:
         """Return the bytes of any packet but PUBLISH.
 
-        Reason String and User Properties are left out if the client wants no problem information
-        [MQTT5-3.1.2-29], or if the packet is too large for it. None: the packet is too large even
-        so, and must not be sent [MQTT5-3.1.2-24].
+        Reason String and User Properties are left out if the packet is too large for the client, or
+        if the client wants no problem information. But a CONNACK that accepts still says what
+        became of the session, as [MQTT5-3.1.2-29] allows. None: the packet is too large even so,
+        and must not be sent [MQTT5-3.1.2-24].
         """
         most = self.terms.packet_bytes_max
-        both = (Property.USER_PROPERTY, Property.REASON_STRING)
-        for left_out in (() if self.terms.problems else both, both[:1], both):
+        explains = self.terms.problems or (type(packet) is Connack and not packet.reason)
+        for left_out in ((), _WORDS[:1], _WORDS) if explains else (_WORDS,):
             data = encode(_without(packet, left_out), 5)
             if not most or len(data) <= most:
                 return data

@@ -3,6 +3,9 @@
 Rule. The broker keeps the bytes that a client sends before it is accepted, for all clients together
       BYTES_MAX at most. Beyond that it ends the connection that has waited longest. An honest
       CONNECT arrives within a moment, so only a flood of BYTES_MAX in that moment could hit one.
+
+A client that has hung up counts here, too, while its last packets are handled: it has no socket, so
+nothing else limits how many there are.
 """
 
 from __future__ import annotations

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker_ext.connections.channel import Channel
+from broker_ext.connections.link import Link
 from broker_ext.connections.mqtt5 import not_available, with_words
-from broker_ext.routing.options import NO_LOCAL, gives_retained
+from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED, gives_retained
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.feed import BadAskError, ask_of
 from broker_ext.sessions.peer import End, Grant, refused
 from broker_ext.sessions.session import FILTERS_AT_ONCE, Session
-from broker_ext.settings import Settings
 from broker_ext.wire import (
     NO_WORDS,
     Property,
@@ -33,7 +32,7 @@ NO_LOCAL_SHARED: Final = End("no local on a shared subscription", reason=Reason.
 NOT_SAVED: Final = End("unsubscribe not saved")
 
 
-def subscribe_now(connection: Channel, session: Session, packet: Subscribe) -> bool:
+def subscribe_now(connection: Link, session: Session, packet: Subscribe) -> bool:
     """Subscribe at once, if no plugin is asked and nothing is saved. So the client receives every
     message that is published after its SUBSCRIBE. Returns False if the packet has to wait."""
     if session.durable or len(packet.filters) > FILTERS_AT_ONCE:
@@ -42,18 +41,18 @@ def subscribe_now(connection: Channel, session: Session, packet: Subscribe) -> b
         return False
     if any(is_shared(wanted.filter) for wanted in packet.filters):
         return False
-    grants = _grants(connection.settings, session, packet)
+    grants = _grants(connection, session, packet)
     codes = session.subscribe_now(grants)
     _subscribed(connection, session, packet, grants, codes, NO_WORDS)
     return True
 
 
-async def subscribe(connection: Channel, session: Session, packet: Subscribe) -> None:
+async def subscribe(connection: Link, session: Session, packet: Subscribe) -> None:
     """Ask the topic plugins, save the subscriptions, and answer; or end the connection."""
     if any(options & NO_LOCAL and is_shared(name) for name, options in packet.filters):
         connection.finish(NO_LOCAL_SHARED)  # [MQTT5-3.8.3-4]
         return
-    grants = _grants(connection.settings, session, packet)
+    grants = _grants(connection, session, packet)
     for i, grant in enumerate(grants):
         # for a shared subscription, ask about the filter without its group
         plain = plain_filter(grant.filter)
@@ -74,7 +73,8 @@ async def subscribe(connection: Channel, session: Session, packet: Subscribe) ->
     _subscribed(connection, session, packet, grants, codes, words)
 
 
-def _grants(settings: Settings, session: Session, packet: Subscribe) -> list[Grant]:
+def _grants(connection: Link, session: Session, packet: Subscribe) -> list[Grant]:
+    settings, acl = connection.reception.registry.settings, connection.acl
     identifier = (
         packet.properties.get(Property.SUBSCRIPTION_IDENTIFIER, 0) if packet.properties else 0
     )
@@ -86,6 +86,8 @@ def _grants(settings: Settings, session: Session, packet: Subscribe) -> list[Gra
         # as if each filter came in a packet of its own [MQTT-3.8.4-4]
         existed = topic_filter in had or topic_filter in added
         code = not_available(topic_filter, identifier, settings)
+        if not (code or acl is None or acl.may_subscribe(plain_filter(topic_filter))):
+            code = Reason.NOT_AUTHORIZED
         if not (code or existed):
             new = {pattern_of(topic_filter)} - patterns if is_wild(topic_filter) else set()
             is_full = len(had) + len(added) >= settings.max_subscriptions
@@ -98,8 +100,15 @@ def _grants(settings: Settings, session: Session, packet: Subscribe) -> list[Gra
         gives = not is_shared(topic_filter) and gives_retained(  # MQTT 5, 3.8.4
             options, existed=existed
         )
-        grants.append(Grant(topic_filter, qos, code, options & ~3, identifier, gives))
+        granted = _bridge_options(topic_filter) if connection.is_bridge else options & ~3
+        grants.append(Grant(topic_filter, qos, code, granted, identifier, gives))
     return grants
+
+
+def _bridge_options(topic_filter: bytes) -> int:
+    """Return the options that a bridge has in MQTT 3: it gets no echo of its own messages, and
+    RETAIN as published. A shared subscription cannot have No Local."""
+    return RETAIN_AS_PUBLISHED if is_shared(topic_filter) else RETAIN_AS_PUBLISHED | NO_LOCAL
 
 
 def _without_position(grant: Grant) -> Grant:
@@ -110,14 +119,14 @@ def _without_position(grant: Grant) -> Grant:
 
 
 def _subscribed(
-    connection: Channel,
+    connection: Link,
     session: Session,
     packet: Subscribe,
     grants: list[Grant],
     codes: list[int],
     words: Words,
 ) -> None:
-    if session.sealed or connection.closed:
+    if connection.ended is not None:
         return
     connection.send(Suback(packet.packet_id, bytes(codes), with_words(words)))
     granted = [g for g, code in zip(grants, codes, strict=True) if code < Reason.UNSPECIFIED_ERROR]
@@ -126,14 +135,14 @@ def _subscribed(
     session.suback_sent()
 
 
-async def unsubscribe(connection: Channel, session: Session, packet: Unsubscribe) -> None:
+async def unsubscribe(connection: Link, session: Session, packet: Unsubscribe) -> None:
     """Save the change, and answer."""
     codes = await session.unsubscribe(list(packet.filters))
     if connection.version < 5 and max(codes) >= Reason.UNSPECIFIED_ERROR:
         # UNSUBACK of 3.1.1 cannot say that it failed, so close: then the client tries again
         connection.finish(NOT_SAVED)
         return
-    if session.sealed or connection.closed:
+    if connection.ended is not None:
         return
     for topic_filter, code in zip(packet.filters, codes, strict=True):
         if code < Reason.UNSPECIFIED_ERROR:

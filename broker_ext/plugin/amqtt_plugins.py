@@ -4,47 +4,65 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
-from typing import Any
+from collections.abc import Coroutine, Iterable
+from typing import Any, Final, Protocol
 
-from amqtt.contexts import Action
 from amqtt.events import BrokerEvents, MQTTEvents
 from amqtt.plugins.base import BasePlugin
-from amqtt.session import Session as AmqttSession
 
 from broker_ext.connections.authentication import Exchange
 from broker_ext.plugin.log_lines import guard_logs
 from broker_ext.plugin.passwords import PasswordFile, has_password_file
 from broker_ext.plugin.requires import check
+from broker_ext.plugin.topic_checks import AclFactory, TopicChecks, run_now
+from broker_ext.plugin.views import SessionView
 
 log = logging.getLogger("amqtt_durable.seam")
+
+_FOR_EACH_PACKET: Final = (
+    MQTTEvents.PACKET_RECEIVED,
+    MQTTEvents.PACKET_SENT,
+    BrokerEvents.MESSAGE_RECEIVED,
+    BrokerEvents.MESSAGE_BROADCAST,
+)
+
+
+class Authenticator(Protocol):
+    """An authentication plugin of amqtt, or the like. None: it has no opinion."""
+
+    async def authenticate(self, *, session: SessionView) -> bool | None: ...
+
+
+class VerifiedPasswords(Protocol):
+    """Knows without hashing whether a password was verified before, and is still valid."""
+
+    def remembers(self, view: SessionView, name: str, password: bytes) -> bool: ...
 
 
 class Plugins:
     """All plugins of one broker, except ours. Make it when the broker has made them all.
 
-    filter_topics: some plugin filters topics. are_slow: packets have to wait for plugins, because
-    some plugin filters topics, or gets packets or messages.
+    authenticators: are asked about each CONNECT. password_files: know the passwords that were
+    verified before. are_slow: packets have to wait in the inbox, because some plugin is awaited
+    for topics, or gets packets or messages.
     """
 
     def __init__(self, broker: Any) -> None:
         """Raises SeamError if this is not the amqtt we know."""
-        self._broker = broker
-        self._manager = broker.plugins_manager
+        manager = self._manager = broker.plugins_manager
         self._tasks: set[asyncio.Future[Any]] = set()
-        check("PluginManager", self._manager)
-        guard_logs(p.context.logger for p in self._manager.plugins if isinstance(p, BasePlugin))
-        self._files = [PasswordFile(p) for p in self._manager._auth_plugins if has_password_file(p)]
-        self.filter_topics = bool(self._manager._topic_plugins)
-        self.are_slow = self.filter_topics or any(
-            self.listens(event)
-            for event in (
-                MQTTEvents.PACKET_RECEIVED,
-                MQTTEvents.PACKET_SENT,
-                BrokerEvents.MESSAGE_RECEIVED,
-                BrokerEvents.MESSAGE_BROADCAST,
-            )
-        )
+        check("PluginManager", manager)
+        self.all: list[Any] = manager.plugins
+        guard_logs(p.context.logger for p in self.all if isinstance(p, BasePlugin))
+        self._files = [PasswordFile(p) for p in manager._auth_plugins if has_password_file(p)]
+        self.authenticators: list[Authenticator] = list(manager._auth_plugins)
+        self.password_files: list[VerifiedPasswords] = []
+        is_enabled = manager.is_topic_filtering_enabled()
+        self.topics = TopicChecks(manager._topic_plugins if is_enabled else ())
+        self.are_slow = self._are_slow()
+
+    def _are_slow(self) -> bool:
+        return bool(self.topics.awaited) or any(map(self.listens, _FOR_EACH_PACKET))
 
     async def reload(self) -> None:
         """Read the password files again."""
@@ -53,39 +71,61 @@ class Plugins:
 
     # --------------------------------------------------------------------------- permission
 
-    async def authenticate(self, view: AmqttSession) -> bytes | None:
-        """Return the user name of an accepted client (b"" = anonymous), None = it is refused.
+    @property
+    def filter_topics(self) -> bool:
+        """Whether there is a topic plugin or an ACL."""
+        return bool(self.topics.factories or self.topics.awaited)
 
-        The rule is amqtt's: some plugin says yes, and none says no. But amqtt makes a task for each
-        plugin and client, a tenth of the work of a CONNECT.
+    def add_acl(self, factory: AclFactory) -> None:
+        """Restrict the clients that connect from now on."""
+        self.topics.factories.append(factory)
+
+    async def authenticate(self, view: SessionView) -> bytes | None:
+        """Return the user of an accepted client (b"" = anonymous), None = it is refused.
+
+        What the listener knows goes first. Then the rule is amqtt's: some plugin says yes, and none
+        says no. Unlike amqtt, this makes no task for each plugin.
         """
-        answers = [
-            await plugin.authenticate(session=view) for plugin in self._manager._auth_plugins
-        ]
-        answers = [answer for answer in answers if answer is not None]
-        if not answers or not all(answers):
-            return None
-        if not view.username:
+        if view.identity is not None:
+            view.identify(view.identity.encode())
+            return view.user
+        if view.allow_anonymous and not view.username:
+            view.is_anonymous = True
             return b""
-        if view.is_anonymous and len(self._manager._auth_plugins) < 2:
-            return b""  # only AnonymousAuthPlugin was asked, so nobody has checked the name
-        return view.username.encode()
+        is_accepted, is_verified, is_refused = bool(view.allow_anonymous), False, False
+        for plugin in self.authenticators:
+            was_anonymous = view.is_anonymous
+            answer = await plugin.authenticate(session=view)
+            if answer:
+                is_accepted = True
+                # a plugin that lets a client in as anonymous has not checked its name
+                is_verified |= was_anonymous or not view.is_anonymous
+            elif answer is not None:
+                is_refused = True
+        if is_refused or not is_accepted:
+            return None
+        if view.username and is_verified:
+            return view.username.encode()
+        return None if view.allow_anonymous is False else b""
 
-    def remember(self, name: str, password: str) -> bool:
+    def remember(self, view: SessionView, name: str, password: bytes) -> bool:
         """Whether a password was verified before, and is still valid."""
-        return any(file.remembers(name, password) for file in self._files)
+        if any(file.remembers(name, password.decode(errors="replace")) for file in self._files):
+            return True
+        return any(file.remembers(view, name, password) for file in self.password_files)
 
     def exchange(self, method: bytes, client_id: bytes) -> Exchange | None:
         """Begin an enhanced authentication, None = no plugin provides the method."""
-        for plugin in self._manager.plugins:
+        for plugin in self.all:
             if getattr(plugin, "authentication_method", None) == method.decode():
                 made: Exchange = plugin.authentication_exchange(client_id=client_id.decode())
                 return made
         return None
 
-    async def permits(self, view: AmqttSession, topic: bytes, action: Action) -> bool:
-        """Whether all topic plugins permit an action."""
-        return bool(await self._broker._topic_filtering(view, topic.decode(), action))
+    def take_topic(self, topic: bytes) -> bool:
+        """Whether a topic that begins with ``$`` is a request to amqtt's shadow plugin."""
+        shadows = (plugin for plugin in self.all if hasattr(type(plugin), "shadow_topic_match"))
+        return any(plugin.shadow_topic_match(topic.decode()) for plugin in shadows)
 
     # ------------------------------------------------------------------------------- events
 
@@ -93,19 +133,23 @@ class Plugins:
         """Whether some plugin has a handler for an event."""
         return bool(self._manager._event_plugin_callbacks.get(event))
 
-    def fire(self, event: BrokerEvents, **arguments: Any) -> None:
-        """Fire an event, if some plugin listens."""
-        if self.listens(event):
-            self.spawn(self.fire_event(event, **arguments))
+    def mute(self, plugin: object, events: Iterable[BrokerEvents | MQTTEvents]) -> None:
+        """Stop firing some events for one plugin."""
+        handlers = self._manager._event_plugin_callbacks
+        for event in events:
+            muted = getattr(plugin, f"on_{event}")
+            handlers[event] = [handler for handler in handlers[event] if handler != muted]
+        self.are_slow = self._are_slow()
 
-    async def fire_event(self, event: BrokerEvents | MQTTEvents, **arguments: Any) -> None:
-        """Fire an event; amqtt does not wait for it."""
-        await self._manager.fire_event(event, **arguments)
+    def fire(self, event: BrokerEvents | MQTTEvents, **arguments: Any) -> None:
+        """Fire an event. amqtt starts a task for each handler, and does not wait for it."""
+        if self.listens(event):
+            run_now(self._manager.fire_event(event, **arguments))
 
     def tell_reset(self, client_id: bytes, reason: str, position: int, floor: int) -> None:
         """Call ``on_durable_session_reset`` of every plugin that has it."""
         about = {"reason": reason, "position": position, "floor": floor}
-        for plugin in self._manager.plugins:
+        for plugin in self.all:
             if hasattr(type(plugin), "on_durable_session_reset"):
                 self.spawn(_tell_reset(plugin, client_id=client_id.decode(), **about))
 

@@ -1,15 +1,18 @@
 """Behind amqtt's ``BrokerContext``. What a plugin publishes, retains or subscribes is as durable as
 what a client does; sessions, subscriptions and retained messages that it looks at are ours.
 
-amqtt's monitor looks through the sessions that are shown once a second, and has those removed that
-amqtt would not keep: of clients that are away, all but durable ones of named users.
+Of offline clients only those are shown that amqtt would keep: persistent sessions of named users.
+The others are removed within a second. Nothing here looks through all clients.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterator, MutableMapping
+from itertools import count
+from math import inf
 from typing import Any, Final
 
 from amqtt.broker import RetainedApplicationMessage
@@ -20,6 +23,7 @@ from amqtt.session import Session as AmqttSession
 from broker_ext.broker import Broker
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.subscriptions import STRING_BYTES_MAX, could_subscribe, subscribe
+from broker_ext.plugin.sys_topics import supply_sys_plugins
 from broker_ext.plugin.views import HandlerView, RetainedView, SessionView
 from broker_ext.sessions.peer import REFUSED, Grant
 from broker_ext.wire import MalformedPacket, check_topic
@@ -38,6 +42,10 @@ class Context:
         self._hub = hub
         self._plugins = plugins
         self._at_rest: OrderedDict[str, SessionView] = OrderedDict()
+        self._serials = count(1)
+        self._left: list[SessionView] = []
+        """Clients that have disconnected since the last sweep."""
+        broker._session_monitor = self._monitor
         broker.internal_message_broadcast = self._broadcast
         broker.retain_message = self._retain
         broker.add_subscription = self._add_subscription
@@ -46,6 +54,8 @@ class Context:
         broker._retained_messages = _RetainedMessages(self, hub)
         if plugins.listens(BrokerEvents.RETAINED_MESSAGE):
             hub.retained.on_change = self._fire_retained
+        hub.reception.is_for_plugin = plugins.take_topic
+        supply_sys_plugins(hub, plugins)
 
     # ---------------------------------------------------------------------- what plugins call
 
@@ -79,17 +89,18 @@ class Context:
         self._hub.committer.after(done.set)
         await done.wait()
 
-    async def _add_subscription(self, subscription: tuple[str, int], session: AmqttSession) -> int:
+    async def _add_subscription(self, subscription: tuple[str, int], session: SessionView) -> int:
         """``context.add_subscription``: for a connected client in its session; for any other one
         in a durable session, which is made if there is none and belongs to the user who connects
         first. Returns the SUBACK return code."""
         topic_filter, qos = subscription[0].encode(), subscription[1]
         client_id = str(session.client_id).encode()
-        settings = self._hub.settings
+        settings, topics = self._hub.settings, self._plugins.topics
         if (
             self._hub.registry.stopping
             or not could_subscribe(settings, client_id, topic_filter, qos)
-            or not await self._plugins.permits(session, topic_filter, Action.SUBSCRIBE)
+            or not topics.acl_of(session).may_subscribe(topic_filter)
+            or not await topics.ask(session, topic_filter, Action.SUBSCRIBE)
         ):
             return REFUSED
         grant = Grant(topic_filter, min(qos, settings.max_qos))
@@ -135,6 +146,7 @@ class Context:
                 return  # taken over: the newer connection is shown
             self._broker._sessions[client_id] = (view, HandlerView(None))
         if not kept:
+            self._left.append(view)
             return
         self._at_rest[client_id] = view
         self._at_rest.move_to_end(client_id)
@@ -148,6 +160,24 @@ class Context:
         view.disconnect()
         self.show_at_rest(view, kept=True)
         return HandlerView(None), view
+
+    async def _monitor(self) -> None:
+        """In place of amqtt's, which looks through all connected clients once a second."""
+        while True:
+            self._sweep()
+            await asyncio.sleep(1)
+
+    def _sweep(self) -> None:
+        """Hide the sessions that amqtt would have deleted by now."""
+        over, self._left = self._left, []
+        expiry_s = self._broker.config.session_expiry_interval
+        before_s = -inf if expiry_s is None else self._hub.clock.wall_ms() // 1000 - expiry_s
+        for view in self._at_rest.values():
+            has_expired = (view.last_disconnect_time or inf) < before_s
+            if view.is_anonymous or view.clean_session or has_expired:
+                over.append(view)
+        for view in over:
+            self._hide_session(view)
 
     async def _cleanup_session(self, client_id: str) -> None:
         """In place of amqtt's, which looks through all subscriptions for each session."""
@@ -171,21 +201,40 @@ class Context:
     def show_subscription(self, topic_filter: str, view: SessionView, qos: int) -> None:
         """Show a subscription in ``context.subscriptions``."""
         shown = self._broker._subscriptions.setdefault(topic_filter, [])
-        if topic_filter in view.shown:
-            shown[:] = [(s, qos if s is view else q) for s, q in shown]
-        else:
-            view.shown.add(topic_filter)
+        index = _index(shown, topic_filter, view)
+        if index is None:
+            view.shown[topic_filter] = next(self._serials)
             shown.append((view, qos))
+        else:
+            shown[index] = view, qos
 
     def hide_subscription(self, topic_filter: str, view: SessionView) -> None:
         """Undo ``show_subscription``."""
-        view.shown.discard(topic_filter)
         subscriptions = self._broker._subscriptions
-        left = [one for one in subscriptions.get(topic_filter, ()) if one[0] is not view]
-        if left:
-            subscriptions[topic_filter] = left
-        else:
+        shown = subscriptions.get(topic_filter, [])
+        index = _index(shown, topic_filter, view)
+        view.shown.pop(topic_filter, None)
+        if index is not None:
+            del shown[index]
+        if not shown:
             subscriptions.pop(topic_filter, None)
+
+
+def _index(
+    shown: list[tuple[AmqttSession, int]], topic_filter: str, view: SessionView
+) -> int | None:
+    """Return where a client is among the subscribers of a filter, None = nowhere. They are in the
+    order of their serial numbers, so a whole fleet on one filter needs no scan."""
+    serial = view.shown.get(topic_filter)
+    if serial is None:
+        return None
+    index = bisect_left(
+        shown, serial, key=lambda one: getattr(one[0], "shown", {}).get(topic_filter, 0)
+    )
+    if index < len(shown) and shown[index][0] is view:
+        return index
+    # a plugin has changed the list
+    return next((i for i, (other, _) in enumerate(shown) if other is view), None)
 
 
 class _RetainedMessages(MutableMapping[str, RetainedApplicationMessage]):

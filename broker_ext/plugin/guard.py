@@ -3,39 +3,38 @@
 from __future__ import annotations
 
 import contextlib
-import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from amqtt.adapters import BufferReader
 from amqtt.contexts import Action
-from amqtt.errors import AMQTTError
+from amqtt.errors import AMQTTError, CodecError, MQTTError, NoDataError
 from amqtt.events import BrokerEvents, MQTTEvents
 from amqtt.mqtt import packet_class
 from amqtt.mqtt.packet import MQTTFixedHeader
 from amqtt.session import IncomingApplicationMessage
 
-from broker_ext.connections.authentication import Exchange
+from broker_ext.connections.authentication import Accepted, Challenge, Exchange
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.mqtt5 import Terms
+from broker_ext.connections.reception import Reception
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
 from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
+from broker_ext.plugin.topic_checks import UNRESTRICTED, run_now
 from broker_ext.plugin.views import HandlerView, SessionView
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import REFUSED_RESUME
-from broker_ext.wire import Connect, Packet, Publish, encode
+from broker_ext.wire import Connect, Packet, Publish, Reason
 from storage.api import Entry, Will
 
-log = logging.getLogger("amqtt_durable.seam")
-
-REFUSED_LOGGED_MAX: Final = 10
-"""Refused topics that are logged for one connection, once each, in amqtt's words."""
+AUTHORIZED: Final = 0x08
+REVOKED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
 
 
 class PluginGuard:
-    """Implements ``broker_ext.connections.channel.Guard``.
+    """Implements ``broker_ext.connections.guard.Guard``.
 
     view: the client, as plugins see it. on_left: called when the connection has ended.
     on_accepted: called when the client is accepted.
@@ -50,12 +49,15 @@ class PluginGuard:
         on_accepted: Callable[[], None] | None = None,
     ) -> None:
         self.view = view
+        self.will_view = view
+        """The client with its credentials, which ``view`` loses when it disconnects."""
         self.slow = plugins.are_slow
         self._plugins = plugins
         self._context = context
         self._on_left = on_left
         self._on_accepted = on_accepted
-        self._refused: set[bytes] = set()
+        self.is_authenticated = False
+        self._acl = UNRESTRICTED
         self._aliases: dict[int, bytes] = {}
         self._connection: Connection | None = None
 
@@ -66,11 +68,43 @@ class PluginGuard:
         """Return the user name of an accepted client (b"" = anonymous), None = it is refused."""
         self._show(connect)
         view = self.view
-        view.is_awaited = self._is_awaited
+        view.is_awaited, view.password_bytes = self._is_awaited, connect.password
         try:
-            return await self._plugins.authenticate(view)
+            user = await self._plugins.authenticate(view)
         finally:
-            view.is_awaited = None  # breaks a reference cycle
+            view.is_awaited = view.password_bytes = None
+        if user is not None:
+            view.user = user
+            self.load_rights()
+            if connect.will is not None and view.password and self._plugins.topics.awaited:
+                await self._authorize_will(connect.will.topic)
+        return user
+
+    def load_rights(self) -> None:
+        """Find the ACL of an authenticated client."""
+        self.is_authenticated = True
+        topics = self._plugins.topics
+        if topics.factories:
+            self._acl = topics.acl_of(self.view)
+            if self._connection is not None and not topics.awaited:
+                self._connection.acl = self._acl
+
+    async def _authorize_will(self, topic: bytes) -> None:
+        """Decide now on a will that topic plugins allow only by the password, which is a token.
+
+        Other wills are checked when they are published. By then a token may have expired, and after
+        a restart it is gone, since it is never stored.
+        """
+        without_token = _view_of(str(self.view.client_id).encode(), self.view.user)
+        needs_token = not await self._allows_will(without_token, topic)
+        if needs_token and await self._allows_will(self.view, topic) and self._connection:
+            self._connection.will_flags = AUTHORIZED
+
+    async def _allows_will(self, view: SessionView, topic: bytes) -> bool:
+        try:
+            return await self._plugins.topics.ask(view, topic, Action.PUBLISH)
+        except Exception:  # noqa: BLE001 - a plugin may not expect a session without a password
+            return False
 
     def _is_awaited(self) -> bool:
         """Whether the client still waits for its password to be verified."""
@@ -83,15 +117,13 @@ class PluginGuard:
         """Whether this password of this user was verified before, and is still valid."""
         if not connect.username or connect.password is None:
             return False
-        return self._plugins.remember(connect.username.decode(), _text(connect.password))
+        return self._plugins.remember(self.view, connect.username.decode(), connect.password)
 
     def accepted(self, connect: Connect, user: bytes) -> None:
         """Note the user that an enhanced authentication has found."""
         self._show(connect)
-        view = self.view
-        view.username = user.decode() or None  # not the name in CONNECT, which nobody has checked
-        view.password = None
-        view.is_anonymous = not user
+        self.view.identify(user)
+        self.load_rights()
 
     def _show(self, connect: Connect) -> None:
         """Copy the fields of CONNECT to the view."""
@@ -111,51 +143,50 @@ class PluginGuard:
             view.will_retain = connect.will.retain
 
     def exchange(self, method: bytes, client_id: bytes) -> Exchange | None:
-        return self._plugins.exchange(method, client_id)
+        exchange = self._plugins.exchange(method, client_id)
+        return None if exchange is None else _ListenerExchange(exchange, self.view)
 
     async def may_publish(self, topic: bytes) -> bool:
-        if await self._plugins.permits(self.view, topic, Action.PUBLISH):
-            return True
-        if topic not in self._refused and len(self._refused) < REFUSED_LOGGED_MAX:
-            self._refused.add(topic)
-            log.info("%s not allowed to publish to TOPIC %s.", self.view.client_id, topic.decode())
-        return False
+        return self._acl.may_publish(topic) and await self._ask(topic, Action.PUBLISH)
 
     async def may_subscribe(self, topic_filter: bytes) -> bool:
-        return await self._plugins.permits(self.view, topic_filter, Action.SUBSCRIBE)
+        is_listed = self._acl.may_subscribe(topic_filter)
+        return is_listed and await self._ask(topic_filter, Action.SUBSCRIBE)
 
     async def may_receive(self, topic: bytes) -> bool:
-        return await self._plugins.permits(self.view, topic, Action.RECEIVE)
+        return self._acl.may_receive(topic) and await self._ask(topic, Action.RECEIVE)
+
+    def _ask(self, topic: bytes, action: Action) -> Awaitable[bool]:
+        return self._plugins.topics.ask(self.view, topic, action)
 
     def packet_received(self, packet: Packet) -> None:
         if self._plugins.listens(MQTTEvents.PACKET_RECEIVED):
-            version = self._connection.version if self._connection is not None else 4
             view = None if isinstance(packet, Connect) else self.view
-            data = as_mqtt3(packet) if version == 5 else encode(packet, version)
-            self._plugins.spawn(self._fire_packets(MQTTEvents.PACKET_RECEIVED, data, view))
+            data = as_mqtt3(packet)
+            run_now(self._fire_packets(MQTTEvents.PACKET_RECEIVED, data, view))
 
     def packet_sent(self, data: bytes) -> None:
         """Inform the plugins. data: whole packets."""
         if self._plugins.listens(MQTTEvents.PACKET_SENT):
             if self._connection is not None and self._connection.version == 5:
                 data = sent_as_mqtt3(data, self._aliases)
-            self._plugins.spawn(self._fire_packets(MQTTEvents.PACKET_SENT, data, self.view))
+            run_now(self._fire_packets(MQTTEvents.PACKET_SENT, data, self.view))
 
     async def _fire_packets(self, event: MQTTEvents, data: bytes, view: SessionView | None) -> None:
         """Build amqtt's packet objects, and fire an event for each."""
         reader = BufferReader(data)
-        with contextlib.suppress(AMQTTError, UnicodeError, ValueError):
+        with contextlib.suppress(AMQTTError, CodecError, MQTTError, NoDataError, ValueError):
             while (header := await MQTTFixedHeader.from_stream(reader)) is not None:
                 packet = await packet_class(header).from_stream(reader, fixed_header=header)
                 arguments: dict[str, Any] = {"packet": packet}
                 if view is not None:
                     arguments["session"] = view
-                await self._plugins.fire_event(event, **arguments)
+                self._plugins.fire(event, **arguments)
 
     def message_received(self, packet: Publish, *, permitted: bool | None) -> None:
         """Inform the plugins. permitted: None before the topic plugins were asked."""
         event = BrokerEvents.MESSAGE_BROADCAST if permitted else BrokerEvents.MESSAGE_RECEIVED
-        if permitted is False or not self._plugins.listens(event):
+        if not self._plugins.listens(event):
             return
         message = IncomingApplicationMessage(
             packet.packet_id or None,
@@ -202,6 +233,8 @@ class PluginGuard:
     def disconnected(self, session: Session, end: End) -> None:
         view = self.view
         view.disconnect()
+        if view.will_flag and end.publish_will and self._plugins.filter_topics:
+            self.will_view = view.copy()
         view.ours = view.password = view.ssl_object = None
         kept = session.expiry_s != 0 and end.name != REFUSED_RESUME.name
         self._context.show_at_rest(view, kept=kept)
@@ -215,19 +248,58 @@ class PluginGuard:
         self._connection = None
 
 
+class _ListenerExchange:
+    """An enhanced authentication under the rules of the client's listener."""
+
+    def __init__(self, exchange: Exchange, view: SessionView) -> None:
+        self._exchange = exchange
+        self._view = view
+
+    async def proceed(self, data: bytes | None) -> Challenge | Accepted | None:
+        outcome = await self._exchange.proceed(data)
+        if not isinstance(outcome, Accepted):
+            return outcome
+        if self._view.identity is not None:
+            return outcome._replace(user=self._view.identity.encode())
+        return None if self._view.allow_anonymous is False and not outcome.user else outcome
+
+
 def _text(password: bytes) -> str:
     """Decode a password as amqtt does."""
     return password.decode(errors="replace")
 
 
+def _view_of(client_id: bytes, user: bytes) -> SessionView:
+    """Return a client as far as the store knows it."""
+    view = SessionView()
+    view.client_id = client_id.decode()
+    view.identify(user)
+    return view
+
+
 async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool:
-    """Whether topic plugins permit the will of a client whose connection has ended."""
+    """Whether a will may be published. session: None after a delay or a restart."""
     guard = getattr(session.peer, "guard", None) if session is not None else None
-    if isinstance(guard, PluginGuard):
-        view = guard.view
-    else:  # the connection ended with an earlier process
-        view = SessionView()
-        view.client_id = will.client_id.decode()
-        view.username = will.user.decode() or None
-        view.is_anonymous = not will.user
-    return await plugins.permits(view, will.message.topic, Action.PUBLISH)
+    view = (
+        guard.will_view if isinstance(guard, PluginGuard) else _view_of(will.client_id, will.user)
+    )
+    topic = will.message.topic
+    if not plugins.topics.acl_of(view).may_publish(topic):
+        return False
+    is_authorized = will.message.flags & AUTHORIZED != 0
+    return is_authorized or await plugins.topics.ask(view, topic, Action.PUBLISH)
+
+
+def recheck(reception: Reception, keeps: Callable[[SessionView], bool]) -> None:
+    """Apply reloaded users and ACLs to all authenticated clients. keeps: whether one may stay."""
+    for connection in list(reception.connections):
+        assert isinstance(connection, Connection)
+        guard = connection.guard
+        if not isinstance(guard, PluginGuard) or not guard.is_authenticated:
+            continue
+        if keeps(guard.view):
+            guard.load_rights()
+        elif connection.session is None:
+            connection.refuse(Reason.NOT_AUTHORIZED)
+        else:
+            connection.finish(REVOKED)

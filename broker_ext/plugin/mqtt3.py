@@ -31,7 +31,9 @@ def as_mqtt3(packet: Packet) -> bytes:
             username = packet.username
             if packet.password is not None and username is None:
                 username = b""  # a password alone is new in MQTT 5
-            packet = packet._replace(version=4, username=username)
+            packet = packet._replace(
+                version=min(packet.version, 4), username=username, is_bridge=False
+            )
         case Connack() if packet.reason >= Reason.UNSPECIFIED_ERROR:
             packet = packet._replace(reason=return_code(packet.reason))
         case Subscribe():

@@ -17,7 +17,8 @@ from typing import Final
 from amqtt.adapters import ReaderAdapter, WriterAdapter
 from websockets.exceptions import ConnectionClosed
 
-from broker_ext.connections.channel import Channel, Transport
+from broker_ext.connections.connection import Connection
+from broker_ext.connections.transport import Transport
 from broker_ext.plugin.websocket import WebSocket
 
 log = logging.getLogger("amqtt_durable.connection")
@@ -48,7 +49,7 @@ class _QueuedTransport:
         self._aborted = False
         self.may_read = asyncio.Event()
         self.may_read.set()
-        self.connection: Channel | None = None
+        self.connection: Connection | None = None
 
     def write(self, data: bytes) -> None:
         if self._closing:
@@ -117,7 +118,7 @@ class _QueuedTransport:
 
 async def _serve(
     transport: _QueuedTransport,
-    make: Callable[[Transport], Channel],
+    make: Callable[[Transport], Connection],
     read: Callable[[], Awaitable[bytes]],
 ) -> None:
     """Run a connection until one side ends it."""
@@ -136,7 +137,7 @@ async def _serve(
 
 
 async def _feed(
-    transport: _QueuedTransport, connection: Channel, read: Callable[[], Awaitable[bytes]]
+    transport: _QueuedTransport, connection: Connection, read: Callable[[], Awaitable[bytes]]
 ) -> None:
     with contextlib.suppress(ConnectionClosed, OSError, EOFError):
         while True:
@@ -148,7 +149,9 @@ async def _feed(
             connection.data_received(data)
 
 
-async def websocket_transport(websocket: WebSocket, make: Callable[[Transport], Channel]) -> None:
+async def websocket_transport(
+    websocket: WebSocket, make: Callable[[Transport], Connection]
+) -> None:
     """Serve one WebSocket client. Its messages have at most 1 MiB, and may end in the middle of a
     packet [MQTT-6.0.0-2]."""
 
@@ -166,7 +169,7 @@ async def websocket_transport(websocket: WebSocket, make: Callable[[Transport], 
 
 
 async def external_transport(
-    reader: ReaderAdapter, writer: WriterAdapter, make: Callable[[Transport], Channel]
+    reader: ReaderAdapter, writer: WriterAdapter, make: Callable[[Transport], Connection]
 ) -> None:
     """Serve a client that another server has accepted. amqtt's readers wait for exactly as many
     bytes as they are asked for, so each packet is read in parts."""

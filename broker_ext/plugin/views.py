@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from amqtt.broker import RetainedApplicationMessage
 from amqtt.session import Session as AmqttSession
@@ -46,29 +46,56 @@ class _Blank(AmqttSession):
         """Nothing."""
 
 
-_NEW: Final = vars(_Blank())
-_PLAIN: Final = {n: value for n, value in _NEW.items() if isinstance(value, int | str | None)}
-_ON_DEMAND: Final = {n: type(value) for n, value in _NEW.items() if n not in _PLAIN}
+class _OnDemand:
+    """An attribute that is made when it is first read."""
+
+    def __init__(self, name: str, make: Callable[[], object]) -> None:
+        self._name = name
+        self._make = make
+
+    def __get__(self, view: object, _: type) -> object:
+        if view is None:
+            return self
+        value = self._make()
+        setattr(view, self._name, value)
+        return value
 
 
 class SessionView(AmqttSession):
-    """An amqtt Session. Its queues and maps, 7 kB that the broker does not use, are made only when
-    a plugin reads them."""
+    """An amqtt Session that is cheap to make: the class has the default values, and its queues and
+    maps, 7 kB that the broker does not use, are made only when a plugin reads them."""
+
+    listener = ""
+    """Name of the client's listener; "" = not known."""
+    identity: str | None = None
+    """The user that the listener has found, in a certificate or a PROXY header."""
+    allow_anonymous: bool | None = None
+    """The option of the listener; None = the authentication plugins decide."""
+    user = b""
+    """The verified user name; b"" = anonymous."""
+    password_bytes: bytes | None = None
+    """The password as it was sent, during authentication."""
+    is_awaited: Callable[[], bool] | None = None
+    """During authentication: whether the client still waits for its password to be verified."""
+    ours: Session | None = None
 
     def __init__(self) -> None:
-        vars(self).update(_PLAIN)
         self.transitions: Any = _States()
-        self.ours: Session | None = None
-        self.is_awaited: Callable[[], bool] | None = None
-        """Whether the client still waits for its password to be verified; None at other times."""
-        self.shown: set[str] = set()
-        """Its topic filters in ``context.subscriptions``."""
+        self.shown: dict[str, int] = {}
+        """Its topic filters in ``context.subscriptions``, each with a serial number."""
 
-    def __getattr__(self, name: str) -> Any:
-        if name not in _ON_DEMAND:
-            raise AttributeError(name)
-        value = vars(self)[name] = _ON_DEMAND[name]()
-        return value
+    def copy(self) -> SessionView:
+        """Return a view that keeps the present values, without the session."""
+        other = SessionView()
+        vars(other).update(vars(self), ours=None)
+        return other
+
+    def identify(self, user: bytes) -> None:
+        """Set the user in place of the name and password of CONNECT, which nobody has checked."""
+        self.user = user
+        self.username = user.decode() or None
+        self.password = None
+        self.is_anonymous = not user
 
     def connect(self) -> None:
         self.transitions.connect()
@@ -91,7 +118,7 @@ class SessionView(AmqttSession):
 
     @property
     def inflight_out_count(self) -> int:
-        """Number of deliveries under way."""
+        """Number of deliveries in flight."""
         out = getattr(self.ours, "out", None)
         return len(out.flights) if out is not None else 0
 
@@ -101,8 +128,15 @@ class SessionView(AmqttSession):
         return len(self.ours.inbound) if self.ours is not None else 0
 
 
+for _name, _value in vars(_Blank()).items():
+    _is_plain = isinstance(_value, int | str | None)
+    setattr(SessionView, _name, _value if _is_plain else _OnDemand(_name, type(_value)))
+
+
 class HandlerView:
     """Replaces amqtt's protocol handler. All that it can do is to stop."""
+
+    __slots__ = ("_connection",)
 
     def __init__(self, connection: Connection | None) -> None:
         self._connection = connection

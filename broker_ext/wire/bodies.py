@@ -157,7 +157,15 @@ def _check_count(filters: Sized) -> None:
 
 # ---------------------------------------------------------------------------- CONNECT, CONNACK
 
-_PROTOCOLS: Final = {3: b"\x00\x06MQIsdp\x03", 4: b"\x00\x04MQTT\x04", 5: b"\x00\x04MQTT\x05"}
+_BRIDGE: Final = 0x80
+_PROTOCOLS: Final = {
+    3: b"\x00\x06MQIsdp\x03",
+    4: b"\x00\x04MQTT\x04",
+    5: b"\x00\x04MQTT\x05",
+    _BRIDGE | 3: b"\x00\x06MQIsdp\x83",
+    _BRIDGE | 4: b"\x00\x04MQTT\x84",
+}
+"""Protocol level -> the beginning of a CONNECT."""
 
 
 def read_connect(body: bytes) -> Connect:
@@ -165,14 +173,14 @@ def read_connect(body: bytes) -> Connect:
     fields = Fields(body)
     if fields.binary() not in (b"MQTT", b"MQIsdp"):
         raise MalformedPacket("the protocol name is not MQTT", "MQTT-3.1.2-1")
-    version = fields.byte()
-    if _PROTOCOLS.get(version) != body[: fields.at]:
+    level = fields.byte()
+    if _PROTOCOLS.get(level) != body[: fields.at]:
         # what follows an unknown level may have any shape, so look no further
-        what = f"protocol level {version} is not accepted"
+        what = f"protocol level {level} is not accepted"
         raise MalformedPacket(what, "MQTT-3.1.2-2", Reason.UNSUPPORTED_PROTOCOL_VERSION)
-    connect = _read_connect(fields, version)
+    connect = _read_connect(fields, level & ~_BRIDGE)
     fields.end()
-    return connect
+    return connect._replace(is_bridge=True) if level & _BRIDGE else connect
 
 
 def _read_connect(fields: Fields, version: int) -> Connect:
@@ -211,8 +219,9 @@ def _check_connect_flags(flags: int, version: int) -> None:
 
 def _write_connect(packet: Connect, _version: int) -> bytes:
     version = packet.version
-    if version not in _PROTOCOLS:
-        raise UnencodablePacket(f"protocol level {version} is not known")
+    level = version | _BRIDGE if packet.is_bridge else version
+    if level not in _PROTOCOLS:
+        raise UnencodablePacket(f"protocol level {level} is not known")
     flags = packet.clean_start << 1
     body = _write_properties(packet.properties, kinds.CONNECT, version) + binary(packet.client_id)
     will = packet.will
@@ -230,7 +239,7 @@ def _write_connect(packet: Connect, _version: int) -> bytes:
             raise UnencodablePacket("a password without a user name")
         flags |= 64
         body += binary(packet.password)
-    return _PROTOCOLS[version] + BYTE[flags] + two(packet.keep_alive_s) + body
+    return _PROTOCOLS[level] + BYTE[flags] + two(packet.keep_alive_s) + body
 
 
 def _read_connack(fields: Fields, version: int) -> Connack:
@@ -406,21 +415,26 @@ FORMS: Final = {
         Form(Pingreq, 0xC0, lambda *_: Pingreq(), lambda *_: b"", from_server=NEVER),
         Form(Pingresp, 0xD0, lambda *_: Pingresp(), lambda *_: b"", from_client=NEVER),
         Form(
-            *(Disconnect, 0xE0),
+            Disconnect,
+            0xE0,
             lambda fields, version: Disconnect(*_read_outcome(fields, kinds.DISCONNECT, version)),
             lambda packet, version: _write_outcome(kinds.DISCONNECT, version, *packet),
             from_server=5,
         ),
         Form(
-            *(Auth, 0xF0),
+            Auth,
+            0xF0,
             lambda fields, version: Auth(*_read_outcome(fields, kinds.AUTH, version)),
             lambda packet, version: _write_outcome(kinds.AUTH, version, *packet),
-            *(5, 5),
+            from_client=5,
+            from_server=5,
         ),
     )
 }
 """By packet type. PUBLISH is not among them, since its first byte has flags with a meaning."""
 
+_ANSWERS: Final[dict[int, type[Puback | Pubrec]]] = {kinds.PUBACK: Puback, kinds.PUBREC: Pubrec}
+_TOO_LARGE: Final = BYTE[Reason.PACKET_TOO_LARGE]
 _FORMS_BY_PACKET: Final = {form.packet: form for form in FORMS.values()}
 
 
@@ -460,6 +474,9 @@ def read_packet(
             what = "a client sent a Subscription Identifier with a message"
             raise ProtocolError(what, "MQTT5-3.3.4-6")
         return publish
+    if not server and version == 5 and kind in _ANSWERS and body[2:3] == _TOO_LARGE:
+        # Mosquitto's answer beyond its message_size_limit; the specification has no such code here
+        return _ANSWERS[kind](fields.packet_id(), Reason.PACKET_TOO_LARGE)
     packet = FORMS[kind].read(fields, version)
     fields.end()
     return packet

@@ -15,7 +15,7 @@ from typing import Final
 from broker_ext.wire.bodies import PUBACK_HEAD, check_header, read_connect, read_packet
 from broker_ext.wire.errors import MalformedPacket, ProtocolError
 from broker_ext.wire.fields import REMAINING_BYTES_MAX
-from broker_ext.wire.kinds import CONNECT
+from broker_ext.wire.kinds import CONNECT, PUBLISH
 from broker_ext.wire.names import TopicNames
 from broker_ext.wire.packets import Packet, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker_ext.wire.reasons import Reason
@@ -90,6 +90,11 @@ class Decoder:
     def pending_bytes(self) -> int:
         """Bytes held back because their packet is not whole yet."""
         return len(self._pending)
+
+    @property
+    def holds_publish(self) -> bool:
+        """Whether a whole PUBLISH is held behind the CONNECT."""
+        return self.holds and PUBLISH in packet_kinds(self._pending)
 
     def feed(self, data: bytes) -> list[Packet]:
         """Return the packets that `data` completes, in order; while it `holds`, none.
@@ -304,6 +309,26 @@ class Decoder:
         self.holds = True
         packets.append(connect)
         return stop
+
+
+def packet_kinds(data: bytes | bytearray) -> list[int]:
+    """Return the types of the whole packets in `data`. Only their fixed headers are read."""
+    kinds: list[int] = []
+    at, end = 0, len(data)
+    while at + 1 < end:
+        kind = data[at] >> 4
+        at += 1
+        length, shift = data[at] & 127, 7
+        while data[at] > 127:
+            at += 1
+            if at == end or shift > 21:
+                return kinds
+            length |= (data[at] & 127) << shift
+            shift += 7
+        at += 1 + length
+        if at <= end:
+            kinds.append(kind)
+    return kinds
 
 
 def _read_pubacks(data: bytes, pos: int, packets: list[Packet]) -> int:

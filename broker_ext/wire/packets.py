@@ -37,7 +37,8 @@ class ConnectWill(NamedTuple):
 
 
 class Connect(NamedTuple):
-    """version: 3 (MQTT 3.1), 4 (3.1.1) or 5. keep_alive_s: 0 = none. client_id may be empty."""
+    """version: 3 (MQTT 3.1), 4 (3.1.1) or 5. keep_alive_s: 0 = none. client_id may be empty.
+    is_bridge: the protocol level was 0x83 or 0x84, by which Mosquitto marks its bridges."""
 
     version: int
     client_id: bytes
@@ -47,6 +48,7 @@ class Connect(NamedTuple):
     password: bytes | None = None
     will: ConnectWill | None = None
     properties: Properties | None = None
+    is_bridge: bool = False
 
     def __repr__(self) -> str:
         # not even the length of the password

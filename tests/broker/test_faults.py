@@ -240,7 +240,7 @@ async def test_a_client_whose_lane_was_full_when_the_disk_hung_is_read_again() -
         second.send_bytes(_subscribe(b"slow"))
         for _ in range(6):
             second.publish(b"nobody", bytes(60_000), 0)
-        await broker.turns(lambda: lane._paused)
+        await broker.turns(lambda: lane.channel.paused)
         gate = broker.store.hang_submit()
         for _ in range(20):
             first.publish(b"a", bytes(100_000))
@@ -248,7 +248,7 @@ async def test_a_client_whose_lane_was_full_when_the_disk_hung_is_read_again() -
         await broker.turns(lambda: broker.hub.committer.is_crowded)
         broker.slow_filters[b"slow"].set()
         await second.next(Suback)
-        await broker.turns(lambda: not lane._inbox.is_busy)
+        await broker.turns(lambda: lane.inbound.inbox is None)
         gate.release()
         await second.quiet()
 

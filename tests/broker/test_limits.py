@@ -74,7 +74,7 @@ async def test_retained_messages_for_a_client_that_does_not_read_wait(broker: Br
     subscriber = await broker.connect(b"s")
     assert await subscriber.subscribe((b"r/+", 0)) == b"\0"
     connection = broker.session(b"s").peer
-    assert connection._parts_bytes == 0  # type: ignore[attr-defined]
+    assert connection.channel._parts_bytes == 0  # type: ignore[attr-defined]
     assert connection.transport.get_write_buffer_size() < 2 << 20  # type: ignore[attr-defined]
     assert len(await subscriber.publishes(300)) == 300
     await subscriber.quiet()
@@ -90,7 +90,7 @@ async def test_a_publisher_is_read_no_faster_than_the_store_commits() -> None:
             publisher.publish(b"a", bytes(100_000))
         await gate.reached.wait()
         peer = broker.session(b"p").peer
-        await broker.turns(lambda: peer._paused)  # type: ignore[attr-defined]
+        await broker.turns(lambda: peer.channel.paused)  # type: ignore[attr-defined]
         assert broker.hub.committer.waiting_bytes < 2 << 20
         gate.release()
         for _ in range(200):

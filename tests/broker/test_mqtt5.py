@@ -312,14 +312,13 @@ async def test_a_reset_is_told_in_words_and_again_until_it_was_heard() -> None:
         assert told(client).get(Property.REASON_STRING) is None
 
 
-async def test_who_wants_no_problem_information_is_told_session_present_0() -> None:
+async def test_who_wants_no_problem_information_is_still_told_of_a_reset() -> None:
     async with running(max_messages=1) as broker:
         await pruned(broker)
         asked = properties((Property.REQUEST_PROBLEM_INFORMATION, 0))
         client = await broker.connect(b"dev", version=5, properties=asked)
         assert not client.connack.session_present
-        assert told(client).get(Property.REASON_STRING) is None
-        assert told(client).get(Property.USER_PROPERTY) is None
+        assert (Property.USER_PROPERTY, (b"resume", b"410 max_messages")) in told(client).pairs
 
 
 async def test_another_generation_is_told_in_words(broker: Broker) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from broker_ext.connections import channel, strangers
 from broker_ext.connections.channel import UNREAD_S
-from broker_ext.connections.connection import HELD_BYTES_MAX
+from broker_ext.connections.handshake import HELD_BYTES_MAX
 from broker_ext.wire import (
     Auth,
     Connack,
@@ -81,9 +81,9 @@ async def test_what_a_client_sends_before_it_is_accepted_is_neither_read_nor_kep
     ping = encode(Pingreq(), 4)
     client.send_bytes(ping * 5_000_000)
     (peer,) = await connections(broker, 1)
-    await broker.turns(lambda: peer._paused)
+    await broker.turns(lambda: peer.channel.paused)
     assert peer.decoder.pending_bytes <= HELD_BYTES_MAX + CHUNK_BYTES
-    assert not peer._inbox.is_busy
+    assert peer.inbound is None
     peer.transport.abort()
     await client.gone()
     broker.authenticating.set()
@@ -97,7 +97,7 @@ async def test_what_was_sent_behind_a_connect_is_handled_in_its_order(broker: Br
     for n in range(1000):
         client.publish(b"a", b"%03d" % n + bytes(1000), 0)
     (peer,) = await connections(broker, 1)
-    await broker.turns(lambda: peer._paused)
+    await broker.turns(lambda: peer.channel.paused)
     broker.authenticating.set()
     await client.next(Connack)
     await client.next(Suback)
@@ -194,7 +194,7 @@ async def unread(broker: Broker, client: Client) -> tuple[Any, int]:
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, option, 4096)
     client._writer.transport.pause_reading()  # type: ignore[attr-defined]
     sent = 0
-    while not peer._paused:
+    while not peer.channel.paused:
         if not client._writer.transport.get_write_buffer_size():
             client.send_bytes(encode(Pingreq(), 4) * 10_000)
             sent += 10_000
@@ -226,7 +226,7 @@ async def test_a_client_that_reads_its_answers_late_gets_them_all(broker: Broker
     client._writer.transport.resume_reading()  # type: ignore[attr-defined]
     for _ in range(sent):
         await client.next(Pingresp)
-    assert not peer._paused
+    assert not peer.channel.paused
     await client.quiet()
 
 
@@ -240,12 +240,12 @@ async def test_answers_that_wait_for_a_commit_are_bounded(broker: Broker) -> Non
     peer: Any = broker.session(b"c").peer
     sent = 0
     answered = encode(Publish(2, b"nobody", 1, b""), 4) * 10_000
-    while not peer._paused:
+    while not peer.channel.paused:
         if not client._writer.transport.get_write_buffer_size():
             client.send_bytes(answered)
             sent += 10_000
         await asyncio.sleep(0)
-    assert sum(len(data) for _, data in peer._waiting) < 2 * BUFFER_BYTES + CHUNK_BYTES
+    assert sum(len(data) for _, data in peer.channel.uncommitted) < 2 * BUFFER_BYTES + CHUNK_BYTES
     gate.release()
     for _ in range(sent + 1):
         await client.next(Puback)

@@ -397,7 +397,7 @@ async def reconnect_and_crash(broker: Broker, payload: bytes, **options: Any) ->
     client.send(client.connect_packet(b"c", will=will(b"w", payload), **options))
     await gate.reached.wait()
     connecting = [
-        c._connecting for c in broker.hub.reception.connections if c._connecting is not None
+        c.handshake.task for c in broker.hub.reception.connections if c.handshake is not None
     ]
     for task in connecting:
         task.cancel()

@@ -1,0 +1,109 @@
+"""From a client's CONNECT to its answer: who the client is, and what it may send meanwhile.
+
+``sessions.connect`` finds the session. The bytes behind a CONNECT are not decoded until the client
+is accepted (``connections.strangers``), except those of an enhanced authentication.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from broker_ext.connections.channel import Pause
+from broker_ext.connections.ends import FAILED, LOST
+from broker_ext.connections.link import Link
+from broker_ext.sessions.allowance import NotVerifiedError
+from broker_ext.wire import Auth, Connect, Disconnect, MalformedPacket, ProtocolError, Reason
+
+log = logging.getLogger("amqtt_durable.connection")
+
+HELD_BYTES_MAX: Final = 64 << 10
+"""Bytes that a client may send behind a CONNECT that is not answered. More stay in the socket."""
+
+_FAILED_LOGINS: Final = frozenset({Reason.BAD_USER_NAME_OR_PASSWORD, Reason.NOT_AUTHORIZED})
+
+
+class Handshake:
+    """Handles one CONNECT in a task. on_accepted: called when its session has started."""
+
+    __slots__ = ("_link", "task")
+
+    def __init__(
+        self, link: Link, connect: Connect, on_accepted: Callable[[Connect], None]
+    ) -> None:
+        self._link = link
+        self.task = link.reception.loop.create_task(self._run(connect, on_accepted))
+
+    async def _run(self, connect: Connect, on_accepted: Callable[[Connect], None]) -> None:
+        link = self._link
+        if link.ended is not None:
+            return
+        try:
+            link.guard.packet_received(connect)
+            await link.reception.registry.connect(link, connect)
+            if link.session is None:
+                link.finish(LOST)
+            elif link.ended is None:
+                on_accepted(connect)
+        except Exception:
+            # an error in one CONNECT must not stop the broker; the client may try again
+            log.exception("CONNECT of %r failed", connect.client_id)
+            if link.session is None:
+                link.refuse(Reason.SERVER_UNAVAILABLE)
+            else:
+                link.finish(FAILED)
+
+    def data_held(self) -> None:
+        """Look at the bytes behind the CONNECT, which the decoder holds."""
+        link = self._link
+        if link.mqtt5 is not None and link.mqtt5.authentication.method is not None:
+            try:
+                self._read_answers(link.mqtt5.authentication.answer)
+            except MalformedPacket as error:
+                link.malformed(error)
+        if link.decoder.pending_bytes > HELD_BYTES_MAX:
+            link.channel.pause(Pause.CONNECT)
+
+    def _read_answers(self, answer: Callable[[Auth], None]) -> None:
+        """Handle AUTH and DISCONNECT: a client that named a method sends nothing else until its
+        CONNACK [MQTT5-3.1.2-30]."""
+        link = self._link
+        while link.ended is None and (packet := link.decoder.next_held()) is not None:
+            if type(packet) is Auth:
+                answer(packet)
+            elif type(packet) is Disconnect:
+                link.finish(LOST)
+            else:
+                raise ProtocolError("a packet in the middle of an authentication", "MQTT5-3.1.2-30")
+        if link.decoder.error is not None:
+            link.malformed(link.decoder.error)
+
+    async def authenticate(self, connect: Connect) -> bytes | Reason:
+        """Return the user of the CONNECT (b"" = anonymous), or why it is refused."""
+        link = self._link
+        failures = link.reception.failures
+        if failures.are_too_many(link.address) and not link.guard.remembers(connect):
+            return Reason.CONNECTION_RATE_EXCEEDED
+        try:
+            user = await self._ask_for_user(connect)
+        except NotVerifiedError:
+            return Reason.CONNECTION_RATE_EXCEEDED
+        if user in _FAILED_LOGINS:
+            failures.count(link.address)
+        return user
+
+    async def _ask_for_user(self, connect: Connect) -> bytes | Reason:
+        guard, mqtt5 = self._link.guard, self._link.mqtt5
+        if mqtt5 is not None and mqtt5.authentication.method is not None:
+            user = await mqtt5.authentication.begin(connect)
+            if not mqtt5.can_accept(connect):
+                return Reason.PACKET_TOO_LARGE
+            if not isinstance(user, Reason):
+                guard.accepted(connect, user)
+            return user
+        known = await guard.authenticate(connect)
+        if known is None:
+            named = connect.username is not None or connect.password is not None
+            return Reason.BAD_USER_NAME_OR_PASSWORD if named else Reason.NOT_AUTHORIZED
+        return known

@@ -1,0 +1,342 @@
+"""The packets of an accepted client, from the decoder to its session.
+
+Rule 1. Most packets are handled at once, without an await. A packet that takes time (a SUBSCRIBE
+        that is saved, or anything that a plugin is awaited for) goes into the inbox. Later packets
+        queue behind it, except acknowledgements, PINGREQ and AUTH.
+Rule 2. A malformed packet ends the connection, after the packets before it were handled. Any
+        function may raise MalformedPacket; it is caught where packets are taken from the decoder
+        or the inbox.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from broker_ext.connections.authentication import Authentication
+from broker_ext.connections.channel import Pause
+from broker_ext.connections.ends import FAILED, NOT_REAUTHENTICATED, WITH_ERROR, WITH_WILL
+from broker_ext.connections.inbox import Inbox
+from broker_ext.connections.link import Link
+from broker_ext.connections.mqtt5 import valid_payload
+from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
+from broker_ext.figures import Drop
+from broker_ext.sessions.peer import DISCONNECTED, End
+from broker_ext.sessions.session import Session
+from broker_ext.wire import (
+    PINGRESP,
+    Auth,
+    Disconnect,
+    MalformedPacket,
+    Packet,
+    Pingreq,
+    Property,
+    Puback,
+    Pubcomp,
+    Publish,
+    Pubrec,
+    Pubrel,
+    Reason,
+    Subscribe,
+    Unsubscribe,
+    encode,
+)
+
+log = logging.getLogger("amqtt_durable.connection")
+
+DENIED_LOGGED_MAX: Final = 10
+"""Denied topics that are logged for one connection, once each."""
+
+_NEVER_QUEUED: Final = frozenset({Puback, Pubrec, Pubrel, Pubcomp, Pingreq, Auth})
+_DOLLAR: Final = ord("$")
+_FIRST_ERROR: Final = Reason.UNSPECIFIED_ERROR
+
+
+class Inbound:
+    """Handles what one client sends. inbox: None = no packet waits."""
+
+    __slots__ = (
+        "_committer",
+        "_denied",
+        "_figures",
+        "_link",
+        "_reauthenticating",
+        "_session",
+        "inbox",
+    )
+
+    def __init__(self, link: Link, session: Session) -> None:
+        registry = link.reception.registry
+        self.inbox: Inbox | None = None
+        self._link = link
+        self._session = session
+        self._committer = registry.committer
+        self._figures = registry.figures
+        self._denied: tuple[bytes, ...] = ()
+        self._reauthenticating: asyncio.Task[None] | None = None
+
+    def handle(self, packets: list[Packet]) -> None:
+        """Handle packets, then the malformed one behind them, if there is one."""
+        link = self._link
+        try:
+            if link.guard.slow or self.inbox is not None:
+                self._queue(packets)
+            else:
+                self._handle_now(packets)
+        except MalformedPacket as error:
+            link.malformed(error)
+        if link.decoder.error is not None and self.inbox is None:
+            link.malformed(link.decoder.error)
+
+    def _handle_now(self, packets: list[Packet]) -> None:
+        link, session = self._link, self._session
+        waiting_bytes = None  # of the store, before the first PUBLISH
+        may_have_room = False
+        rest = iter(packets)
+        for packet in rest:
+            if type(packet) is Publish:
+                if waiting_bytes is None:
+                    waiting_bytes = self._committer.waiting_bytes
+                self._publish(packet if link.mqtt5 is None else link.mqtt5.received(packet))
+            else:
+                may_have_room = True
+                if type(packet) is Puback and not packet.reason:
+                    session.out.puback(packet.packet_id)
+                elif not self._control(packet):
+                    self._queue([packet, *rest])
+            if link.ended is not None:
+                return
+        if may_have_room:
+            session.send_more()
+        if waiting_bytes is not None:
+            self._throttle(waiting_bytes)
+
+    def _throttle(self, waiting_bytes: int) -> None:
+        """Pause a client that has added to a crowded store. Other clients are served while a disk
+        hangs (P11). waiting_bytes: of the store before."""
+        committer = self._committer
+        if committer.must_wait() and committer.waiting_bytes > waiting_bytes:
+            self._link.channel.pause_for_store()
+
+    def close(self, end: End) -> End:
+        """Give up the packets that still wait. Returns how the session ends: without its will if
+        the client has sent DISCONNECT, whatever came between [MQTT-3.14.4-3]."""
+        inbox = self.inbox
+        if inbox is None:
+            return end
+        # those with QoS 1 and 2 were not acknowledged, so the client still has them
+        lost = sum(type(packet) is Publish and not packet.qos for packet in inbox.packets)
+        if lost:
+            self._figures.drop(Drop.SLOW_CLIENT, lost)
+        if inbox.disconnect is not None and not inbox.disconnect.reason:
+            return end._replace(publish_will=False)
+        return end
+
+    # ----------------------------------------------------------------------------------- PUBLISH
+
+    def _publish(self, packet: Publish) -> None:
+        """Hand a message to the session, or answer why it is not taken."""
+        link = self._link
+        flags, topic, packet_id, payload, properties = packet
+        if topic[0] == _DOLLAR:
+            # applications must not use it [MQTT-4.7.2-1], but it is no reason to disconnect
+            self._answer(packet, Reason.TOPIC_NAME_INVALID)
+            return
+        if link.acl is not None and not link.acl.may_publish(topic):
+            self._deny(packet)
+            return
+        expires_ms, forwarded = 0, b""
+        if properties is not None:
+            if not valid_payload(properties, payload):
+                self._answer(packet, Reason.PAYLOAD_FORMAT_INVALID)
+                return
+            interval_s = properties.get(Property.MESSAGE_EXPIRY_INTERVAL)
+            if interval_s is not None:
+                expires_ms = self._committer.clock.now_ms() + interval_s * 1000
+            forwarded = properties.forwarded()
+        self._figures.published += 1
+        link.published += 1
+        self._session.receive(
+            topic,
+            payload,
+            (flags >> 1) & 3,
+            packet_id,
+            retain=flags & 1 == 1,
+            expires_ms=expires_ms,
+            properties=forwarded,
+        )
+
+    async def _publish_through_plugins(self, packet: Publish) -> None:
+        link = self._link
+        guard = link.guard
+        is_reserved = packet.topic[0] == _DOLLAR
+        # such a plugin acts on the event, so it gets only what the client may publish
+        is_for_plugin = is_reserved and link.reception.is_for_plugin(packet.topic)
+        if not is_for_plugin:
+            guard.message_received(packet, permitted=None)
+            if is_reserved:
+                self._answer(packet, Reason.TOPIC_NAME_INVALID)
+                return
+        is_allowed = await guard.may_publish(packet.topic)
+        if link.ended is not None:
+            return
+        if not is_allowed:
+            self._deny(packet)
+        elif is_for_plugin:
+            guard.message_received(packet, permitted=None)
+            self._answer(packet, Reason.SUCCESS)
+        else:
+            guard.message_received(packet, permitted=True)
+            waiting_bytes = self._committer.waiting_bytes
+            self._publish(packet)
+            self._throttle(waiting_bytes)
+
+    def _deny(self, packet: Publish) -> None:
+        topic = packet.topic
+        if topic not in self._denied and len(self._denied) < DENIED_LOGGED_MAX:
+            self._denied += (topic,)
+            client_id = self._session.client_id
+            # amqtt's wording, which log filters may look for
+            log.info("%s not allowed to publish to TOPIC %s.", _line(client_id), _line(topic))
+        self._answer(packet, Reason.NOT_AUTHORIZED)
+
+    def _answer(self, packet: Publish, reason: Reason) -> None:
+        """Answer a message that is not routed. MQTT 3.1.1 cannot say no, so there it is
+        acknowledged [MQTT-3.3.5-2]."""
+        link, packet_id = self._link, packet.packet_id
+        received = self._session.inbound
+        if packet.qos == 2 and packet_id in received:
+            reason = Reason.SUCCESS  # a repetition of a message that was taken
+        elif reason and (link.mqtt5 is None or not packet.qos):
+            self._figures.drop(Drop.PUBLISH_DENIED)
+            reason = Reason.SUCCESS
+        if packet.qos == 1:
+            link.acknowledge(encode(Puback(packet_id, reason), link.version), stored=False)
+        elif packet.qos == 2:
+            if not reason:
+                received.add(packet_id)
+            link.acknowledge(encode(Pubrec(packet_id, reason), link.version), stored=False)
+
+    # ----------------------------------------------------------------------------- other packets
+
+    def _control(self, packet: Packet) -> bool:
+        """Handle any packet but PUBLISH, if that takes no time. Returns whether it did."""
+        if type(packet) in _NEVER_QUEUED:
+            self._handle_out_of_turn(packet)
+        elif type(packet) is Disconnect:
+            self._disconnect(packet)
+        else:
+            return type(packet) is Subscribe and subscribe_now(self._link, self._session, packet)
+        return True
+
+    def _handle_out_of_turn(self, packet: Packet) -> None:
+        session = self._session
+        match packet:
+            case Puback():
+                if session.out.puback(packet.packet_id) and packet.reason >= _FIRST_ERROR:
+                    self._figures.drop(Drop.REJECTED)
+            case Pubrec() if packet.reason < _FIRST_ERROR:
+                session.pubrec(packet.packet_id)
+            case Pubrec():
+                if session.out.refused(packet.packet_id):
+                    self._figures.drop(Drop.REJECTED)
+            case Pubrel():
+                session.pubrel(packet.packet_id)
+            case Pubcomp():
+                session.out.pubcomp(packet.packet_id)
+            case Pingreq():
+                self._link.write(PINGRESP)
+            case Auth():
+                self._auth(packet)
+
+    def _disconnect(self, packet: Disconnect) -> None:
+        link = self._link
+        if link.mqtt5 is not None:
+            link.mqtt5.leave(packet)
+            self._session.expiry_s = link.mqtt5.expiry_s
+        if packet.reason >= _FIRST_ERROR:
+            link.finish(WITH_ERROR)
+        else:
+            link.finish(WITH_WILL if packet.reason else DISCONNECTED)
+
+    def _auth(self, packet: Auth) -> None:
+        """Begin a re-authentication, or continue it."""
+        assert self._link.mqtt5 is not None
+        authentication = self._link.mqtt5.authentication
+        if authentication.begins_again(packet):
+            again = self._reauthenticate(authentication, packet)
+            self._reauthenticating = asyncio.ensure_future(again)
+        else:
+            authentication.answer(packet)
+
+    async def _reauthenticate(self, authentication: Authentication, packet: Auth) -> None:
+        """Other packets are handled meanwhile [MQTT5-4.12.1-1]."""
+        link, session = self._link, self._session
+        told = await authentication.again(packet, session.client_id, session.user)
+        if told is None:
+            link.finish(NOT_REAUTHENTICATED)
+        elif link.ended is None:
+            link.send(Auth(Reason.SUCCESS, told))
+
+    # --------------------------------------------------------------------------------- the inbox
+
+    def _queue(self, packets: list[Packet]) -> None:
+        link = self._link
+        for packet in packets:
+            if type(packet) in _NEVER_QUEUED:
+                link.guard.packet_received(packet)
+                self._handle_out_of_turn(packet)
+                continue
+            if self.inbox is None:
+                self.inbox = Inbox(link.reception.loop.create_task(self._handle_inbox()))
+            self.inbox.add(packet)
+            if type(packet) is Publish and link.mqtt5 is not None:
+                # count it now, since the PUBREL of an earlier message does not queue
+                link.mqtt5.count(packet)
+        self._session.send_more()
+        if self.inbox is not None and self.inbox.is_full:
+            link.channel.pause(Pause.INBOX)
+
+    async def _handle_inbox(self) -> None:
+        link = self._link
+        assert self.inbox is not None
+        packets = self.inbox.packets
+        try:
+            while packets and link.ended is None:
+                await self._handle_in_turn(packets[0])
+                packets.popleft()
+        except MalformedPacket as error:
+            self.inbox = None  # what follows it counts for nothing
+            link.malformed(error)
+        except Exception:
+            log.exception("client %r: a packet could not be handled", link.peername)
+            link.finish(FAILED)
+        finally:
+            self.inbox = None
+        if link.decoder.error is not None:
+            link.malformed(link.decoder.error)
+        if link.ended is None:
+            self._session.send_more()
+            link.channel.resume(Pause.INBOX)
+            link.caught_up()
+
+    async def _handle_in_turn(self, packet: Packet) -> None:
+        link = self._link
+        if type(packet) is Publish and link.mqtt5 is not None:
+            packet = link.mqtt5.received(packet)
+        link.guard.packet_received(packet)
+        match packet:
+            case Publish():
+                await self._publish_through_plugins(packet)
+            case Subscribe():
+                await subscribe(link, self._session, packet)
+            case Unsubscribe():
+                await unsubscribe(link, self._session, packet)
+            case Disconnect():
+                self._disconnect(packet)
+
+
+def _line(name: bytes) -> str:
+    """Return a name for the log: a line break in it must not begin a new line."""
+    return repr(name.decode())[1:-1]

@@ -1,0 +1,97 @@
+"""The timeouts of all connections, on a timer wheel with one slot for each second.
+
+An idle connection is looked at once in each keep alive. A busy one reads no clock and moves no
+timer: it notes the current ``Tick``, which gets its time when the wheel turns next. So a keep alive
+ends up to two ticks late, and never early.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from heapq import heappop, heappush
+from math import inf
+
+from storage.clock import Clock
+
+
+@dataclass(slots=True)
+class Tick:
+    """The time between two turns of the wheel."""
+
+    ended_s: float = inf
+
+
+class Timer:
+    """The timeouts of one connection.
+
+    check: is called with the time, and returns when to call it again (inf = never).
+    heard: when the client last sent something. deadline_s: see ``limit``.
+    """
+
+    __slots__ = ("_slot", "check", "deadline_s", "heard", "wheel")
+
+    def __init__(self, wheel: Wheel, check: Callable[[float], float]) -> None:
+        self.wheel = wheel
+        self.check: Callable[[float], float] | None = check
+        self.heard = wheel.tick
+        self.deadline_s = inf
+        self._slot: set[Timer] | None = None
+
+    def limit(self, seconds: float) -> None:
+        """Set a deadline that the client's packets do not move."""
+        self.deadline_s = self.wheel.clock.monotonic() + seconds
+        self.check_at(0)
+
+    def restart_keep_alive(self) -> None:
+        """Count the client's silence from now on."""
+        self.heard = self.wheel.tick
+        self.check_at(0)
+
+    def check_at(self, time_s: float) -> None:
+        """Set when ``check`` is called: 0 = at the next turn of the wheel."""
+        if self._slot is not None:
+            self._slot.discard(self)
+            self._slot = None
+        if time_s < inf and self.check is not None:
+            self._slot = self.wheel.slot(int(time_s))
+            self._slot.add(self)
+
+    def stop(self) -> None:
+        """Leave the wheel for good."""
+        self.check = None
+        self.check_at(inf)
+
+
+class Wheel:
+    """The timers of one broker."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
+        self.tick = Tick()
+        self._slots: dict[int, set[Timer]] = {}
+        self._seconds: list[int] = []  # a heap of the keys of _slots
+
+    def slot(self, second: int) -> set[Timer]:
+        """Return the timers that are due in one second."""
+        slot = self._slots.get(second)
+        if slot is None:
+            slot = self._slots[second] = set()
+            heappush(self._seconds, second)
+        return slot
+
+    def turn(self, now_s: float) -> None:
+        """Check the timers that are due."""
+        self.tick.ended_s = now_s
+        due: list[Timer] = []
+        while self._seconds and self._seconds[0] <= now_s:
+            due += self._slots.pop(heappop(self._seconds))
+        try:
+            while due:
+                timer = due.pop()
+                if timer.check is not None:
+                    timer.check_at(timer.check(now_s))
+        finally:
+            self.tick = Tick()
+            for timer in due:  # an error in one connection must not switch off the other timers
+                timer.check_at(0)

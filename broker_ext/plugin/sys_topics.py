@@ -1,0 +1,88 @@
+"""Supplies amqtt's ``$SYS`` plugin with its figures.
+
+The plugin counts by events, and an event for each packet costs several times as much as the
+message. So it gets none: the broker counts, and sets the plugin's figures before each broadcast.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Final
+
+from amqtt.events import BrokerEvents, MQTTEvents
+from amqtt.plugins.sys import broker as amqtt_sys
+
+from broker_ext.broker import Broker
+from broker_ext.connections.reception import Traffic
+from broker_ext.plugin.amqtt_plugins import Plugins
+from storage.errors import StoreError
+
+RECOUNT_S_PER_SESSION: Final = 0.001
+"""Counting reads each stored session, so 100,000 of them are counted only every 100 seconds."""
+
+_COUNTED: Final = (
+    MQTTEvents.PACKET_RECEIVED,
+    MQTTEvents.PACKET_SENT,
+    BrokerEvents.CLIENT_CONNECTED,
+    BrokerEvents.CLIENT_DISCONNECTED,
+)
+
+
+def supply_sys_plugins(hub: Broker, plugins: Plugins) -> None:
+    """Take over the counting of each ``$SYS`` plugin, unless it is a subclass that counts in a way
+    of its own."""
+    stock = amqtt_sys.BrokerSysPlugin
+    handlers = [f"on_{event}" for event in _COUNTED]
+    for plugin in plugins.all:
+        if all(getattr(type(plugin), name, None) is getattr(stock, name) for name in handlers):
+            plugins.mute(plugin, _COUNTED)
+            plugin.broadcast_dollar_sys_topics = _Supplier(hub, plugins, plugin).broadcast
+
+
+class _Supplier:
+    """The figures of one plugin."""
+
+    def __init__(self, hub: Broker, plugins: Plugins, plugin: Any) -> None:
+        self._hub = hub
+        self._plugins = plugins
+        self._plugin = plugin
+        self._traffic = hub.reception.traffic = hub.reception.traffic or Traffic()
+        self._stored = 0
+        self._recount_s = 0.0
+
+    def broadcast(self) -> None:
+        self._plugins.spawn(self._broadcast())
+
+    async def _broadcast(self) -> None:
+        hub, traffic = self._hub, self._traffic
+        if hub.clock.monotonic() >= self._recount_s:
+            with contextlib.suppress(StoreError):  # the last count is better than no $SYS
+                self._stored = await self._count_stored()
+            self._recount_s = hub.clock.monotonic() + self._stored * RECOUNT_S_PER_SESSION
+        if hub.registry.stopping:
+            return
+        connected = hub.registry.owners.values()
+        offline = self._stored - sum(session.durable for session in connected)
+        self._plugin._stats |= {
+            amqtt_sys.STAT_BYTES_RECEIVED: traffic.bytes_received,
+            amqtt_sys.STAT_BYTES_SENT: traffic.bytes_sent,
+            amqtt_sys.STAT_MSG_RECEIVED: traffic.packets_received,
+            amqtt_sys.STAT_MSG_SENT: traffic.packets_sent,
+            amqtt_sys.STAT_PUBLISH_RECEIVED: traffic.publishes_received,
+            amqtt_sys.STAT_PUBLISH_SENT: traffic.publishes_sent,
+            amqtt_sys.STAT_CLIENTS_CONNECTED: len(connected),
+            amqtt_sys.STAT_CLIENTS_DISCONNECTED: max(offline, 0),
+        }
+        type(self._plugin).broadcast_dollar_sys_topics(self._plugin)
+
+    async def _count_stored(self) -> int:
+        """Count the persistent sessions: no groups and sinks, and no records of a reset."""
+        owners = self._hub.registry.owners
+        count, after = 0, None
+        while page := await self._hub.store.consumers(after):
+            count += sum(
+                one.client_id in owners or (one.next_packet_id != 0 and b"\0" not in one.client_id)
+                for one in page
+            )
+            after = page[-1].client_id
+        return count

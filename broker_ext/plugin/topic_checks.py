@@ -1,0 +1,141 @@
+"""Who may publish, subscribe and receive: ACLs that answer at once, and plugins that are awaited.
+
+An action is allowed if all of them allow it. Only a plugin that has to be awaited costs a
+connection its fast path. amqtt's own ACL and taboo plugins are coroutines that never wait, so they
+are asked like an ACL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar
+
+from amqtt.contexts import Action
+from amqtt.plugins.base import BaseTopicPlugin
+from amqtt.plugins.topic_checking import TopicAccessControlListPlugin, TopicTabooPlugin
+
+from broker_ext.connections.guard import Acl
+from broker_ext.plugin.views import SessionView
+from storage.rows.names import NameCache
+
+T = TypeVar("T")
+AclFactory: TypeAlias = Callable[[SessionView], Acl | None]
+"""Returns the rights of an authenticated client, None = it has no restrictions."""
+
+ANSWERS_MAX: Final = 65_536
+ANSWERS_BYTES_MAX: Final = 4 << 20
+ANSWERS_S: Final = 1.0
+"""Limits of the cached permissions of amqtt's plugins. A host program may change their lists while
+the broker runs, so a permission is soon asked for again."""
+
+_STATIC: Final = (TopicAccessControlListPlugin, TopicTabooPlugin)
+"""Their answers depend only on user, action and topic. A subclass may do anything."""
+
+
+def run_now(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine of amqtt that never waits, without the cost of a task."""
+    try:
+        coroutine.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    coroutine.close()
+    raise RuntimeError(f"{coroutine.__qualname__} waits, which it does not in amqtt 0.12")
+
+
+class _StaticAnswers:
+    """What one of amqtt's own plugins says about one action."""
+
+    def __init__(self, plugin: BaseTopicPlugin, action: Action) -> None:
+        self._plugin = plugin
+        self._action = action
+        self._allowed: NameCache[tuple[str | None, bytes], None] = NameCache(
+            ANSWERS_MAX, ANSWERS_BYTES_MAX
+        )
+
+    def allows(self, view: SessionView, topic: bytes) -> bool:
+        key = view.username, topic
+        if key in self._allowed:
+            return True
+        ask = self._plugin.topic_filtering(session=view, topic=topic.decode(), action=self._action)
+        if not run_now(ask):
+            return False
+        if not self._allowed:
+            asyncio.get_running_loop().call_later(ANSWERS_S, self._allowed.clear)
+        self._allowed.keep(key, None, len(topic) + len(view.username or ""))
+        return True
+
+
+class _StaticAcl:
+    """One of amqtt's own plugins, as the ACL of one client."""
+
+    __slots__ = ("_publish", "_receive", "_subscribe", "_view")
+
+    def __init__(self, answers: dict[Action, _StaticAnswers], view: SessionView) -> None:
+        self._publish = answers[Action.PUBLISH]
+        self._subscribe = answers[Action.SUBSCRIBE]
+        self._receive = answers[Action.RECEIVE]
+        self._view = view
+
+    def may_publish(self, topic: bytes) -> bool:
+        return self._publish.allows(self._view, topic)
+
+    def may_subscribe(self, topic_filter: bytes) -> bool:
+        return self._subscribe.allows(self._view, topic_filter)
+
+    def may_receive(self, topic: bytes) -> bool:
+        return self._receive.allows(self._view, topic)
+
+
+class _AllOf:
+    """Allows what each of several ACLs allows."""
+
+    __slots__ = ("_acls",)
+
+    def __init__(self, acls: Sequence[Acl]) -> None:
+        self._acls = acls
+
+    def may_publish(self, topic: bytes) -> bool:
+        return all(acl.may_publish(topic) for acl in self._acls)
+
+    def may_subscribe(self, topic_filter: bytes) -> bool:
+        return all(acl.may_subscribe(topic_filter) for acl in self._acls)
+
+    def may_receive(self, topic: bytes) -> bool:
+        return all(acl.may_receive(topic) for acl in self._acls)
+
+
+UNRESTRICTED: Final[Acl] = _AllOf(())
+
+
+class TopicChecks:
+    """The topic plugins and ACLs of one broker. A plugin with the method ``acl_for`` is an
+    ``AclFactory``."""
+
+    def __init__(self, plugins: Sequence[BaseTopicPlugin]) -> None:
+        self.factories: list[AclFactory] = []
+        self.awaited: list[BaseTopicPlugin] = []
+        for plugin in plugins:
+            if type(plugin) in _STATIC:
+                answers = {action: _StaticAnswers(plugin, action) for action in Action}
+                self.factories.append(partial(_StaticAcl, answers))
+            elif hasattr(plugin, "acl_for"):
+                self.factories.append(plugin.acl_for)
+            else:
+                self.awaited.append(plugin)
+
+    def acl_of(self, view: SessionView) -> Acl:
+        """Return the rights of a client, apart from the awaited plugins."""
+        acls = [acl for factory in self.factories if (acl := factory(view)) is not None]
+        return acls[0] if len(acls) == 1 else _AllOf(acls)
+
+    async def ask(self, view: SessionView, topic: bytes, action: Action) -> bool:
+        """Whether the awaited plugins allow an action. As in amqtt, each is asked, and None is a
+        no; but there is no task for each question."""
+        is_allowed = True
+        for plugin in self.awaited:
+            if not await plugin.topic_filtering(session=view, topic=topic.decode(), action=action):
+                is_allowed = False
+        return is_allowed

@@ -1,0 +1,160 @@
+"""MQTT over WebSocket: a thin layer between a socket and its connection, on the sans-I/O core of
+websockets. Flow control, timeouts and limits are those of the connection, as with plain TCP.
+
+Rule 1. A WebSocket message may hold several packets, or a part of one [MQTT-6.0.0-2].
+Rule 2. Messages are not compressed: else anybody could send 256 kB that unpack to 256 MB.
+Rule 3. Pings keep proxies from closing an idle connection. Nobody has to answer them: only the
+        keep alive of MQTT ends a connection.
+Rule 4. A failed handshake, such as that of a port scanner, is one line in the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from websockets.frames import CloseCode, Frame, Opcode
+from websockets.http11 import Request
+from websockets.protocol import CONNECTING, OPEN, SEND_EOF
+from websockets.server import ServerProtocol
+from websockets.typing import Subprotocol
+
+from broker_ext.connections.connection import Connection
+from broker_ext.connections.transport import Transport, left_in_socket
+
+log = logging.getLogger("amqtt_durable.connection")
+frames_log = logging.getLogger("amqtt_durable.websocket")
+frames_log.setLevel(logging.WARNING)  # below that websockets logs payloads and passwords (P13)
+
+SUBPROTOCOLS: Final = (Subprotocol("mqtt"), Subprotocol("mqttv3.1"))
+"""Clients of MQTT 3.1 ask for the second one."""
+SPARE_BYTES: Final = 1 << 20
+"""A message may be this much larger than ``max_packet_bytes``."""
+PING_S: Final = 20.0
+
+
+class WebSocket(asyncio.Protocol):
+    """The protocol of a socket, and the transport of its connection. make: makes the connection."""
+
+    __slots__ = ("_connection", "_ping", "_protocol", "_socket")
+
+    def __init__(self, socket: Transport, make: Callable[[Transport], Connection]) -> None:
+        self._socket = socket
+        connection = make(self)
+        self._connection: Connection | None = connection
+        """None when it was told that the WebSocket is closed."""
+        max_size = connection.registry.settings.max_packet_bytes + SPARE_BYTES
+        self._protocol = ServerProtocol(
+            subprotocols=SUBPROTOCOLS, max_size=max_size, logger=frames_log
+        )
+        self._ping = connection.reception.loop.call_later(PING_S, self._send_ping)
+
+    # --------------------------------------------------------------------------- from the socket
+
+    def data_received(self, data: bytes) -> None:
+        connection = self._connection
+        if connection is None:
+            return
+        is_congested = connection.congested
+        answers = self._receive(connection, data)
+        if answers and not is_congested:  # else pongs would pile up without a limit
+            self._socket.write(b"".join(answers))
+        if SEND_EOF in answers:
+            if is_congested:
+                self._socket.abort()
+            else:
+                self._socket.close()
+            self._closed()  # TLS may take long to close
+
+    def _receive(self, connection: Connection, data: bytes) -> list[bytes]:
+        """Hand the payload of frames to the connection. Returns what WebSocket answers itself."""
+        protocol = self._protocol
+        protocol.receive_data(data)
+        events = protocol.events_received()
+        payloads: list[bytes] = []
+        for event in events:
+            if isinstance(event, Request) and not protocol.eof_sent:
+                protocol.send_response(protocol.accept(event))
+            elif not isinstance(event, Frame) or protocol.state is CONNECTING:
+                break
+            elif event.opcode is Opcode.TEXT:
+                log.warning("client %s sent WebSocket text; closing", connection.peername)
+                protocol.fail(CloseCode.UNSUPPORTED_DATA)  # [MQTT-6.0.0-1]
+                break
+            elif event.opcode in (Opcode.BINARY, Opcode.CONT):
+                payloads.append(event.data)
+        answers = protocol.data_to_send()
+        payload = b"".join(payloads)
+        if connection.session is None:  # the connection counts the payload
+            connection.reception.strangers.received(connection, len(data) - len(payload))
+        if payload or not events:  # a part of a large frame counts for the keep alive
+            connection.data_received(payload)
+        return answers
+
+    def pause_writing(self) -> None:
+        if self._connection is not None:
+            self._connection.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._connection is not None:
+            self._connection.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._connection is not None:
+            self._connection.channel.lost()
+            for data in left_in_socket(self._socket, exc):
+                self._receive(self._connection, data)
+            self._closed()
+
+    def _closed(self) -> None:
+        connection, self._connection = self._connection, None
+        assert connection is not None
+        self._ping.cancel()
+        if self._protocol.state is CONNECTING:
+            why = type(self._protocol.handshake_exc or EOFError()).__name__
+            log.info("client %s: no WebSocket handshake (%s)", connection.peername, why)
+        connection.connection_lost(None)
+
+    def _send_ping(self) -> None:
+        assert self._connection is not None
+        if self._protocol.state is OPEN and not self._connection.congested:
+            self._protocol.send_ping(b"")
+            self._flush()
+        self._ping = self._connection.reception.loop.call_later(PING_S, self._send_ping)
+
+    def _flush(self) -> None:
+        self._socket.write(b"".join(self._protocol.data_to_send()))
+
+    # ----------------------------------------------------------------------- from the connection
+
+    def write(self, data: bytes) -> None:
+        if self._protocol.state is OPEN:
+            self._protocol.send_binary(data)
+            self._flush()
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def write_eof(self) -> None:
+        """Begin the closing handshake. The socket is closed when the client answers."""
+        if self._protocol.state is OPEN:
+            self._protocol.send_close(CloseCode.NORMAL_CLOSURE)
+            self._flush()
+
+    def close(self) -> None:
+        if self._protocol.state is CONNECTING:
+            self._socket.close()
+        elif self._protocol.state is OPEN:
+            self.write_eof()
+            self._socket.resume_reading()
+
+    def abort(self) -> None:
+        self._socket.abort()
+
+    def pause_reading(self) -> None:
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._socket.resume_reading()
