@@ -346,6 +346,7 @@ class Settle:
     failure: NONE = it was delivered.
     due_ms: when to try again, if the failure allows that; not before ``now_ms``.
     said: the receiver's answer. A dead letter keeps it, unless its body is too large.
+    erase: if this makes it a dead letter, it keeps neither its body nor the answer.
     Outcome: the State of the message now, or ClaimNotHeld. Raises ValueError for a failure that
     workers do not report.
     """
@@ -355,6 +356,7 @@ class Settle:
     failure: Failure = Failure.NONE
     due_ms: int = 0
     said: bytes = field(default=b"", repr=False)
+    erase: bool = False
 
     def __post_init__(self) -> None:
         if self.failure not in SETTLED_BY:

@@ -261,8 +261,10 @@ def settle(tables: Tables, op: Settle) -> State:
     else:  # what is done keeps the failure of an earlier attempt
         failure = op.failure or row.failure
         after = _end(row, event, op.now_ms, attempts=_attempts(row), failure=failure)
+    if op.erase and after.state is State.DEAD:
+        after = after._replace(has_body=0)
     tables.put(after, row)
-    if op.said and after.state is State.DEAD:
+    if op.said and after.has_body and after.state is State.DEAD:
         tables.put_said(row.id, op.said[:SAID_BYTES_MAX])
     return after.state
 
