@@ -29,8 +29,8 @@ class FakeCluster:
     async def servers(self) -> list[ServerState]:
         return [ServerState("nats-0", "leader"), ServerState("nats-2", "away")]
 
-    async def move(self, node: str) -> None:
-        self.moved = node
+    async def move(self, node: str, *, apply_limits: bool = False) -> None:
+        self.moved, self.applies_limits = node, apply_limits
 
 
 @pytest.mark.parametrize(
