@@ -1,14 +1,16 @@
-"""Devices move from Mosquitto as the manual says, step by step."""
+"""The bridge recipes of the manual, as printed, with a real Mosquitto."""
 
 from __future__ import annotations
 
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import textwrap
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,17 +22,18 @@ from tests.cli.test_manual import PAGES, PATIENCE_S, sh, wait_until
 from tests.programs import free_port
 
 MOSQUITTO = shutil.which("mosquitto")
-pytestmark = pytest.mark.skipif(
+pytestmark = needs_mosquitto = pytest.mark.skipif(
     MOSQUITTO is None or shutil.which("mosquitto_sub") is None,
     reason="mosquitto and mosquitto-clients are not installed",
 )
 
 
-def printed(language: str, port: int) -> str:
-    """A block of the third part, with the port of the new broker."""
-    text = (PAGES / "mosquitto.md").read_text().partition("## Move the devices")[2]
-    (block,) = re.findall(rf"^ +```{language}\n(.*?)^ +```$", text, re.DOTALL | re.MULTILINE)
-    return textwrap.dedent(block).replace("1884", str(port))
+def printed(heading: str, language: str, ours: int, theirs: int) -> str:
+    """The block of a section, with the ports of this test."""
+    text = (PAGES / "bridges.md").read_text().partition(f"## {heading}")[2].partition("\n## ")[0]
+    (block,) = re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.DOTALL | re.MULTILINE)
+    ports = {"1884": str(ours), "1883": str(theirs)}
+    return re.sub(r"188[34]", lambda found: ports[found[0]], textwrap.dedent(block))
 
 
 @contextmanager
@@ -69,13 +72,13 @@ def test_a_device_moves_and_misses_nothing(tmp_path: Path, monkeypatch: pytest.M
             publisher.publish("news", "retained", qos=1, retain=True).wait_for_publish(PATIENCE_S)
     with (
         serving("--bind", "127.0.0.1:0", "--admin", "off") as broker,
-        mosquitto(old, printed("", broker.port)),
+        mosquitto(old, printed("Mirror", "conf", broker.port, old)),
         client(old) as publisher,
         client(broker.port) as reader,
     ):
         subscribe(reader, "news")
         assert reader.got.get(timeout=PATIENCE_S) == ("news", b"retained")
-        sh(printed("sh", broker.port))
+        sh(printed("Migrate", "sh", broker.port, old))
         publish(publisher, "while it is away")
         with client(old, device="device-7") as device:
             assert [next_of(device), next_of(device)] == [b"before", b"while it is away"]
@@ -86,6 +89,59 @@ def test_a_device_moves_and_misses_nothing(tmp_path: Path, monkeypatch: pytest.M
             subscribe(publisher, "answers")
             device.publish("answers", "here", qos=1)
             assert next_of(publisher) == b"here"
+
+
+def send(port, topic, payloads):
+    with client(port) as publisher:
+        for sent in [publisher.publish(topic, payload, qos=2) for payload in payloads]:
+            sent.wait_for_publish(PATIENCE_S)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("recipe", ["Mirror", "Telemetry up"])
+def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(recipe, tmp_path, monkeypatch):
+    """Each backlog is longer than Mosquitto's default queue."""
+    monkeypatch.chdir(tmp_path)
+    ours, theirs = free_port(), free_port()
+    conf = printed(recipe, "conf", ours, theirs)
+    arguments = ["--bind", f"127.0.0.1:{ours}"]
+    if recipe != "Mirror":
+        Path("broker.yaml").write_text(printed(recipe, "yaml", ours, theirs))
+        arguments += ["--config", "broker.yaml"]
+    up, down = ([b"%s %d" % (way, n) for n in range(1100)] for way in (b"up", b"down"))
+
+    def round_trip(mark):
+        """Return when both directions have carried all that was sent before."""
+        for source, topic, target in ((theirs, "commands/m", ours), (ours, "telemetry/m", theirs)):
+            with client(target) as reader, client(source) as publisher:
+                subscribe(reader, topic)
+                publisher.publish(topic, mark, qos=2, retain=True)
+                while next_of(reader) != mark:
+                    pass
+
+    with ExitStack() as our_side, ExitStack() as their_side:
+        broker = our_side.enter_context(serving(*arguments))
+        their_side.enter_context(mosquitto(theirs, conf))
+        for port in (ours, theirs):
+            with client(port, device="audit") as audit:
+                subscribe(audit, "+/7")
+        round_trip(b"connected")
+
+        their_side.close()
+        send(ours, "telemetry/7", up)
+        their_side.enter_context(mosquitto(theirs, conf))
+        round_trip(b"Mosquitto is back")
+
+        broker.signal(signal.SIGTERM)
+        send(theirs, "commands/7", down)
+        our_side.enter_context(serving(*arguments))
+        round_trip(b"this broker is back")
+
+        for port in (ours, theirs):
+            send(port, "end/7", [b"%d" % port])
+            with client(port, device="audit") as audit:
+                got = list(iter(partial(next_of, audit), b"%d" % port))
+            assert [payload for payload in got if not payload.isdigit()] == up + down
 
 
 def subscribe(one: Any, topic_filter: str) -> None:
