@@ -24,6 +24,7 @@ from broker_ext.connections.transport import Transport
 from broker_ext.delivery.ledger import SETTLED, Flight
 from broker_ext.figures import Drop
 from broker_ext.sessions.peer import End
+from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
 from storage.api import RECEIVED, Entry
 
@@ -38,7 +39,8 @@ def connection_of(
     reception: Reception, transport: Transport, guard: Guard, *, peername: str
 ) -> Connection:
     """Make a connection that asks topic plugins, if there are any."""
-    kind = GuardedConnection if reception.registry.router.guarded else Connection
+    asks = reception.registry.router.guarded and hasattr(Session, "forbid")
+    kind = GuardedConnection if asks else Connection
     return kind(reception, transport, guard, peername=peername)
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.guarded import GuardedConnection
 from broker_ext.connections.mqtt5 import FOR_EVER
+from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     DISCONNECT,
     Connack,
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from broker_ext.sessions.peer import End
-    from broker_ext.sessions.session import Session
     from broker_ext.wire import Packet
     from storage.api import Entry
     from tests.exploration.world import World
@@ -358,7 +358,7 @@ class Link:
         self.connection.data_received(data)
 
     def dial(self) -> None:
-        kind = _WatchedAndGuarded if self.world.guarded else _Watched
+        kind = _WatchedAndGuarded if self.world.guarded and hasattr(Session, "forbid") else _Watched
         self.connection = kind(
             self.world.hub.reception, self, FakeGuard(self.world, self), peername=self.name
         )
