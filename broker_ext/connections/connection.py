@@ -59,6 +59,8 @@ DRAIN_S: Final = 60.0
 """How long the packets of a client that has hung up may wait for plugins and the store."""
 DRAINING_BYTES: Final = 8 << 10
 """About the memory of such a connection, beside its packets."""
+BRIDGE_INFLIGHT_MAX: Final = 20
+"""A bridge of Mosquitto acknowledges and discards QoS 2 messages beyond so many in flight."""
 HEADS_MAX: Final = 32_768
 HEADS_BYTES_MAX: Final = 2 << 20
 """Limits of the cache of PUBLISH headers: their number, and the bytes of their topics."""
@@ -221,6 +223,8 @@ class Connection(asyncio.Protocol):
         self.version = connect.version
         self.is_bridge = connect.is_bridge
         self._names = connect.client_id, connect.username or b""
+        if connect.is_bridge:
+            self.receive_maximum = BRIDGE_INFLIGHT_MAX
         if connect.version == 5:
             settings = self.registry.settings
             authentication = Authentication(

@@ -8,11 +8,8 @@ from collections.abc import Coroutine, Iterable
 from typing import Any, Final, Protocol
 
 from amqtt.events import BrokerEvents, MQTTEvents
-from amqtt.plugins.base import BasePlugin
 
 from broker_ext.connections.authentication import Exchange
-from broker_ext.plugin.log_lines import guard_logs
-from broker_ext.plugin.passwords import PasswordFile, has_password_file
 from broker_ext.plugin.requires import check
 from broker_ext.plugin.topic_checks import AclFactory, TopicChecks, run_now
 from broker_ext.plugin.views import SessionView
@@ -53,8 +50,6 @@ class Plugins:
         self._tasks: set[asyncio.Future[Any]] = set()
         check("PluginManager", manager)
         self.all: list[Any] = manager.plugins
-        guard_logs(p.context.logger for p in self.all if isinstance(p, BasePlugin))
-        self._files = [PasswordFile(p) for p in manager._auth_plugins if has_password_file(p)]
         self.authenticators: list[Authenticator] = list(manager._auth_plugins)
         self.password_files: list[VerifiedPasswords] = []
         is_enabled = manager.is_topic_filtering_enabled()
@@ -63,11 +58,6 @@ class Plugins:
 
     def _are_slow(self) -> bool:
         return bool(self.topics.awaited) or any(map(self.listens, _FOR_EACH_PACKET))
-
-    async def reload(self) -> None:
-        """Read the password files again."""
-        for file in self._files:
-            await file.reload()
 
     # --------------------------------------------------------------------------- permission
 
@@ -110,8 +100,6 @@ class Plugins:
 
     def remember(self, view: SessionView, name: str, password: bytes) -> bool:
         """Whether a password was verified before, and is still valid."""
-        if any(file.remembers(name, password.decode(errors="replace")) for file in self._files):
-            return True
         return any(file.remembers(view, name, password) for file in self.password_files)
 
     def exchange(self, method: bytes, client_id: bytes) -> Exchange | None:

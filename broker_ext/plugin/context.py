@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -42,6 +42,8 @@ class Context:
         self._hub = hub
         self._plugins = plugins
         self._at_rest: OrderedDict[str, SessionView] = OrderedDict()
+        self.on_queue_taken: Callable[[str], None] | None = None
+        """Called with the id of a client whose session has taken what plugins queued for it."""
         self._serials = count(1)
         self._left: list[SessionView] = []
         """Clients that have disconnected since the last sweep."""
@@ -152,7 +154,8 @@ class Context:
         self._at_rest.move_to_end(client_id)
         while len(self._at_rest) > AT_REST_SHOWN_MAX:
             _, oldest = self._at_rest.popitem(last=False)
-            self._hide_session(oldest)
+            if not oldest.retained_messages_count:  # else a plugin has queued messages in it
+                self._hide_session(oldest)
 
     def _create_offline_session(self, client_id: str) -> tuple[HandlerView, SessionView]:
         view = SessionView()

@@ -15,7 +15,7 @@ from amqtt.mqtt.packet import MQTTFixedHeader
 from amqtt.session import IncomingApplicationMessage
 
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange
-from broker_ext.connections.connection import Connection
+from broker_ext.connections.connection import Connection, State
 from broker_ext.connections.mqtt5 import Terms
 from broker_ext.connections.reception import Reception
 from broker_ext.plugin.amqtt_plugins import Plugins
@@ -114,7 +114,10 @@ class PluginGuard:
         return not connection.reception.failures.are_too_many(connection.address)
 
     def remembers(self, connect: Connect) -> bool:
-        """Whether this password of this user was verified before, and is still valid."""
+        """Whether the client is known without checking a password: by its certificate, or because
+        this password was verified before."""
+        if self.view.identity is not None:
+            return True
         if not connect.username or connect.password is None:
             return False
         return self._plugins.remember(self.view, connect.username.decode(), connect.password)
@@ -224,6 +227,8 @@ class PluginGuard:
         for message in queued:
             qos = message.qos or 0
             session.deliver(Entry(0, message.topic.encode(), bytes(message.data), qos), qos)
+        if queued and self._context.on_queue_taken is not None:
+            self._context.on_queue_taken(view.client_id)
         for topic_filter, qos, *_ in session.subscriptions.values():
             self._context.show_subscription(topic_filter.decode(), view, qos)
         self._plugins.fire(
@@ -291,15 +296,15 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
 
 
 def recheck(reception: Reception, keeps: Callable[[SessionView], bool]) -> None:
-    """Apply reloaded users and ACLs to all authenticated clients. keeps: whether one may stay."""
+    """Apply reloaded users and ACLs to all connections. keeps: whether one may stay."""
     for connection in list(reception.connections):
         assert isinstance(connection, Connection)
         guard = connection.guard
-        if not isinstance(guard, PluginGuard) or not guard.is_authenticated:
-            continue
+        assert isinstance(guard, PluginGuard)
         if keeps(guard.view):
-            guard.load_rights()
-        elif connection.session is None:
+            if guard.is_authenticated:
+                guard.load_rights()
+        elif connection.state is State.CONNECTING:
             connection.refuse(Reason.NOT_AUTHORIZED)
         else:
             connection.finish(REVOKED)

@@ -204,7 +204,7 @@ class FakeGuard:
 
     async def _may(self, question: str, name: bytes) -> bool:
         await self.world.ask(question, self.link)
-        return name not in self.world.forbidden
+        return question == "may_publish" or name not in self.world.forbidden
 
     def packet_received(self, packet: Packet) -> None: ...
 
