@@ -98,12 +98,14 @@ def send(port, topic, payloads):
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("recipe", ["Mirror", "Telemetry up"])
-def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(recipe, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("recipe", "qos"), [("Mirror", 1), ("Mirror", 2), ("Telemetry up", 1)])
+def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(
+    recipe, qos, tmp_path, monkeypatch
+):
     """Each backlog is longer than Mosquitto's default queue."""
     monkeypatch.chdir(tmp_path)
     ours, theirs = free_port(), free_port()
-    conf = printed(recipe, "conf", ours, theirs)
+    conf = printed(recipe, "conf", ours, theirs).replace("both 1", f"both {qos}")
     arguments = ["--bind", f"127.0.0.1:{ours}"]
     if recipe != "Mirror":
         Path("broker.yaml").write_text(printed(recipe, "yaml", ours, theirs))
