@@ -23,6 +23,8 @@ Rows: TypeAlias = dict[tuple["Space", bytes], bytes]
 KEY_BYTES_MAX: Final = 510
 """One less than LMDB takes: a byte stands before some keys (storage.disk.trees)."""
 
+MAX_OFFSET: Final = (1 << 63) - 1
+
 U64: Final = Struct(">Q")
 U64_U64: Final = Struct(">QQ")
 U64_U16: Final = Struct(">QH")
@@ -98,6 +100,9 @@ MESSAGE_SPACES: Final = frozenset(
     {Space.HISTORY, Space.HELD, Space.RETAINED, Space.WILL, Space.OUTBOX_BODY, Space.LENT}
 )
 """Spaces whose rows hold messages. These rows are large, and they are sealed."""
+
+NUMBERED_SPACES: Final = frozenset({Space.HISTORY})
+"""Spaces whose keys are one u64, up to MAX_OFFSET."""
 
 
 class ReadTxn(Protocol):

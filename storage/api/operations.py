@@ -8,7 +8,17 @@ from typing import Final, NamedTuple, TypeAlias
 
 from storage.api.entry import Entry
 from storage.api.outbox import DeadLetter, Enqueue, OutboxOp
-from storage.api.records import Claim, Consumer, LogState, Loss, RetainedDue, Subscription, Will
+from storage.api.records import (
+    Cause,
+    Claim,
+    Consumer,
+    LogState,
+    Loss,
+    LostBacklog,
+    RetainedDue,
+    Subscription,
+    Will,
+)
 
 _YEAR_S: Final = 365 * 86_400
 
@@ -24,10 +34,10 @@ class Acquire:
     reset: with ``clean``, if the client did not ask for it: the new record has next_packet_id 0, as
         after an expiry.
     create: make a record if there is none.
-    Outcome: Acquired, or NotOwner if the record belongs to another user; then nothing changes. A
-    record of the user UNCLAIMED becomes this user's.
+    why: of a deletion by ``clean``, see Discard. One by expiry has the kind "expired" instead.
+    Outcome: Acquired, or NotOwner unless ``may_own``; then nothing changes.
     A record that has expired at ``now_ms`` is deleted first, whoever it belongs to.
-    Sets expiry_s, version and detached_ms = 0. A will of an earlier incarnation stays.
+    Sets user, login, expiry_s, version and detached_ms = 0. Wills of earlier incarnations stay.
     """
 
     client_id: bytes
@@ -39,6 +49,16 @@ class Acquire:
     create: bool = True
     expiry_s: int | None = None
     version: int = 4
+    login: bytes = b""
+    why: Cause | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Assign:
+    """Give a consumer to a user, and clear its login. Outcome: whether it exists."""
+
+    client_id: bytes
+    user: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +93,7 @@ class Acquired:
     log: LogState
     dropped: tuple[bytes, ...] = ()
     dropped_id: int = 0
+    lost: LostBacklog | None = None
 
 
 @dataclass(slots=True)
@@ -116,12 +137,15 @@ class Subscribe:
     """Add or replace subscriptions.
 
     A filter that is replaced keeps its from_offset if that is lower, unless it had QoS 0.
+    exact: store them as they are instead. cursor: move it in the same step, None = unchanged.
     Outcome: None or Fenced.
     """
 
     consumer_id: int
     incarnation: bytes
     subscriptions: tuple[Subscription, ...]
+    exact: bool = False
+    cursor: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +175,7 @@ class Detach:
     expiry_s: a new expiry (MQTT 5 DISCONNECT), UNCHANGED = that of the record.
     qos0_after: of the record, None = unchanged. If an owner dies, the store writes the head there,
         because nobody knows which messages with QoS 0 it was sent.
+    cursor: None = unchanged.
     Outcome: None or Fenced. The incarnation stays on the record, but its owner writes nothing more.
     """
 
@@ -159,6 +184,7 @@ class Detach:
     now_ms: int
     expiry_s: int | None = UNCHANGED
     qos0_after: int | None = None
+    cursor: int | None = None
 
 
 def notice_s(gone: Consumer) -> int:
@@ -178,20 +204,30 @@ class Discard:
 
     reset_ms: now, if the client did not ask for it: then a notice takes its place (``notice_s``).
         0 = none does.
+    why: store a LostBacklog, if the cause has a code or the consumer a backlog. It is the outcome.
     """
 
     consumer_id: int
     incarnation: bytes
     reset_ms: int = 0
+    why: Cause | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RecordLoss:
+    """Store a loss for ``Store.losses``. Outcome: None."""
+
+    lost: LostBacklog
 
 
 @dataclass(frozen=True, slots=True)
 class Expire:
     """Delete up to ``limit`` consumers that have expired at ``now_ms``. A notice takes the place of
-    each session (``notice_s``). Outcome: tuple of Expired."""
+    each session (``notice_s``). why: see Discard. Outcome: tuple of Expired."""
 
     now_ms: int
     limit: int
+    why: Cause | None = None
 
 
 class Expired(NamedTuple):
@@ -202,6 +238,7 @@ class Expired(NamedTuple):
     filters: tuple[bytes, ...]
     consumer_id: int
     was_notice: bool = False
+    lost: LostBacklog | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,6 +360,8 @@ Op: TypeAlias = (
     | Erase
     | TakeOver
     | OutboxOp
+    | Assign
+    | RecordLoss
 )
 
 Outcome: TypeAlias = object

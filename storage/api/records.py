@@ -34,6 +34,9 @@ GROUP: Final = b"\x00share/"
 """The client id of a group begins with this, and goes on at random. The name of the group is a
 subscription of it, with QoS 0. No MQTT client has such an id."""
 
+HISTORY_CLIENT_ID: Final = b"\x00history"
+"""The consumer behind ``history_filters``. It stands for readers that keep their own positions."""
+
 UNRECORDED: Final = 0xFFFF_FFFF_FFFF_FFFF
 """Claim.member: a member without a record, so it cannot come back."""
 
@@ -125,6 +128,9 @@ class Subscription(NamedTuple):
     identifier: MQTT 5 Subscription Identifier, 0 = none.
     from_offset: the head when it was first subscribed. Only later entries are delivered.
     retained: the retained messages that are due, None = none.
+    denied_ms: since when the ACL denies it, 0 = it is allowed. While it is denied, it needs all its
+        entries above ``from_offset``, wherever the cursor is.
+    subscribed_at: the original ``from_offset``, if that was raised. The store only keeps it.
     A shared filter ($share/...) makes the consumer a member of a group. The group is a consumer,
     too, and needs the matching entries.
     """
@@ -135,6 +141,8 @@ class Subscription(NamedTuple):
     options: int = 0
     identifier: int = 0
     retained: RetainedDue | None = None
+    denied_ms: int = 0
+    subscribed_at: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +158,7 @@ class Consumer:
     detached_ms: when the last owner left, 0 = an owner is attached.
     qos0_after: messages with QoS 0 up to this offset are not delivered again [MQTT-4.3.1-1].
     version: MQTT protocol level of the last CONNECT (3, 4, 5).
+    login: the unverified user name in the last CONNECT of an anonymous client.
     """
 
     id: int
@@ -166,6 +175,12 @@ class Consumer:
     created_ms: int = 0
     version: int = 4
     qos0_after: int = 0
+    login: bytes = b""
+
+
+def may_own(owner: bytes, login: bytes, user: bytes) -> bool:
+    """Return whether ``user`` may acquire a record with this ``Consumer.user`` and ``login``."""
+    return owner in (user, UNCLAIMED) or (owner == b"" and login in (b"", user))
 
 
 class WillHeader(NamedTuple):
@@ -227,3 +242,43 @@ class Loss(NamedTuple):
 
     topic: bytes
     pruned_through: int
+
+
+class Queued(NamedTuple):
+    """The backlog of a consumer: messages in flight, and matching ones behind its cursor."""
+
+    messages: int
+    bytes: int
+
+
+class Cause(NamedTuple):
+    """Why a session is deleted. See LostBacklog."""
+
+    kind: str
+    code: int
+    reason: str
+    at_ms: int
+
+
+LOSSES_MAX: Final = 10_000
+"""Lost backlogs that the store remembers."""
+
+
+class LostBacklog(NamedTuple):
+    """Messages that a consumer will never receive.
+
+    kind: "reset", "skipped", "expired", "forgotten" or "denied". code: 409, 410 or 0.
+    reason: a stable name, such as that of the limit that was exceeded.
+    after, through: the loss is between these offsets. messages: how many, 0 = none or unknown.
+    filters: (filter, from_offset) each. The store keeps the first 100, within 4 KiB.
+    """
+
+    client_id: bytes
+    at_ms: int
+    kind: str
+    code: int
+    reason: str
+    after: int
+    through: int
+    messages: int = 0
+    filters: tuple[tuple[bytes, int], ...] = ()

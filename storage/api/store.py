@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 from storage.api.entry import Entry
 from storage.api.operations import Op, Outcome, Snapshot
 from storage.api.outbox import OutboxReads
-from storage.api.records import Consumer, LogState, Loss, Will, WillHeader
+from storage.api.records import Consumer, LogState, Loss, LostBacklog, Queued, Will, WillHeader
 
 T = TypeVar("T")
 
@@ -163,11 +163,15 @@ class Store(Protocol):
         entries_max: int,
         bytes_max: int,
         missed: Missed | None = None,
+        subscribed: bool = False,
     ) -> Chunk:
         """Read the entries after an offset that ``accept`` takes, in order.
 
         filters: those of ``accept``: then the store may read by topic. Empty = it reads everything.
         missed: which deleted entries are a loss; None = those whose topic ``accept`` takes.
+        subscribed: the filters are stored subscriptions of a consumer, which reads at or above its
+            stored position. Then the read costs only what is queued for these filters, and may
+            leave out entries that no subscriber of them needs.
         entries_max, bytes_max: of the chunk. It has at least one entry if there is one.
         Raises EntryDamaged if an entry is damaged that matches, or may match; StoreUnavailable.
         """
@@ -177,7 +181,7 @@ class Store(Protocol):
         """Return the entries at these offsets, in this order. Raises EntryGone, EntryDamaged."""
         ...
 
-    async def newest(self, topics: Sequence[bytes]) -> list[int]:
+    async def newest(self, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:
         """Return the offset of the newest entry of each topic with QoS >= 1. 0 = there is none, or
         damage or a newer one with QoS 0 hides it. Reads one block for each topic."""
         ...
@@ -194,6 +198,14 @@ class Store(Protocol):
     async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
         """Return how much the history has of each topic: a page from ``limit`` rows of the index,
         and ``after`` for the next page, b"" = there is none. A topic may be in several pages."""
+        ...
+
+    async def backlog(self, client_id: bytes) -> Queued:
+        """Count what is queued for a consumer; nothing if there is no such consumer."""
+        ...
+
+    async def losses(self) -> list[LostBacklog]:
+        """Return the newest LOSSES_MAX losses, the oldest first."""
         ...
 
     async def owner(self, client_id: bytes) -> bytes | None:

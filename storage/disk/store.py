@@ -12,7 +12,7 @@ import asyncio
 import logging
 import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -46,7 +46,7 @@ from storage.engine import consumers, history, holdings
 from storage.engine.check import check
 from storage.engine.history import History
 from storage.engine.index import Matches
-from storage.errors import StoreCorrupt, StoreUnavailable, StoreUnusable
+from storage.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
 from storage.kv import Database, ReadTxn, WriteTxn
 from storage.outbox.reads import Reads
 from storage.rows.meta import (
@@ -109,6 +109,8 @@ class DurableStore(ABC):
         self.directory = directory
         self.durability = durability
         self.keyring = keyring
+        self.upgrade: Callable[[DurableStore], Awaitable[None]] | None = None
+        """Migrates a database of an older format, while the directory is locked."""
         self._seals: Seals | None = None
         self._file = directory / FILES[self.name]
         self._sidecar = directory / f"{FILES[self.name]}{SIDECAR}"
@@ -171,7 +173,7 @@ class DurableStore(ABC):
             if is_new:
                 await self._create()
             own(self.directory.glob(f"{self._file.name}*"))
-            await self._connect(self._file, create=False)
+            await self._connect_upgraded()
             opened = await self._in_writer(partial(boot, is_new))
         except BaseException as error:
             await self._disconnect()
@@ -184,6 +186,18 @@ class DurableStore(ABC):
         self._matches = Matches()  # the directory may have had another database before
         self._is_open = True
         return opened
+
+    async def _connect_upgraded(self) -> None:
+        try:
+            await self._connect(self._file, create=False)
+        except StoreOfOtherVersion as error:
+            if self.upgrade is None or error.found > error.known:
+                raise
+        else:
+            return
+        await self._disconnect()
+        await self.upgrade(self)
+        await self._connect(self._file, create=False)
 
     def _must_be_created(self) -> bool:
         """Return whether the directory has no store yet. Raises StoreUnusable, StoreCorrupt."""

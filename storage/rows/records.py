@@ -134,7 +134,7 @@ def indexes(record: Record) -> Rows:
     return found
 
 
-_SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)))
+_SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)[:-1]))
 _NUMBERS: Final = attrgetter(*(field.name for field in fields(Record)[5:]))
 """Fields that are stored as they are, in the order of the row."""
 

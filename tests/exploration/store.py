@@ -221,6 +221,7 @@ class ControlledStore:
         entries_max: int,
         bytes_max: int,
         missed: Callable[[bytes, int], bool] | None = None,
+        subscribed: bool = False,
     ) -> Chunk:
         def make() -> Coroutine[Any, Any, Any]:
             return self.memory.read(
@@ -230,6 +231,7 @@ class ControlledStore:
                 entries_max=entries_max,
                 bytes_max=bytes_max,
                 missed=missed,
+                subscribed=subscribed,
             )
 
         chunk: Chunk = await self._ask(f"read after {after}", make)
@@ -239,8 +241,8 @@ class ControlledStore:
         found: list[Entry] = await self._ask("fetch", lambda: self.memory.fetch(offsets))
         return found
 
-    async def newest(self, topics: Sequence[bytes]) -> list[int]:
-        found: list[int] = await self._ask("newest", lambda: self.memory.newest(topics))
+    async def newest(self, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:
+        found: list[int] = await self._ask("newest", lambda: self.memory.newest(topics, filters))
         return found
 
     async def holders(self, after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
@@ -248,6 +250,12 @@ class ControlledStore:
 
     async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
         return await self.memory.sizes(after, limit)
+
+    async def backlog(self, client_id):
+        return await self.memory.backlog(client_id)
+
+    async def losses(self):
+        return await self.memory.losses()
 
     async def owner(self, client_id: bytes) -> bytes | None:
         found: bytes | None = await self._ask(

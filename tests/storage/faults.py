@@ -239,6 +239,7 @@ class FaultyStore:
         entries_max: int,
         bytes_max: int,
         missed: Missed | None = None,
+        subscribed: bool = False,
     ) -> Chunk:
         """As Store.read, unless it was told to fail or to hang."""
         return await self._read(
@@ -249,6 +250,7 @@ class FaultyStore:
                 entries_max=entries_max,
                 bytes_max=bytes_max,
                 missed=missed,
+                subscribed=subscribed,
             )
         )
 
@@ -256,9 +258,9 @@ class FaultyStore:
         """As Store.fetch, unless it was told to fail or to hang."""
         return await self._read(self.inner.fetch(offsets))
 
-    async def newest(self, topics: Sequence[bytes]) -> list[int]:
+    async def newest(self, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:
         """As Store.newest, unless it was told to fail or to hang."""
-        return await self._read(self.inner.newest(topics))
+        return await self._read(self.inner.newest(topics, filters))
 
     async def stored_ms(self, offset: int) -> int:
         """As Store.stored_ms, unless it was told to fail or to hang."""
@@ -271,6 +273,12 @@ class FaultyStore:
     async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
         """As Store.sizes, unless it was told to fail or to hang."""
         return await self._read(self.inner.sizes(after, limit))
+
+    async def backlog(self, client_id):
+        return await self._read(self.inner.backlog(client_id))
+
+    async def losses(self):
+        return await self.inner.losses()
 
     async def owner(self, client_id: bytes) -> bytes | None:
         """As Store.owner, unless it was told to fail or to hang."""

@@ -23,6 +23,7 @@ from storage.api import (
     GROUP,
     HELD,
     INCARNATION_BYTES,
+    LOSSES_MAX,
     UNCHANGED,
     UNCLAIMED,
     UNRECORDED,
@@ -30,8 +31,10 @@ from storage.api import (
     Acquire,
     Acquired,
     Advance,
+    Assign,
     Batch,
     Bind,
+    Cause,
     Chunk,
     Consumer,
     DelayWill,
@@ -45,12 +48,15 @@ from storage.api import (
     Holder,
     LogState,
     Loss,
+    LostBacklog,
     Missed,
     Op,
     Opened,
     Outcome,
     Prune,
     Pruned,
+    Queued,
+    RecordLoss,
     Retain,
     Snapshot,
     StoreWill,
@@ -59,6 +65,7 @@ from storage.api import (
     TopicSizes,
     Unsubscribe,
     Will,
+    may_own,
     notice_s,
 )
 from storage.api.outbox import (
@@ -130,6 +137,7 @@ class _Tables:
     names: dict[int, bytes] = field(default_factory=dict)
     retained: dict[bytes, Entry] = field(default_factory=dict)
     wills: dict[bytes, Will] = field(default_factory=dict)
+    losses: dict[int, LostBacklog] = field(default_factory=dict)
     outbox: OutboxTables = field(default_factory=OutboxTables)
     ends: _Ends = field(default_factory=_Ends)
 
@@ -271,12 +279,19 @@ class MemoryStore:
         found = self._tables.consumers.get(op.client_id)
         deadline_ms = _deadline_ms(found.consumer) if found is not None else None
         is_over = deadline_ms is not None and deadline_ms <= op.now_ms
-        if found is not None and not is_over and found.consumer.user not in (op.user, UNCLAIMED):
+        if (
+            found is not None
+            and not is_over
+            and not may_own(found.consumer.user, found.consumer.login, op.user)
+        ):
             raise NotOwner(found.consumer.id)
         dropped: tuple[bytes, ...] = ()
         dropped_id = 0
+        lost = None
         if found is not None and (op.clean or is_over):
             dropped, dropped_id = _durable_filters(found), found.consumer.id
+            expired = Cause("expired", 0, "session-expired", op.now_ms)
+            lost = self._lose(found, expired if op.why and is_over else op.why)
             self._delete(found)
             found = None
         existed = found is not None
@@ -285,11 +300,12 @@ class MemoryStore:
             if op.reset or (is_over and not op.clean):
                 found = _untold(found)
         if found is None:
-            return Acquired(False, None, self._log(), dropped, dropped_id)
+            return Acquired(False, None, self._log(), dropped, dropped_id, lost)
         left = found.consumer.detached_ms > 0
         owned = replace(
             found.consumer,
             user=op.user,
+            login=op.login,
             incarnation=op.incarnation,
             expiry_s=op.expiry_s,
             version=op.version,
@@ -298,7 +314,47 @@ class MemoryStore:
         )
         self._save(replace(found, consumer=owned))
         snapshot = self._snapshot(op.client_id)
-        return Acquired(existed, snapshot, self._log(), dropped, dropped_id)
+        return Acquired(existed, snapshot, self._log(), dropped, dropped_id, lost)
+
+    @_apply.register
+    def _assign(self, op: Assign) -> bool:
+        found = self._tables.consumers.get(op.client_id)
+        if found is not None:
+            self._save(replace(found, consumer=replace(found.consumer, user=op.user, login=b"")))
+        return found is not None
+
+    @_apply.register
+    def _record_loss(self, op: RecordLoss) -> None:
+        self._put(self._tables.losses, len(self._tables.losses), op.lost)
+
+    def _lose(self, snapshot, why):
+        if why is None:
+            return None
+        messages = self._queued(snapshot).messages
+        if not (messages or why.code):
+            return None
+        lost = LostBacklog(
+            snapshot.consumer.client_id,
+            why.at_ms,
+            why.kind,
+            why.code,
+            why.reason,
+            min([_position(snapshot), *_needs(snapshot)]),
+            self._tables.ends.head,
+            messages,
+            tuple((sub.filter, sub.from_offset) for sub in _needing(snapshot)),
+        )
+        self._record_loss(RecordLoss(lost))
+        return lost
+
+    def _queued(self, snapshot):
+        in_flight = {position + 1 for position in _before_unsettled(snapshot)}
+        sizes = [
+            ROW_BYTES + len(stored.entry.payload)
+            for offset, stored in self._tables.history.items()
+            if offset in in_flight or _wants(snapshot, snapshot.consumer.cursor, stored.entry)
+        ]
+        return Queued(len(sizes), sum(sizes))
 
     def _create(self, client_id: bytes, now_ms: int) -> Snapshot:
         ends = self._tables.ends
@@ -371,12 +427,12 @@ class MemoryStore:
 
     @_apply.register
     def _subscribe(self, op: Subscribe) -> None:
-        snapshot = self._owned(op.consumer_id, op.incarnation)
+        snapshot = _moved(self._owned(op.consumer_id, op.incarnation), op.cursor)
         subscriptions = {sub.filter: sub for sub in snapshot.subscriptions}
         for wanted in op.subscriptions:
             before = subscriptions.get(wanted.filter)
             from_offset = wanted.from_offset
-            if before is not None and before.qos > 0:
+            if before is not None and before.qos > 0 and not op.exact:
                 from_offset = min(before.from_offset, from_offset)
             subscriptions[wanted.filter] = wanted._replace(from_offset=from_offset)
         self._save(replace(snapshot, subscriptions=tuple(sorted(subscriptions.values()))))
@@ -397,7 +453,7 @@ class MemoryStore:
 
     @_apply.register
     def _detach(self, op: Detach) -> None:
-        snapshot = self._owned(op.consumer_id, op.incarnation)
+        snapshot = _moved(self._owned(op.consumer_id, op.incarnation), op.cursor)
         expiry_s = snapshot.consumer.expiry_s if op.expiry_s == UNCHANGED else op.expiry_s
         qos0_after = snapshot.consumer.qos0_after if op.qos0_after is None else op.qos0_after
         left = replace(
@@ -409,11 +465,12 @@ class MemoryStore:
         self._save(replace(snapshot, consumer=left))
 
     @_apply.register
-    def _discard(self, op: Discard) -> None:
+    def _discard(self, op: Discard) -> LostBacklog | None:
         snapshot = self._owned(op.consumer_id, op.incarnation)
         self._delete(snapshot)
         if op.reset_ms and notice_s(snapshot.consumer):
             self._leave_empty(snapshot.consumer, op.reset_ms)
+        return self._lose(snapshot, op.why)
 
     @_apply.register
     def _expire(self, op: Expire) -> tuple[Expired, ...]:
@@ -432,7 +489,15 @@ class MemoryStore:
             consumer = snapshot.consumer
             was_notice = not consumer.next_packet_id
             filters = _durable_filters(snapshot)
-            gone.append(Expired(consumer.client_id, filters, consumer.id, was_notice))
+            gone.append(
+                Expired(
+                    consumer.client_id,
+                    filters,
+                    consumer.id,
+                    was_notice,
+                    self._lose(snapshot, op.why),
+                )
+            )
             if notice_s(consumer) and not was_notice:
                 self._leave_empty(consumer, op.now_ms)
         return tuple(gone)
@@ -588,12 +653,12 @@ class MemoryStore:
         )
 
     def _loss(self, snapshot: Snapshot) -> Loss | None:
-        position = min((snapshot.consumer.cursor, *_before_unsettled(snapshot)))
+        position = _position(snapshot)
         lost = [
             Loss(topic, pruned_through)
             for topic, pruned_through in self._marks()
             for sub in _needing(snapshot)
-            if pruned_through > max(position, sub.from_offset)
+            if pruned_through > _start(sub, position)
             if topic == b"" or _matches(sub.filter, topic)
         ]
         return max(lost, key=lambda loss: loss.pruned_through, default=None)
@@ -618,6 +683,7 @@ class MemoryStore:
         entries_max: int,
         bytes_max: int,
         missed: Missed | None = None,
+        subscribed: bool = False,  # noqa: ARG002
     ) -> Chunk:
         """Scan from ``after`` on; entry bytes are counted as topic and payload."""
         self._must_be_open()
@@ -658,7 +724,7 @@ class MemoryStore:
                 raise EntryGone(offset)
         return [self._tables.history[offset].entry for offset in offsets]
 
-    async def newest(self, topics: Sequence[bytes]) -> list[int]:
+    async def newest(self, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:  # noqa: ARG002
         """Walk all there is."""
         self._must_be_open()
         last: dict[bytes, int] = {}
@@ -701,6 +767,15 @@ class MemoryStore:
             if offset >= begin
         ]
         return page[:limit], b"%d" % page[limit].blocks[0][0] if len(page) > limit else b""
+
+    async def backlog(self, client_id):
+        self._must_be_open()
+        found = self._tables.consumers.get(client_id)
+        return Queued(0, 0) if found is None else self._queued(found)
+
+    async def losses(self):
+        self._must_be_open()
+        return list(self._tables.losses.values())[-LOSSES_MAX:]
 
     async def owner(self, client_id: bytes) -> bytes | None:
         """The user that a consumer belongs to. None if there is no such consumer."""
@@ -868,10 +943,28 @@ def _needs(snapshot: Snapshot) -> list[int]:
     whatever its cursor says.
     """
     positions = _before_unsettled(snapshot)
-    if durable := _needing(snapshot):
-        lowest = min(sub.from_offset for sub in durable)
-        positions.append(max(snapshot.consumer.cursor, lowest))
-    return positions
+    return positions + [_start(sub, snapshot.consumer.cursor) for sub in _needing(snapshot)]
+
+
+def _position(snapshot):
+    return min((snapshot.consumer.cursor, *_before_unsettled(snapshot)))
+
+
+def _start(sub, position):
+    return sub.from_offset if sub.denied_ms else max(position, sub.from_offset)
+
+
+def _wants(snapshot, position, entry):
+    return any(
+        entry.offset > _start(sub, position) and _matches(sub.filter, entry.topic)
+        for sub in _needing(snapshot)
+    )
+
+
+def _moved(snapshot, cursor):
+    if cursor is None:
+        return snapshot
+    return replace(snapshot, consumer=replace(snapshot.consumer, cursor=cursor))
 
 
 def _untold(snapshot: Snapshot) -> Snapshot:
