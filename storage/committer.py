@@ -9,22 +9,24 @@ Rule 2. ``lazy`` operations (settlements) go with the next batch, or alone after
 Rule 3. A batch is closed at the last moment. Then each participant adds its operations
         (``Participant.collect``), so that a consumer writes once for each batch.
 Rule 4. The bytes that wait for the disk are bounded. Above ``bytes_max`` a connection stops reading
-        until the committer calls it back (P12).
+        until the committer calls it back (P12). So it does while retention is behind (``pace``).
 
 Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
 caller has an answer of its own for that (``retry=False``: CONNECT, SUBSCRIBE) leave the batch and
 fail at once. Any other exception is a bug in one operation: the batch is taken apart, so that this
-operation fails alone.
+operation fails alone. Messages, retained ones too, never fail: their PUBACK waits for the batch, so
+they are tried again whatever the error is.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Final, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from storage.api import Batch, Entry, Op, Outcome, Retain, Store, StoreWill, settle
 from storage.clock import Clock
@@ -56,6 +58,17 @@ class Participant(Protocol):
         ...
 
 
+class Pace(NamedTuple):
+    """How retention keeps up with publishers, in terms of ``Committer.appended_bytes``.
+
+    From ``wake_at`` on each commit calls ``wake``. From ``pause_at`` on publishers wait.
+    """
+
+    wake: Callable[[], None] = lambda: None
+    wake_at: float = math.inf
+    pause_at: float = math.inf
+
+
 class _Open:
     """A batch that is being filled."""
 
@@ -69,6 +82,11 @@ class _Open:
         self.after: list[Callable[[], None]] = []
         self.participants: dict[Participant, None] = {}
         self.appended_bytes = 0
+
+    @property
+    def is_one_message_write(self) -> bool:
+        """Whether it only appends to the history, or only stores one retained message."""
+        return not self.ops or (not self.entries and [type(op) for op in self.ops] == [Retain])
 
     def fail_impatient(self, error: StoreError) -> None:
         """Remove the operations that are not tried again, and fail them."""
@@ -143,6 +161,10 @@ class Committer:
         self._gap_s = 1.0
         self._took_s = 0.0
         self._retry_ms = RETRY_MS_MIN
+        self.appended_bytes = 0
+        """About how much the committed batches have added to the history since the start."""
+        self._pace = Pace()
+        self._protected: dict[object, int] = {}
         self._recent = Recent()
         self._waiting: list[Callable[[], None]] = []
         self._watchers: list[asyncio.Future[None]] = []
@@ -334,6 +356,9 @@ class Committer:
             self._took_s = self._loop.time() - self._sent_s
             self.head = batch.entries[-1].offset
             self._recent.trim(TAIL_BYTES_MAX, self.head)
+            self.appended_bytes += batch.appended_bytes
+            if self.appended_bytes >= self._pace.wake_at:
+                self._pace.wake()
         if self._parts:
             self._committing = self._parts.popleft()
             self._send(self._committing)
@@ -361,7 +386,7 @@ class Committer:
                 log.exception("a completion failed")
 
     def _failed(self, batch: _Open, error: BaseException) -> None:
-        if not isinstance(error, StoreUnavailable) and batch.ops:
+        if not isinstance(error, StoreUnavailable) and not batch.is_one_message_write:
             self._find_the_bug(batch, error)
             return
         told = self._cannot_write(error)
@@ -437,13 +462,17 @@ class Committer:
 
     def must_wait(self) -> bool:
         """Whether the caller must stop reading from its client, and call ``when_room``."""
-        self.is_crowded = self.waiting_bytes > self.bytes_max
+        self.is_crowded = self.waiting_bytes > self.bytes_max or self._is_ahead
         return self.is_crowded
 
     @property
     def has_spare_room(self) -> bool:
         """Whether there is room for messages that nobody was promised (P11)."""
-        return self.failing_since is None and 2 * self.waiting_bytes < self.bytes_max
+        return (
+            self.failing_since is None
+            and 2 * self.waiting_bytes < self.bytes_max
+            and not self._is_ahead
+        )
 
     @property
     def log_level(self) -> int:
@@ -461,11 +490,34 @@ class Committer:
         self._waiting.append(call)
 
     def _make_room(self) -> None:
-        if self.waiting_bytes <= self.bytes_max // 2:
+        if self.waiting_bytes <= self.bytes_max // 2 and not self._is_ahead:
             self.is_crowded = False
             waiting, self._waiting = self._waiting, []
             for call in waiting:
                 call()
+
+    # ------------------------------------------------------------------------ retention
+
+    def pace(self, pace: Pace) -> None:
+        """Set how far publishers may run ahead of retention."""
+        self._pace = pace
+        self._make_room()
+
+    @property
+    def _is_ahead(self) -> bool:
+        return self.appended_bytes + self.waiting_bytes > self._pace.pause_at
+
+    def protect(self, after: int) -> Callable[[], object]:
+        """Keep retention from the messages behind an offset, for a subscription that is not
+        submitted yet. Returns the function that ends this."""
+        token = object()
+        self._protected[token] = after
+        return partial(self._protected.pop, token, None)
+
+    @property
+    def prunable(self) -> int:
+        """The offset up to which every subscription that needs a message has been submitted."""
+        return min([self.head, *self._protected.values()])
 
     # ------------------------------------------------------------------------- the tail
 
@@ -473,7 +525,7 @@ class Committer:
         self,
         offset: int,
         accepts: Callable[[bytes], object],
-        topics: Collection[bytes] | None = None,
+        filters: Collection[bytes] | None = None,
         *,
         stretches_max: int = 1 << 30,
     ) -> Iterable[Entry] | None:
@@ -481,14 +533,16 @@ class Committer:
 
         None if some are not in memory any more; also if they are in more than ``stretches_max``
         stretches (storage.recent) and the store has some: it finds them at less cost.
-        topics: all that ``accepts`` takes, None = not known.
+        filters: they match all that ``accepts`` takes, None = not known.
         The caller reads the messages before the next append.
         """
         if offset >= self.last:
             return ()
         if offset >= self.head:  # the store has none of them
             stretches_max = max(stretches_max, 1)
-        return self._recent.since(offset, self.open_batch.entries, accepts, topics, stretches_max)
+        return self._recent.since(
+            offset, self.open_batch.entries, accepts, filters or (), stretches_max
+        )
 
     # --------------------------------------------------------------------------- the end
 

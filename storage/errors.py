@@ -267,12 +267,21 @@ class StoreOfOtherVersion(StoreUnusable):
     """Written by another version of amqtt-durable. found, known: formats."""
 
     def __init__(self, path: str, found: int, known: int) -> None:
+        advice = (
+            "a newer amqtt-durable wrote it, so install that version"
+            if found > known
+            else "the broker upgrades the format of any earlier release when it starts"
+        )
         super().__init__(
             path,
             f"it has format {found}, and this version of amqtt-durable reads format {known} only:"
-            " use the version that wrote it, or move the directory away to start anew;"
-            " nothing was changed",
+            f" {advice}; nothing was changed",
         )
+        self.found = found
+        self.known = known
+
+    def __reduce__(self) -> tuple[type[StoreOfOtherVersion], tuple[str, int, int]]:
+        return type(self), (self.path, self.found, self.known)
 
 
 class StoreCorrupt(StoreUnusable):

@@ -152,6 +152,10 @@ class Database(Protocol):
         """Run ``work`` in a transaction that reads. Raises StoreUnavailable, and its exceptions."""
         ...
 
+    def sync(self) -> None:
+        """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
+        ...
+
     def scrub(self) -> None:
         """Remove the remains of deleted rows from the file, as far as possible. Called in the
         thread that writes."""

@@ -9,30 +9,34 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
 
 from storage.api import Entry
+from storage.rows.sieve import Sieve, text_of
 
 STRETCH_ENTRIES_MAX: Final = 1024
 STRETCH_BYTES_MAX: Final = 256 << 10
 """A batch joins the last stretch up to this size. Memory is freed by stretches."""
 _OFFSET: Final = attrgetter("offset")
+_TOPIC: Final = attrgetter("topic")
 
 
 class _Stretch:
     """Messages of some batches. size: their bytes."""
 
-    __slots__ = ("_indexed", "_of_topic", "entries", "first", "size")
+    __slots__ = ("_indexed", "_joined", "_of_topic", "_text", "entries", "first", "size")
 
     def __init__(self, entries: list[Entry], size: int) -> None:
         self.entries = entries.copy()  # the batch is the store's
         self.first = entries[0].offset
         self.size = size
         self._of_topic: dict[bytes, list[Entry]] = {}
+        self._text = b""
         self._indexed = 0
+        self._joined = 0
 
     def has_room(self, entries: list[Entry], size: int) -> bool:
         """Return whether a batch may join."""
@@ -42,24 +46,26 @@ class _Stretch:
         )
 
     def wanted(
-        self, topics: Collection[bytes] | None, accepts: Callable[[bytes], object]
-    ) -> Sequence[Entry]:
-        """Return the messages of these topics, or of those that ``accepts`` takes, in order."""
-        of_topic = self._of_topic
-        if self._indexed < len(self.entries):
-            for entry in islice(self.entries, self._indexed, None):
-                of_topic.setdefault(entry.topic, []).append(entry)
-            self._indexed = len(self.entries)
-        if topics is None or len(topics) > len(of_topic):  # use the shorter list
-            topics = [topic for topic in of_topic if accepts(topic)]
-        found = [of_topic[topic] for topic in topics if topic in of_topic]
-        if not found:
-            return ()
-        if len(found) == 1:
-            return found[0]
-        if len(found) == len(of_topic):
-            return self.entries
-        return sorted(chain.from_iterable(found), key=_OFFSET)
+        self, after: int, sieve: Sieve, accepts: Callable[[bytes], object]
+    ) -> Iterable[Entry]:
+        """Return the messages behind an offset whose topics ``accepts`` takes, in order."""
+        entries = self.entries
+        if self._joined < len(entries):
+            self._text += text_of(set(map(_TOPIC, entries[self._joined :])))
+            self._joined = len(entries)
+        topics = sieve.sift(self._text)
+        if topics is None:
+            begin = max(after + 1 - self.first, 0)
+            return (entry for entry in islice(entries, begin, None) if accepts(entry.topic))
+        found = [self._entries_of(topic) for topic in topics if accepts(topic)]
+        merged = found[0] if len(found) == 1 else sorted(chain.from_iterable(found), key=_OFFSET)
+        return merged[bisect_right(merged, after, key=_OFFSET) :]
+
+    def _entries_of(self, topic: bytes) -> list[Entry]:
+        for entry in self.entries[self._indexed :]:
+            self._of_topic.setdefault(entry.topic, []).append(entry)
+        self._indexed = len(self.entries)
+        return self._of_topic[topic]
 
 
 class Recent:
@@ -90,7 +96,7 @@ class Recent:
         offset: int,
         following: list[Entry],
         accepts: Callable[[bytes], object],
-        topics: Collection[bytes] | None,
+        filters: Collection[bytes],
         stretches_max: int,
     ) -> Iterator[Entry] | None:
         """See Committer.since. following: messages of the open batch."""
@@ -104,7 +110,7 @@ class Recent:
                     break
             else:
                 return None
-        return self._walk(offset, stretches, following, accepts, topics)
+        return self._walk(offset, stretches, following, accepts, Sieve(filters))
 
     @staticmethod
     def _walk(
@@ -112,14 +118,10 @@ class Recent:
         stretches: list[_Stretch],
         following: list[Entry],
         accepts: Callable[[bytes], object],
-        topics: Collection[bytes] | None,
+        sieve: Sieve,
     ) -> Iterator[Entry]:
         for stretch in reversed(stretches):
-            found = stretch.wanted(topics, accepts)
-            if stretch.first <= offset:
-                yield from found[bisect_right(found, offset, key=_OFFSET) :]
-            else:
-                yield from found
+            yield from stretch.wanted(offset, sieve, accepts)
         begin = max(offset + 1 - following[0].offset, 0) if following else 0
         for entry in islice(following, begin, None):
             if accepts(entry.topic):

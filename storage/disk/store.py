@@ -30,17 +30,11 @@ from storage.api import (
     TakeOver,
 )
 from storage.api.outbox import OutboxReads
-from storage.disk.identity import (
-    WITNESS_MS,
-    Sidecar,
-    changed,
-    mint,
-    new_identity,
-    sync_directory,
-)
+from storage.disk.identity import Witness, mint, new_identity
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.thread import Worker
+from storage.durable import make_directory, sync_directory
 from storage.engine import batch as engine
 from storage.engine import consumers, history, holdings
 from storage.engine.check import check
@@ -102,6 +96,7 @@ class DurableStore(ABC):
     """
 
     name: str
+    _witness: Witness
 
     def __init__(
         self, directory: Path, *, durability: Durability = "fsync", keyring: Keyring | None = None
@@ -116,10 +111,7 @@ class DurableStore(ABC):
         self._sidecar = directory / f"{FILES[self.name]}{SIDECAR}"
         self._lock = DirectoryLock(directory)
         self._history: History | None = None
-        self._known: Sidecar | None = None
-        """The content of the sidecar."""
         self._matches = Matches()
-        self._witness_ms = 0
         self._inodes: dict[Path, int] = {}
         """Inodes of the open files."""
         self._looked_ms = 0
@@ -164,7 +156,7 @@ class DurableStore(ABC):
             raise StoreUnusable(str(self.directory), "it is open already")
         try:
             # only its owner can read it; an operator who wants that changed makes the directory
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_directory(self.directory)
         except OSError as error:
             raise StoreUnavailable(f"{self.directory}: {error.strerror}") from error
         self._lock.acquire()
@@ -172,6 +164,7 @@ class DurableStore(ABC):
             is_new = self._must_be_created()
             if is_new:
                 await self._create()
+            self._witness = Witness(self._file, self._sidecar, is_synced=self.durability == "fsync")
             own(self.directory.glob(f"{self._file.name}*"))
             await self._connect_upgraded()
             opened = await self._in_writer(partial(boot, is_new))
@@ -242,11 +235,17 @@ class DurableStore(ABC):
             Ends().write(txn)
 
         await self._in_writer(lambda database: database.write(first))
+        await self.sync()
         await self._disconnect()
         building.replace(self._file)
         for leftover in self.directory.glob(building.name + "*"):
             leftover.unlink()
         sync_directory(self.directory)
+        log.info("created a new %s store in %s", self.name, self.directory.resolve())
+
+    async def sync(self) -> None:
+        """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
+        await self._in_writer(lambda database: database.sync())
 
     def _unlock(self, is_new: bool, database: Database) -> tuple[Database, History]:
         """Check the format and the keys. Returns the database as it is read with the keys."""
@@ -272,13 +271,8 @@ class DurableStore(ABC):
                 " go on by itself, with `amqtt-durable backup` and `restore`"
             )
             raise StoreUnusable(str(self.directory), reason)
-        known = Sidecar.of(identity, ends.head, self._file)
-        minted = "created" if is_new else self._changed(known)
-        if minted:
-            identity = mint(identity)
-        else:
-            known.write(self._sidecar)
-            identity = replace(identity, boot=identity.boot + 1)
+        minted = "created" if is_new else self._witness.compare(identity, ends.head)
+        identity = mint(identity) if minted else replace(identity, boot=identity.boot + 1)
         bytes_max = self.bytes_max(ends)
         opening = TakeOver(
             **asdict(identity), head=ends.head, now_ms=now_ms, bytes_max=bytes_max, minted=minted
@@ -289,9 +283,8 @@ class DurableStore(ABC):
 
         # a full disk must not stop the opening, because only an open store can delete
         (opened,) = history.change(database, work, frees=True)
-        self._known = replace(known, **asdict(identity))
-        self._known.write(self._sidecar)
-        self._witness_ms = self._looked_ms = now_ms
+        self._witness.opened(identity, ends.head, now_ms)
+        self._looked_ms = now_ms
         self._remember_files()
         return cast("Opened", opened)
 
@@ -304,12 +297,6 @@ class DurableStore(ABC):
     def _remember_files(self) -> None:
         files = (self._file, self._lock.path, *(self.directory / name for name in self._parts()))
         self._inodes = {file: file.stat().st_ino for file in files if file.exists()}
-
-    def _changed(self, known: Sidecar) -> str:
-        try:
-            return changed(Sidecar.read(self._sidecar), known)
-        except ValueError:
-            return "sidecar damaged"
 
     async def close(self) -> None:
         """Finish what was submitted, then close. Idempotent."""
@@ -324,13 +311,8 @@ class DurableStore(ABC):
 
     def _write_sidecar(self) -> None:
         """Write the head to the sidecar."""
-        if self._history is None or self._known is None:
-            return
-        try:
-            replace(self._known, head=self._history.ends.head).write(self._sidecar)
-        except OSError as error:
-            # no harm: the sidecar has an older head, which is also true
-            log.warning("the sidecar could not be written: %s", error.strerror)
+        if self._history is not None:
+            self._witness.close(self._history.ends.head)
 
     # -------------------------------------------------------------------------------- writes
 
@@ -388,9 +370,7 @@ class DurableStore(ABC):
             outcomes = writer.change(database, work, frees=engine.frees(batch))
         except Exception as error:  # noqa: BLE001 - the caller gets every error
             return error
-        if batch.stored_ms - self._witness_ms >= WITNESS_MS:
-            self._witness_ms = batch.stored_ms
-            self._write_sidecar()
+        self._witness.committed(writer.ends.head, batch.stored_ms)
         return outcomes
 
     async def follow(self, batches: Sequence[Batch], at: Applied) -> None:

@@ -272,6 +272,9 @@ class SealedDatabase:
         # a transaction that only reads is asked for nothing else
         return self._database.read(lambda txn: work(SealedTxn(txn, self._seals)))  # type: ignore[arg-type]
 
+    def sync(self) -> None:
+        self._database.sync()
+
     def scrub(self) -> None:
         self._database.scrub()
 

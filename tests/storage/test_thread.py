@@ -20,7 +20,7 @@ class Plain(Worker):
 
 @pytest.fixture
 async def worker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Worker]:
-    monkeypatch.setattr(thread, "HEAD_START_S", 60)
+    monkeypatch.setattr(thread, "HEAD_START_S", 20)
     found = Plain()
     serving = asyncio.ensure_future(asyncio.to_thread(found.serve))
     yield found
@@ -64,7 +64,19 @@ async def test_a_busy_loop_goes_on_when_the_job_has_failed(worker: Worker) -> No
     def job(_: Any) -> None:
         raise ValueError
 
+    rest, woken = worker._rest, []
+
+    class WatchedLock:
+        locked, release = rest.locked, rest.release
+
+        def acquire(self, **how):
+            is_acquired = rest.acquire(**how)
+            if "timeout" in how:
+                woken.append(is_acquired)
+
+    worker._rest = WatchedLock()
     await follow_with(worker, job)
+    assert woken == [True], "the worker ends the rest, not the timeout"
 
 
 async def test_an_idle_loop_does_not_rest(worker: Worker) -> None:
