@@ -6,6 +6,8 @@ from typing import Final, NamedTuple
 
 RETAINED: Final = 0x04
 """Entry.flags: the publisher set RETAIN (for Retain As Published of MQTT 5)."""
+AUTHORIZED: Final = 0x08
+"""Entry.flags of a will: topic plugins allowed it at CONNECT, by a token that is not stored."""
 
 
 class Entry(NamedTuple):
@@ -16,7 +18,7 @@ class Entry(NamedTuple):
         restarts.
     qos: as published, 0..2. The history has QoS 0 only for sessions that are away, and promises
         nothing for it.
-    flags: RETAINED or 0.
+    flags: RETAINED, AUTHORIZED.
     origin: client id of the publisher (MQTT 5 No Local), may be empty.
     expires_ms: deadline, 0 = never.
     properties: MQTT 5 properties to forward, as on the wire without their length.

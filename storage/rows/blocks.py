@@ -12,7 +12,7 @@ is its first offset. All numbers are big-endian.
     ...  table, one row of 13 bytes for each entry:
          +0   u32  body_bytes
          +4   u32  crc: CRC-32 of the body
-         +8   u8   bits: 0-1 QoS, 2 RETAINED, 4 has expires_ms, 5 has properties
+         +8   u8   bits: 0-1 QoS, 2-3 Entry.flags, 4 has expires_ms, 5 has properties
          +9   u16  topic: number of the name
          +11  u16  origin: number of the name, 0xffff = none
     ...  bodies, one after the other:
@@ -49,7 +49,7 @@ _NAMES_AT: Final = _HEAD.size + _U32.size
 _ALL_GONE: Final = 1
 _NONE: Final = 0xFFFF
 _QOS: Final = 0x03
-_FLAGS: Final = 0x04
+_FLAGS: Final = 0x0C
 _HAS_EXPIRY: Final = 0x10
 _HAS_PROPERTIES: Final = 0x20
 _MASK: Final = 0xFFFFFFFF

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from broker_ext.broker import Broker as Core
-from broker_ext.connections.connection import Connection
+from broker_ext.connections.channel import Channel
 from broker_ext.delivery import window as outbound
 from broker_ext.sessions import subscriber
 from broker_ext.sessions.connect import Registry
@@ -222,8 +222,8 @@ POINTS: Final[dict[str, Point]] = {
     "commit.after": Point(60, _after(DurableStore, "_commit")),
     "completion.before": Point(60, _before(Committer, "_done")),
     "completion.after": Point(60, _after(Committer, "_done")),
-    "flush.before": Point(120, _before(Connection, "flush")),
-    "flush.after": Point(120, _after(Connection, "flush")),
+    "flush.before": Point(120, _before(Channel, "flush")),
+    "flush.after": Point(120, _after(Channel, "flush")),
     "takeover.after": Point(2, _after(Registry, "leave")),
     "will.after": Point(2, _after(Wills, "_publish")),
     "create.before": Point(1, lambda fuse: _wrap_replace(DATABASES, before=fuse)),
