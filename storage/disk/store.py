@@ -459,6 +459,7 @@ class DurableStore(ABC):
         entries_max: int,
         bytes_max: int,
         missed: Missed | None = None,
+        subscribed: bool = False,  # noqa: ARG002
     ) -> Chunk:
         """See storage.api.Store. If one transaction finds nothing, the read goes on in the next
         one."""

@@ -375,7 +375,7 @@ def fetch(txn: ReadTxn, offsets: Sequence[int]) -> list[Entry]:
     return [found[offset] for offset in offsets]
 
 
-def newest(txn: ReadTxn, topics: Sequence[bytes]) -> list[int]:
+def newest(txn: ReadTxn, topics: Sequence[bytes], _filters: Sequence[bytes] = ()) -> list[int]:
     """See storage.api.Store.newest."""
     ends = read_ends(txn)
     found: dict[bytes, int] = {}
