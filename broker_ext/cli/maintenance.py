@@ -35,8 +35,9 @@ LINES_MAX = 100
 
 STOP_IT = "stop the broker first"
 NEW_GENERATION = (
-    "it has a new generation: sessions go on from the positions in it, or start anew with "
-    "`on_generation_change: reset`"
+    "the store has a new generation, so sessions resume unchecked: clients get Session Present 1, "
+    "and only an MQTT 5 CONNACK says that the generation changed. With "
+    "`on_generation_change: reset` they get Session Present 0 instead, and lose their backlog"
 )
 SHOWN = {
     "consumer": "sessions and groups",
@@ -78,6 +79,10 @@ def restore(source: Path, data: Path, *, is_forced: bool) -> None:
     typer.echo(f"restored the {manifest.kind} store to {data}: {_content(manifest)}")
     if kept is not None:
         typer.echo(f"what was there is kept in {kept}")
+    typer.echo(
+        "messages and subscriptions that were acknowledged after the backup are lost, and messages "
+        "that were delivered after it come again, also with QoS 2"
+    )
     typer.echo(NEW_GENERATION)
 
 
@@ -165,10 +170,10 @@ def _print_repair(done: Repaired, kept: Path | None) -> None:
         typer.echo(f"the history up to {done.lost_through} is gone")
     typer.echo(f"damaged rows that were left out: {len(done.left_out)}")
     _list(done.left_out)
-    typer.echo(f"sessions that begin anew at their next CONNECT: {len(done.resets)}")
+    typer.echo(f"sessions that are reset at their next CONNECT: {len(done.resets)}")
     _list([f"{client_id!r}: {reason}" for client_id, reason in done.resets.items()])
     if done.minted:
-        typer.echo(f"{NEW_GENERATION} ({done.minted})")
+        typer.echo(f"{done.minted}: {NEW_GENERATION}")
     if kept is not None:
         typer.echo(f"the damaged files, and repair.json with all of this, are kept in {kept}")
 

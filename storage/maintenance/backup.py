@@ -17,13 +17,16 @@ import json
 import os
 import shutil
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Final, NamedTuple
 
-from storage.disk.identity import mint, read_record, sync_directory
+from storage.disk.identity import as_record, mint, read_json
 from storage.disk.ownership import open_own, open_regular, own
 from storage.disk.store import FILES
+from storage.durable import make_directory, sync_directory, sync_file
 from storage.engine.check import check
 from storage.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
 from storage.maintenance.files import (
@@ -40,10 +43,21 @@ from storage.maintenance.files import (
     put_in_place,
     replacing,
     silent,
-    sync_file,
 )
-from storage.rows.meta import FORMAT
+from storage.rows.meta import FORMAT, Identity
 from storage.sealing.keys import Keyring
+
+MANIFEST_VERSION: Final = 2
+"""Version 1 had no field "version", and with store format 12 neither "file" nor "boot"."""
+
+
+class Summary(NamedTuple):
+    """What a manifest says about the content of its database."""
+
+    format: int
+    identity: Identity
+    head: int
+    floor: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,22 +75,33 @@ class Manifest:
     bytes: int
     sha256: str
     violations: int
+    file: str = ""
+    boot: int = 0
+    version: int = 1
 
     @classmethod
     def read(cls, directory: Path) -> Manifest:
         """Raises StoreUnusable when the directory is not a complete backup."""
         try:
-            found = read_record(directory / MANIFEST, cls)
+            values = read_json(directory / MANIFEST)
+            _refuse_newer(values.get("version"), values.get("format"), directory)
+            found = as_record(values, cls)
         except OSError as error:
             reason = f"it is not a backup: {MANIFEST}: {error.strerror}"
             raise StoreUnusable(str(directory), reason) from error
         except ValueError:
             found = None
-        if found is None or found.kind not in FILES:
+        if found is None or found.kind not in FILES or found.file not in ("", FILES[found.kind]):
             raise StoreUnusable(str(directory), f"the backup is damaged: its {MANIFEST} is not one")
-        if found.format != FORMAT:
-            raise StoreOfOtherVersion(str(directory), found.format, FORMAT)
         return found
+
+
+def _refuse_newer(version: object, store_format: object, directory: Path) -> None:
+    if isinstance(version, int) and version > MANIFEST_VERSION:
+        reason = f"its {MANIFEST} has version {version}, which needs a newer amqtt-durable"
+        raise StoreUnusable(str(directory), reason)
+    if isinstance(store_format, int) and store_format > FORMAT:
+        raise StoreOfOtherVersion(str(directory), store_format, FORMAT)
 
 
 def back_up(
@@ -87,10 +112,13 @@ def back_up(
     is_checked: bool = True,
     keyring: Keyring | None = None,
     step: Step = silent,
+    summarize_old: Callable[[Path, Kind], Summary] | None = None,
 ) -> tuple[Manifest, list[str]]:
     """Copy the database in ``data`` to a new directory, as it was at one moment.
 
     keyring: of a sealed database, so that the check sees what is in it; it is copied as it is.
+    summarize_old: for a database of an older format (storage.upgrade.backups), which is copied
+        without a check. None = refuse one.
     Returns the manifest, and what the check found in the copy.
     Raises StoreUnusable (nothing there, or something at the target), StoreUnavailable, OSError.
     """
@@ -102,27 +130,36 @@ def back_up(
         raise StoreUnusable(str(target), "it is not an empty directory: name a new one")
     building = target.with_name(f".{target.name}{INCOMING}")
     shutil.rmtree(building, ignore_errors=True)  # of a backup that was killed
-    building.mkdir(mode=0o700, parents=True)
+    make_directory(building)
     copy = database_file(building, kind)
     violations: list[str] = []
     try:
         step("copying")
         (_copy_lmdb if kind == "lmdb" else _copy_sqlite)(database_file(data, kind), copy)
-        with closing(open_database(copy, kind)) as database:
-            identity, ends = identity_of(database, data)
-            if is_checked:
-                step("checking the copy")
-                violations = opened_with(keyring, database, data).read(check)
+        try:
+            database = open_database(copy, kind)
+        except StoreOfOtherVersion:
+            if summarize_old is None:
+                raise
+            summary, is_checked = summarize_old(copy, kind), False
+        else:
+            with closing(database):
+                identity, ends = identity_of(database, data)
+                summary = Summary(FORMAT, identity, ends.head, ends.floor)
+                if is_checked:
+                    step("checking the copy")
+                    violations = opened_with(keyring, database, data).read(check)
         copy.with_name(f"{copy.name}-lock").unlink(missing_ok=True)  # LMDB's
         sync_file(copy)
         step("computing its SHA-256")
         manifest = Manifest(
             kind=kind,
-            format=FORMAT,
-            db_id=identity.db_id,
-            generation=identity.generation,
-            head=ends.head,
-            floor=ends.floor,
+            version=MANIFEST_VERSION,
+            file=copy.name,
+            format=summary.format,
+            **asdict(summary.identity),
+            head=summary.head,
+            floor=summary.floor,
             made_ms=now_ms,
             bytes=copy.stat().st_size,
             sha256=_sha256(copy),
@@ -171,11 +208,18 @@ def _sha256(file: Path) -> str:
 
 
 def restore(
-    backup: Path, data: Path, *, keep_in: Path | None, step: Step = silent
+    backup: Path,
+    data: Path,
+    *,
+    keep_in: Path | None,
+    step: Step = silent,
+    renew_old: Callable[[Path, Kind], tuple[Identity, int]] | None = None,
 ) -> tuple[Manifest, Path | None]:
     """Put a backup in place, in a new generation.
 
     keep_in: a directory for a database that is there; None = refuse if there is one.
+    renew_old: for a backup of an older format (storage.upgrade.backups), which keeps that format
+        until the broker starts. None = refuse one.
     Returns the manifest, and where the old database is, None = there was none.
     Raises StoreLocked if a broker serves ``data``, StoreUnusable, StoreCorrupt, StoreUnavailable,
     OSError. The old database is untouched then.
@@ -196,9 +240,17 @@ def restore(
         if _sha256(incoming) != manifest.sha256:
             reason = "its database is not what was backed up (the SHA-256 differs): nothing changed"
             raise StoreCorrupt(str(backup), reason)
-        with closing(open_database(incoming, kind)) as database:
-            identity, ends = identity_of(database, backup)
-            minted = mint(identity)
-            database.write(minted.renew)
-        kept = put_in_place(incoming, kind, minted, ends.head, keep_in=keep_in)
+        renew = renew_old if renew_old and manifest.format < FORMAT else _renew
+        minted, head = renew(incoming, kind)
+        kept = put_in_place(incoming, kind, minted, head, keep_in=keep_in)
     return manifest, kept
+
+
+def _renew(file: Path, kind: Kind) -> tuple[Identity, int]:
+    """Give a restored database a new generation. Returns its identity and head."""
+    with closing(open_database(file, kind)) as database:
+        identity, ends = identity_of(database, file.parent)
+        minted = mint(identity)
+        database.write(minted.renew)
+        database.sync()
+    return minted, ends.head

@@ -261,7 +261,7 @@ def put_in_place(
     _end_log(database_file(directory, "sqlite"))
     old = files_in(directory)
     if old and keep_in is not None:
-        _keep(old, keep_in)
+        keep(old, keep_in)
     # they belong to the old file, and must not meet the new one
     _remove(directory / f"{file.name}{suffix}" for suffix in ("-wal", "-shm", "-lock"))
     sync_file(incoming)
@@ -282,12 +282,18 @@ def _end_log(file: Path) -> None:
             connection.execute("PRAGMA journal_mode = DELETE")
 
 
-def _keep(old: list[Path], keep_in: Path) -> None:
-    """Give files a second name in ``keep_in``."""
-    keep_in.mkdir(mode=0o700)
+def make_directory_for(data: Path, directory: Path) -> None:
+    """Make a directory that belongs to the owner of a data directory. Raises OSError."""
+    directory.mkdir(mode=0o700, exist_ok=not directory.is_symlink())
     if os.geteuid() == 0:
-        owner = old[0].parent.stat()
-        os.chown(keep_in, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        owner = data.stat()
+        os.chown(directory, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    sync_directory(directory.parent)
+
+
+def keep(old: list[Path], keep_in: Path) -> None:
+    """Give files a second name in ``keep_in``. Raises OSError."""
+    make_directory_for(old[0].parent, keep_in)
     for path in old:
         kept = keep_in / path.name
         try:
@@ -297,4 +303,3 @@ def _keep(old: list[Path], keep_in: Path) -> None:
             own([kept])
             sync_file(kept)
     sync_directory(keep_in)
-    sync_directory(keep_in.parent)

@@ -71,5 +71,6 @@ def migrate(
                 )
                 raise StoreCorrupt(str(data), reason)
             new.write(minted.renew)
+            new.sync()
         opened.close()
         return rows, put_in_place(incoming, target, minted, ends.head, keep_in=keep_in)

@@ -82,9 +82,12 @@ class _SqliteTrees:
 def _open_sqlite(file: Path) -> Iterator[Trees]:
     try:
         connection = sqlite3.connect(f"{file.absolute().as_uri()}?mode=rw", uri=True)
-        with closing(connection), connection:
+        with closing(connection):
             connection.execute("BEGIN")
             yield _SqliteTrees(connection)
+            connection.commit()
+            # closing would hide a checkpoint that fails
+            connection.execute("PRAGMA wal_checkpoint(FULL)")
     except sqlite3.Error as error:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR):
