@@ -1,30 +1,97 @@
-"""Durable MQTT sessions for the amqtt broker."""
+"""Durable MQTT sessions for the amqtt broker.
+
+The names in ``__all__`` and those of ``broker_ext.client`` are the public Python API.
+"""
 
 from __future__ import annotations
 
 import logging
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from broker_ext.connections.authentication import Accepted, Challenge, Exchange
+    from broker_ext.history.subscription import History, HistoryMessage, HistorySubscription
     from broker_ext.plugin.plugin import DurableSessionPlugin
+    from storage import open_store
+    from storage.api import Entry, Position
+    from storage.api.outbox import Claimed, Enqueued, Failure, Message, State
+    from storage.errors import (
+        DatabaseGenerationChanged,
+        ResumeHistoryUnavailable,
+        ResumeRefused,
+        StoreError,
+        StoreFull,
+        StoreUnavailable,
+        StoreUnusable,
+    )
+    from storage.outbox.schedule import Schedule
+    from storage.queues import Producer, Worker
 
-__all__ = ["DurableSessionPlugin", "check_storage"]
+__all__ = [
+    "Accepted",
+    "Challenge",
+    "Claimed",
+    "DatabaseGenerationChanged",
+    "DurableSessionPlugin",
+    "Enqueued",
+    "Entry",
+    "Exchange",
+    "Failure",
+    "History",
+    "HistoryMessage",
+    "HistorySubscription",
+    "Message",
+    "Position",
+    "Producer",
+    "ResumeHistoryUnavailable",
+    "ResumeRefused",
+    "Schedule",
+    "State",
+    "StoreError",
+    "StoreFull",
+    "StoreUnavailable",
+    "StoreUnusable",
+    "Worker",
+    "check_storage",
+    "open_store",
+]
+
+_MODULES = {
+    "broker_ext.plugin.plugin": ("DurableSessionPlugin",),
+    "broker_ext.connections.authentication": ("Accepted", "Challenge", "Exchange"),
+    "broker_ext.history.subscription": ("History", "HistoryMessage", "HistorySubscription"),
+    "storage": ("open_store",),
+    "storage.api": ("Entry", "Position"),
+    "storage.api.outbox": ("Claimed", "Enqueued", "Failure", "Message", "State"),
+    "storage.errors": (
+        "DatabaseGenerationChanged",
+        "ResumeHistoryUnavailable",
+        "ResumeRefused",
+        "StoreError",
+        "StoreFull",
+        "StoreUnavailable",
+        "StoreUnusable",
+    ),
+    "storage.outbox.schedule": ("Schedule",),
+    "storage.queues": ("Producer", "Worker"),
+}
 
 
 def __getattr__(name: str) -> object:
-    """Load the plugin, and amqtt with it, when it is asked for: the codec needs neither."""
-    if name == "DurableSessionPlugin":
-        try:
-            check_storage()
-        except ImportError as error:  # amqtt logs that the import failed, but not why
-            logging.getLogger("amqtt_durable").critical("the broker does not start: %s", error)
-            raise
-        from broker_ext.plugin.plugin import DurableSessionPlugin  # noqa: PLC0415
-
-        return DurableSessionPlugin
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    """Import a public name when it is asked for: clients need neither amqtt nor the store."""
+    module = next((module for module, names in _MODULES.items() if name in names), None)
+    if module is None:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    try:
+        check_storage()
+    except ImportError as error:  # amqtt logs that the import failed, but not why
+        logging.getLogger("amqtt_durable").critical("the broker does not start: %s", error)
+        raise
+    value = globals()[name] = getattr(import_module(module), name)
+    return value
 
 
 def check_storage() -> None:

@@ -5,8 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from storage.api import Batch, Opened, Position, Store
 from storage.disk.store import DurableStore
+from storage.errors import StoreError, StoreUnavailable, StoreUnusable
 from storage.sealing.keys import Keyring
+
+__all__ = [
+    "Batch",
+    "Opened",
+    "Position",
+    "Store",
+    "StoreError",
+    "StoreUnavailable",
+    "StoreUnusable",
+    "open_store",
+]
 
 
 def open_store(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from typing import Final, cast
 
 from storage.api import Entry, Outcome
@@ -30,23 +29,17 @@ from storage.api.outbox import (
 )
 from storage.committer import Committer
 from storage.errors import ClaimNotHeld
+from storage.outbox.schedule import JITTER, Schedule
 
 LEASE_MS: Final = 60_000
 """How long a worker holds a message, unless it extends the lease."""
-
-JITTER: Final = 0.1
-"""Delays differ by this share, so that messages that failed together do not return together."""
 
 log = logging.getLogger("amqtt_durable.outbox")
 
 
 def next_attempt_ms(message: Message, now_ms: int, delays_ms: tuple[int, ...]) -> int:
-    """Return when a message whose attempt failed is due again.
-
-    delays_ms: after the first attempt, the second, ...; the last one repeats.
-    """
-    delay_ms = delays_ms[min(message.attempts, len(delays_ms) - 1)]
-    return now_ms + round(delay_ms * random.uniform(1 - JITTER, 1 + JITTER))  # noqa: S311 - no secret
+    """Return when a message whose attempt failed is due again, with the default jitter."""
+    return Schedule(delays_ms, JITTER).due_ms(message.attempts, now_ms)
 
 
 class Producer:
@@ -87,7 +80,8 @@ class Worker:
     A report comes too late if the lease has ended. It changes nothing then, and is logged; the
     return value says so, and the worker goes on with its next message.
     lease_ms: how long it may hold a message. retry_delays_ms: time from a failed attempt to the
-    next one. refused: how many reports came too late.
+    next one; schedule: the same, with a jitter of your own.
+    refused: how many reports came too late.
     """
 
     def __init__(
@@ -97,14 +91,14 @@ class Worker:
         *,
         lease_ms: int = LEASE_MS,
         retry_delays_ms: tuple[int, ...] = RETRY_DELAYS_MS,
+        schedule: Schedule | None = None,
     ) -> None:
-        if not retry_delays_ms or min(retry_delays_ms) <= 0:
-            raise ValueError("retry_delays_ms needs delays above 0")
+        self.schedule = schedule or Schedule(retry_delays_ms, JITTER)
         self._committer = committer
         self._clock = committer.clock
         self.queue = queue
         self.lease_ms = lease_ms
-        self.retry_delays_ms = retry_delays_ms
+        self.retry_delays_ms = self.schedule.delays_ms
         self.refused = 0
 
     async def claim(
@@ -129,7 +123,7 @@ class Worker:
             self._committer.submit(op, lambda _: None)
 
     async def extend(self, message: Message) -> bool:
-        """Have the lease begin anew. False = the message is not held any more."""
+        """Restart the lease. False = the message is not held any more."""
         now_ms = self._clock.now_ms()
         return await self._report(Extend(message.credential, now_ms, now_ms + self.lease_ms))
 
@@ -142,13 +136,21 @@ class Worker:
         return await self._report(Release(message.credential, self._clock.now_ms()))
 
     async def failed(
-        self, message: Message, failure: Failure, *, retry_at_ms: int = 0
+        self,
+        message: Message,
+        failure: Failure,
+        *,
+        retry_at_ms: int | None = 0,
+        erase: bool = False,
     ) -> State | None:
         """Report a failed attempt. Returns the state of the message now; None = it is not held any
-        more. retry_at_ms: when to try again, 0 = after the next delay."""
+        more. retry_at_ms: when to try again, 0 = after the next delay. erase: if it becomes a dead
+        letter, keep no body."""
         now_ms = self._clock.now_ms()
-        due_ms = retry_at_ms or next_attempt_ms(message, now_ms, self.retry_delays_ms)
-        outcome = await self._write(Settle(message.credential, now_ms, failure, due_ms))
+        due_ms = self.schedule.due_ms(message.attempts, now_ms, retry_at_ms=retry_at_ms)
+        outcome = await self._write(
+            Settle(message.credential, now_ms, failure, due_ms, erase=erase)
+        )
         return outcome if isinstance(outcome, State) else None
 
     async def _report(self, op: Extend | Settle | Release) -> bool:

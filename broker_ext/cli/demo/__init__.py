@@ -7,9 +7,12 @@ saw. Exit codes: 0 every promise was kept; 1 one was broken; 3 the demo could no
 
 from __future__ import annotations
 
+import json
 import random
+import secrets
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -25,6 +28,7 @@ from broker_ext.cli.demo.broker import BrokerProcess, DemoFailed
 from broker_ext.cli.demo.clients import Client, Gateway, Sensor
 from broker_ext.cli.demo.cluster import Cluster
 from broker_ext.cli.demo.facts import Run, judge, shown
+from broker_ext.cli.demo.report import Timings, report
 
 __all__ = ["run"]
 
@@ -41,13 +45,22 @@ BURST: Final = 5
 
 
 def run(
-    *, store: str | None, seconds: float, sensors: int, rate: int, is_cluster: bool = False
+    *,
+    store: str | None,
+    seconds: float,
+    sensors: int,
+    rate: int,
+    is_cluster: bool = False,
+    seed: int | None = None,
+    as_json: bool = False,
 ) -> int:
     """Play the demo, print the facts, return the exit code. store: None = without our plugin.
-    is_cluster: another node takes over."""
+    is_cluster: another node takes over. seed: repeats the moment of the kill."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _on_signal)
-    out, err = Console(highlight=False, soft_wrap=True), Console(stderr=True, soft_wrap=True)
+    out = Console(highlight=False, soft_wrap=True, quiet=as_json)
+    err = Console(stderr=True, soft_wrap=True)
+    seed = secrets.randbelow(1 << 31) if seed is None else seed
     folder = Path(tempfile.mkdtemp(prefix="amqtt-durable-demo-"))
     plugins: dict[str, Any] = {ANONYMOUS: {"allow_anonymous": True}}
     if store is not None:
@@ -55,7 +68,13 @@ def run(
     code = 0
     try:
         broker = Cluster(folder, plugins) if is_cluster else BrokerProcess(folder, plugins)
-        facts = Play(broker, sensors, rate, out).play(seconds)
+        play = Play(broker, sensors, rate, out, seed)
+        facts = play.play(seconds)
+        if as_json:
+            asked = {"store": store, "seconds": seconds, "sensors": sensors, "rate": rate}
+            asked |= {"seed": seed, "as_json": True, "plain": store is None}
+            fields = report(facts, play.sensors, play.gateway, play.timings)
+            sys.stdout.write(json.dumps(fields | {"run": asked}, indent=2) + "\n")
         title = f"amqtt-durable, store {store}" if store else "amqtt without the plugin"
         out.print("", shown(facts, title), sep="\n")
         code = BROKEN if facts.broken() else 0
@@ -74,15 +93,21 @@ def _on_signal(number: int, _frame: object) -> NoReturn:
     raise SystemExit(128 + number)  # so that the processes are ended on the way out
 
 
+def _ms_since(moment_s: float) -> int:
+    return max(1, round((time.monotonic() - moment_s) * 1000))
+
+
 class Play:
     """The broker, the fleet and the gateway of one run. rate: readings a second of the fleet."""
 
     def __init__(
-        self, broker: BrokerProcess | Cluster, sensors: int, rate: int, out: Console
+        self, broker: BrokerProcess | Cluster, sensors: int, rate: int, out: Console, seed: int
     ) -> None:
         self.broker = broker
         self.sensors = [Sensor(number) for number in range(1, sensors + 1)]
         self.gateway = Gateway()
+        self.timings = Timings()
+        self._chance = random.Random(seed)  # noqa: S311 - no secret
         self._turns = cycle(self.sensors)
         self._rate = rate
         self._out = out
@@ -110,17 +135,21 @@ class Play:
         self._wait("the gateway's subscription", lambda: gateway.is_subscribed)
 
         self._say(f"{len(sensors)} sensors publish, the gateway listens")
+        traffic_s = time.monotonic()
         self._publish(part_s)
         self._say("the gateway is cut off; the sensors go on")
         gateway.cut()
-        self._publish(part_s * random.uniform(0.5, 1.5))  # noqa: S311 - another moment each time
+        self._publish(part_s * self._chance.uniform(0.5, 1.5))
         for sensor in sensors * BURST:
             sensor.measure()
         killed_s = time.monotonic()
         broker.kill()
-        self._say(f"SIGKILL for the broker, with {self._under_way():,} readings under way")
+        self._say(f"SIGKILL for the broker, with {self._under_way():,} readings in flight")
         self._publish(part_s / 4)
+        self.timings.resent_max = sum(sensor.in_flight()[1] for sensor in sensors)
+        started_s = time.monotonic()
         broker.start()
+        self.timings.restart_ms = _ms_since(started_s)
         away_s = time.monotonic() - killed_s
         self._say(f"a broker answers again after {away_s:.1f} s; the sensors send what it missed")
         self._connect(*sensors)
@@ -128,14 +157,19 @@ class Play:
         self._publish(part_s)
 
         self._settle(self._under_way)
-        self._say(f"the gateway comes back; {self._undelivered():,} readings wait for it")
+        self.timings.backlog = self._undelivered()
+        self._say(f"the gateway comes back; {self.timings.backlog:,} readings are queued for it")
         self._connect(gateway)
+        back_s = time.monotonic()
         self._settle(self._undelivered)
+        self.timings.drain_ms = None if self._undelivered() > 0 else _ms_since(back_s)
         self._say("the gateway has read them; the sensors go on")
         self._publish(part_s)
         self._settle(self._under_way)
         self._settle(self._undelivered)
+        self.timings.traffic_ms = _ms_since(traffic_s)
         time.sleep(AGAIN_S)
+        self.timings.duration_ms = _ms_since(self._began_s)
 
     def _under_way(self) -> int:
         """Readings that are not acknowledged."""

@@ -1,14 +1,14 @@
 """The clients of the demo: paho-mqtt, with sessions that are kept. They count what they see.
 
 A client never reconnects by itself. The demo connects it once the broker answers: an attempt that
-fails would make paho publish a QoS 2 message anew (``broker_ext/docs/clients.md``).
+fails would make paho publish a QoS 2 message as a new one (``broker_ext/docs/clients.md``).
 """
 
 from __future__ import annotations
 
 import contextlib
 import socket
-from collections import Counter
+from collections import Counter, deque
 from typing import Final
 
 from paho.mqtt import client as paho
@@ -18,7 +18,7 @@ from broker_ext.cli.demo.broker import HOST, DemoFailed
 from broker_ext.cli.demo.facts import Reading
 
 INFLIGHT_MAX: Final = 100
-"""Messages under way from one sensor. With paho's own 20 the network would be the limit."""
+"""Messages in flight from one sensor. With paho's own 20 the network would be the limit."""
 
 
 class Client:
@@ -73,11 +73,14 @@ class Sensor(Client):
         super().__init__(f"demo-sensor-{number}")
         self.published: Counter[str] = Counter()
         self.acknowledged = 0
+        self._sent: dict[int, int] = {}
+        self._answered: deque[int] = deque()
         self._number = number
         self._paho.on_publish = self._on_publish
 
-    def _on_publish(self, *_: object) -> None:
+    def _on_publish(self, _client: paho.Client, _data: object, packet_id: int, *_: object) -> None:
         """PUBACK or PUBCOMP came."""
+        self._answered.append(packet_id)
         self.acknowledged += 1
 
     def measure(self) -> None:
@@ -85,7 +88,17 @@ class Sensor(Client):
         qos = 1 + self.published.total() % 2
         topic = f"fleet/{self._number}/qos{qos}"  # MQTT promises an order for each topic and QoS
         self.published[topic] += 1
-        self._paho.publish(topic, b"%d" % self.published[topic], qos)
+        self._sent[self._paho.publish(topic, b"%d" % self.published[topic], qos).mid] = qos
+        self._forget_answered()
+
+    def _forget_answered(self) -> None:
+        while self._answered:
+            self._sent.pop(self._answered.popleft(), None)
+
+    def in_flight(self) -> Counter[int]:
+        """Count the readings that are not acknowledged, by QoS."""
+        self._forget_answered()
+        return Counter(self._sent.values())
 
     @property
     def under_way(self) -> int:
@@ -95,12 +108,14 @@ class Sensor(Client):
 
 class Gateway(Client):
     """Subscribes to all readings, unless its session has the subscription. got: in the order of
-    arrival. different: without repetitions."""
+    arrival. different: without repetitions. redelivered: repetitions of QoS 1 with DUP set.
+    altered: payloads that are no reading. wrong_qos: readings with another QoS than published."""
 
     def __init__(self) -> None:
         super().__init__("demo-gateway")
         self.got: list[Reading] = []
         self.different: set[Reading] = set()
+        self.redelivered = self.altered = self.wrong_qos = 0
         self.is_subscribed = False
         self._paho.on_message = self._on_message
         self._paho.on_subscribe = self._on_subscribe
@@ -116,6 +131,11 @@ class Gateway(Client):
         self.is_subscribed = True
 
     def _on_message(self, _client: paho.Client, _data: object, message: paho.MQTTMessage) -> None:
+        if not message.payload.isdigit():
+            self.altered += 1
+            return
         reading = Reading(message.topic, int(message.payload))
+        self.wrong_qos += message.qos != int(message.topic[-1])
+        self.redelivered += message.qos == 1 and message.dup and reading in self.different
         self.got.append(reading)
         self.different.add(reading)

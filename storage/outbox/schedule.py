@@ -1,0 +1,44 @@
+"""The delays between the attempts of a message."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from typing import Final
+
+from storage.api.outbox import RETRY_DELAYS_MS
+
+JITTER: Final = 0.1
+"""Delays differ by this share, so that messages that failed together do not return together."""
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """When a failed message is tried again.
+
+    delays_ms: after the first attempt, the second, ...; the last one repeats. jitter: 0..1.
+    """
+
+    delays_ms: tuple[int, ...] = RETRY_DELAYS_MS
+    jitter: float = JITTER
+
+    def __post_init__(self) -> None:
+        if not self.delays_ms or min(self.delays_ms) <= 0:
+            raise ValueError("retry_delays_ms needs delays above 0")
+        if not 0 <= self.jitter <= 1:
+            raise ValueError(f"jitter is 0 to 1, not {self.jitter}")
+
+    def due_ms(
+        self,
+        attempts: int,
+        now_ms: int,
+        *,
+        chance: float | None = None,
+        retry_at_ms: int | None = None,
+    ) -> int:
+        """Return the time of the next attempt. attempts: those that failed before this one.
+        chance: 0..1, None = random. retry_at_ms: the receiver's own wish."""
+        if chance is None:
+            chance = random.random()  # noqa: S311 - no secret
+        delay_ms = self.delays_ms[min(attempts, len(self.delays_ms) - 1)]
+        return retry_at_ms or now_ms + round(delay_ms * (1 + self.jitter * (2 * chance - 1)))
