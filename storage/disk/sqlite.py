@@ -43,9 +43,8 @@ from storage.disk.thread import Worker
 from storage.disk.trees import ENDS, PREFIXES, trees
 from storage.disk.wal_index import WalIndex
 from storage.durable import sync_file
-from storage.engine.index import MAX_OFFSET
 from storage.errors import StoreFull, StoreUnavailable, StoreUnusable
-from storage.kv import MESSAGE_SPACES, U64, ReadTxn, Space, WriteTxn
+from storage.kv import MAX_OFFSET, MESSAGE_SPACES, NUMBERED_SPACES, U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import MetaDamaged, check_format
 
 T = TypeVar("T")
@@ -117,10 +116,10 @@ _ROLLBACK: Final = _SQL["rollback"]
 
 
 def _place(space: Space, key: bytes) -> bytearray | int:
-    """Return a key as its table has it. That of the history has offsets, so a longer key stands for
+    """Return a key as its table has it. A numbered space has integers, so a longer key stands for
     the next one. Else it is a ``bytearray``: for ``bytes`` sqlite3 would look for an adapter each
     time, which takes as long as SQLite needs to find a row."""
-    if space is not Space.HISTORY:
+    if space not in NUMBERED_SPACES:
         return bytearray(PREFIXES[space] + key)
     return min(int.from_bytes(key[:8], "big") + (len(key) > U64.size), MAX_OFFSET)
 
@@ -149,7 +148,7 @@ class _Txn:
         sql = (_SCAN_DOWN if reverse else _SCAN_UP)[space]
         end = ENDS[space] if stop is None else _place(space, stop)
         rows = self._execute(sql, (_place(space, start), end))
-        if space is not Space.HISTORY:
+        if space not in NUMBERED_SPACES:
             return rows
         return ((U64.pack(offset), block) for offset, block in rows)
 
@@ -391,7 +390,7 @@ def require_version(directory: Path) -> None:
 
 
 def _kind(space: Space) -> str:
-    if space is Space.HISTORY:
+    if space in NUMBERED_SPACES:
         return "create_history"
     return "create_large" if space in MESSAGE_SPACES else "create"
 
