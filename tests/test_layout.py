@@ -18,11 +18,11 @@ MODULES = {
 
 LINE = {
     "storage": """
-        errors durable clock kv api rows sealing outbox recent committer queues engine disk
+        errors durable clock kv api rows sealing outbox recent committer queues roles engine disk
         maintenance upgrade log
     """.split(),  # noqa: SIM905
     "broker_ext": """
-        wire compat client figures events validation entrance routing access delivery history
+        wire client figures events validation entrance routing access delivery history
         sink_settings cluster settings sinks sessions groups retention connections authentication
         broker admin plugin mosquitto cli
     """.split(),  # noqa: SIM905

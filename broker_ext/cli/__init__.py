@@ -92,7 +92,7 @@ def serve(  # noqa: PLR0913 - each is an option
     ] = None,
     store: Annotated[
         Kind | None,
-        typer.Option(help="Store of the history.  [default: sqlite]", show_default=False),
+        typer.Option(help="Storage backend.  [default: sqlite]", show_default=False),
     ] = None,
     durability: Annotated[
         Literal["fsync", "os"] | None,
@@ -103,13 +103,13 @@ def serve(  # noqa: PLR0913 - each is an option
     ] = None,
     key_file: Annotated[
         Path | None,
-        typer.Option(help="Seal messages on disk with the keys in this file (see `keygen`)."),
+        typer.Option(help="Encrypt messages at rest with the keys in this file (see `keygen`)."),
     ] = None,
     admin: Annotated[
         str | None,
         typer.Option(
             metavar="HOST:PORT|off",
-            help="Where the page for operators is.  [default: 127.0.0.1:8080]",
+            help="Address of the dashboard and admin API.  [default: 127.0.0.1:8080]",
             show_default=False,
         ),
     ] = None,
@@ -117,7 +117,7 @@ def serve(  # noqa: PLR0913 - each is an option
         str | None,
         typer.Option(
             metavar="nats://A,B,C",
-            help="Share the sessions with other nodes, through these NATS servers.",
+            help="Join a cluster through these NATS servers.",
         ),
     ] = None,
     name: Annotated[str | None, typer.Option(help="With --cluster: name of this node.")] = None,
@@ -133,7 +133,8 @@ def serve(  # noqa: PLR0913 - each is an option
         typer.Option(help="An amqtt YAML file; the options above override it."),
     ] = None,
     check_config: Annotated[
-        bool, typer.Option("--check-config", help="Read the configuration and its files, and end.")
+        bool,
+        typer.Option("--check-config", help="Check the configuration and its files, and exit."),
     ] = False,
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"] | None,
@@ -171,7 +172,7 @@ def serve(  # noqa: PLR0913 - each is an option
 
 @app.command()
 def demo(
-    store: Annotated[Kind, typer.Option(help="Store of the broker.")] = "sqlite",
+    store: Annotated[Kind, typer.Option(help="Storage backend.")] = "sqlite",
     seconds: Annotated[
         float, typer.Option(min=1, max=3600, help="How long the sensors publish.")
     ] = 12,
@@ -185,12 +186,16 @@ def demo(
     ] = False,
     cluster: Annotated[
         bool,
-        typer.Option("--cluster", help="Two brokers on a NATS cluster: the other one takes over."),
+        typer.Option("--cluster", help="Two brokers on a NATS cluster, with a failover."),
     ] = False,
+    seed: Annotated[
+        int | None, typer.Option(help="Repeat the moment of the kill of an earlier run.")
+    ] = None,
+    as_json: JsonOption = False,
 ) -> None:
     """Kill a real broker in mid-traffic and count what was lost.
 
-    A fleet of sensors publishes at QoS 1 and 2 to a gateway that is cut off; the broker is
+    A fleet of sensors publishes at QoS 1 and 2 to a gateway that is offline; the broker is
     killed with SIGKILL and started again on its data; the gateway comes back. Exits with 1 when
     anything acknowledged was lost or out of order, when a QoS 2 reading came twice, or when a
     session was gone.
@@ -200,7 +205,15 @@ def demo(
     if plain and cluster:
         raise typer.BadParameter("--plain and --cluster do not go together")
     kind = None if plain else store
-    code = run(store=kind, seconds=seconds, sensors=sensors, rate=rate, is_cluster=cluster)
+    code = run(
+        store=kind,
+        seconds=seconds,
+        sensors=sensors,
+        rate=rate,
+        is_cluster=cluster,
+        seed=seed,
+        as_json=as_json,
+    )
     raise typer.Exit(code)
 
 
@@ -247,9 +260,10 @@ def restore(
         typer.Option("--force", help="Set a store that is there aside, as DATA/replaced-<time>."),
     ] = False,
 ) -> None:
-    """Put a backup in the place of the store, while no broker runs.
+    """Replace the store with a backup, while no broker runs.
 
-    Its sessions go on from the positions that the backup has.
+    Sessions resume unchecked, as the backup has them: later messages are missing. MQTT 5 clients
+    are told so in CONNACK.
     """
     from broker_ext.cli import maintenance  # noqa: PLC0415 - not for `--help`
 
@@ -260,8 +274,8 @@ def restore(
 @at_store
 def migrate(
     store: Store,
-    source: Annotated[Kind, typer.Option("--from", help="What the store is.")],
-    target: Annotated[Kind, typer.Option("--to", help="What it is to be.")],
+    source: Annotated[Kind, typer.Option("--from", help="Current backend.")],
+    target: Annotated[Kind, typer.Option("--to", help="New backend.")],
     to_data: Annotated[
         Path | None,
         typer.Option(help="Put the new store there, and leave the old one.", show_default=False),
@@ -289,7 +303,7 @@ def check(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Check a store that no broker serves, and print its figures.
+    """Check a store that no broker serves, and print its statistics.
 
     Exits with 0 if it is sound (or was repaired), else 1.
     """
@@ -309,8 +323,8 @@ def keygen(
 ) -> None:
     """Make a key and put it first in FILE.
 
-    What is stored from then on is sealed with it. Keys that are in FILE stay: they are needed until
-    `rekey` is done. Only its owner can read it.
+    New data is encrypted with it. Older keys stay in FILE: they are needed until `rekey` is done.
+    Only its owner can read the file.
     """
     from broker_ext.cli import sealing  # noqa: PLC0415 - not for `--help`
 
@@ -319,7 +333,7 @@ def keygen(
 
 @app.command()
 def passwd(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Password file of FileAuthPlugin.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The password file.")],
     user: Annotated[str, typer.Argument(metavar="USER")],
     delete: Annotated[bool, typer.Option("--delete", help="Delete the user.")] = False,
 ) -> None:
@@ -338,7 +352,7 @@ def rekey(
     store: Store,
     as_json: JsonOption = False,
 ) -> None:
-    """Seal everything in the store with the first of its keys.
+    """Re-encrypt the whole store with the first of its keys.
 
     A running broker reads its keys again from where its configuration has them. Without a broker,
     name them with --key-file or --key-env. When it is done, no other key is needed any more.

@@ -20,6 +20,8 @@ PAGES: Final = (
     "cluster",
     "limits",
     "sinks",
+    "bridges",
+    "durability",
     "sealing",
     "mqtt5",
     "history",
