@@ -10,6 +10,8 @@ Rule 5. No line lets a client publish under $SYS, except the state of a bridge.
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -19,6 +21,8 @@ from broker_ext.access.files import read_lines
 from broker_ext.wire import valid_filter
 from storage.rows.filters import Filters, is_wild, matches
 from storage.rows.names import NameCache
+
+log = logging.getLogger("amqtt_durable.access")
 
 READ: Final = 1
 WRITE: Final = 2
@@ -94,6 +98,29 @@ class Permissions:
                 if matches(topic_filter, topic):
                     found |= access
         return found & (wanted | DENY) == wanted
+
+
+class AclFile:
+    """The rules that were last read from a file. Raises ValueError."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self.acl = read_acl(file)
+        self.trusts_names = False
+
+    def trust_names(self) -> None:
+        """Go by the user names that clients claim: the broker has no way to verify any."""
+        self.trusts_names = True
+        if any(self.acl.users) or any(b"%u" in pattern for pattern, _ in self.acl.patterns):
+            log.warning("%s has rules for users, but any client can claim any name", self._file)
+
+    async def reload(self) -> None:
+        """Read the file again. Raises ValueError, and then keeps its rules."""
+        try:
+            self.acl = await asyncio.to_thread(read_acl, self._file)
+        except ValueError as error:
+            raise ValueError(f"{error}; its rules stay as they were") from None
+        log.info("%s is read again", self._file)
 
 
 def read_acl(file: Path) -> Acl:

@@ -61,7 +61,7 @@ def _read(file: Path, hashes: Hashes, *, strict: bool) -> tuple[dict[str, str], 
 class PasswordFile:
     """The users of one file. Raises ValueError.
 
-    strict: if false, bad lines are logged and kept in ``problems`` instead of refused, until the
+    strict: if false, bad lines are listed in ``problems`` instead of refused, until the
     file has been read once without any.
     """
 
@@ -73,12 +73,15 @@ class PasswordFile:
         self._verified: dict[str, bytes] = {}
         self._reading = asyncio.Lock()
         self._turns = asyncio.Semaphore(AT_ONCE_MAX)
-        self._threads = ThreadPoolExecutor(AT_ONCE_MAX, "password", initializer=_be_nice)
+        self._threads = _threads()
+        self.deleted: set[str] = set()
+        """Users who have logged in, and are no longer in the file."""
         self._use(*_read(self._file, hashes, strict=strict))
 
     def close(self) -> None:
-        """Let the threads end."""
+        """Let the threads end. The next slow hash starts new ones."""
         self._threads.shutdown(wait=False)
+        self._threads = _threads()
 
     async def verify(self, user: str, password: bytes, in_turn: Callable[[], None]) -> bool:
         """Whether the file has this user with this password.
@@ -136,13 +139,14 @@ class PasswordFile:
             raise ValueError(f"{error}; its users stay as they were") from None
         self._seen = stamp  # not before: the login that waits here may be cancelled
         log.info("%s is read again: it has %d users", self._file, len(self.users))
+        if self.problems:
+            log.warning("%s", self.problems[0])
 
     def _use(self, users: dict[str, str], problems: list[str]) -> None:
         self.users = users
         self.problems = problems
+        self.deleted = (self.deleted | self._verified.keys()) - users.keys()
         self._verified = {user: known for user, known in self._verified.items() if user in users}
-        if problems:
-            log.warning("%s (problems in this file: %d)", problems[0], len(problems))
 
     def _stamp(self) -> tuple[int, int, int] | None:
         """Return numbers that change with the file, None = there is no file."""
@@ -151,6 +155,10 @@ class PasswordFile:
         except OSError:
             return None
         return found.st_ino, found.st_size, found.st_ctime_ns
+
+
+def _threads() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(AT_ONCE_MAX, "password", initializer=_be_nice)
 
 
 def _be_nice() -> None:

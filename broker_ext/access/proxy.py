@@ -14,7 +14,8 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from collections.abc import Iterable
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final, NamedTuple
 
 SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
@@ -42,6 +43,17 @@ class Header(NamedTuple):
     source: tuple[str, int] | None = None
     is_verified: bool = False
     common_name: str = ""
+
+
+class Proxies:
+    """The addresses that may send a header."""
+
+    def __init__(self, networks: Iterable[str]) -> None:
+        self._networks = [ip_network(network) for network in networks]
+
+    def __contains__(self, host: str) -> bool:
+        address = plain_address(host)
+        return any(address in network for network in self._networks)
 
 
 async def read_header(client: socket.socket) -> Header:

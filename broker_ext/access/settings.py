@@ -17,7 +17,6 @@ class ListenerAccess:
     password_file: str = ""
     acl_file: str = ""
     allow_anonymous: bool | None = None
-    """None: false with a password file, else amqtt's authentication plugins decide."""
     require_certificate: bool = False
     user_from: Literal["cn", "subject", "san_dns", "san_email", "san_uri"] | None = None
     crl_file: str = ""
@@ -40,6 +39,11 @@ class ListenerAccess:
     def verifies_users(self) -> bool:
         """Whether a client has to prove its user name."""
         return bool(self.password_file or self.user_from)
+
+    @property
+    def admits_anonymous(self) -> bool | None:
+        """``allow_anonymous`` with its default. None: amqtt's authentication plugins decide."""
+        return bool(self.allow_anonymous) if self.password_file else self.allow_anonymous
 
     @property
     def admits_clients(self) -> bool:

@@ -2,8 +2,8 @@
 
 Rule 1  A file is amqtt's own YAML. Options override it, and what is missing is inserted: our
         plugin, a default listener on loopback, authentication on loopback, the page for operators.
-Rule 2  Any user is accepted on loopback only. Elsewhere the file must name an authentication
-        plugin, or `serve` refuses.
+Rule 2  Any user is accepted on loopback only. Elsewhere the file must have `access` options
+        or an authentication plugin, or `serve` refuses.
 Rule 3  Every `bind` is checked and rewritten as amqtt can use it.
 Rule 4  What amqtt would refuse in words that name nothing is refused here.
 """
@@ -16,8 +16,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from amqtt.contexts import BrokerConfig, ListenerConfig, ListenerType
+from amqtt.plugins.base import BaseAuthPlugin
+from amqtt.utils import import_string
+
+from broker_ext.access.settings import LISTENER_OPTIONS, AccessSettings
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.options import DEFAULT_DATA
+from broker_ext.plugin.amqtt_config import ignored_section
+from broker_ext.plugin.config_file import read_config
+from broker_ext.settings import read_settings
 from broker_ext.validation import Bind, WholeSeconds, check_names, parse_bind, read_values, shown
 from storage.errors import StoreError
 
@@ -58,19 +66,11 @@ _TIMES = {one.name: one for one in dataclasses.fields(_Times)}
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
-    """Read a configuration file. Raises CannotServe, also for an empty one, which has lost
-    what was in it."""
-    import yaml  # noqa: PLC0415 - only with --config
-
+    """Read a configuration file. Raises CannotServe."""
     try:
-        loaded = yaml.safe_load(path.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as exc:
-        raise CannotServe(f"cannot read the configuration: {root_cause(exc)}") from exc
-    except yaml.YAMLError as exc:
-        raise CannotServe(f"{path} is not YAML: {root_cause(exc)}") from exc
-    if not isinstance(loaded, dict):
-        raise CannotServe(f"{path} is no configuration: it is {shown(loaded)}, not a mapping")
-    return loaded
+        return read_config(path)
+    except ValueError as exc:
+        raise CannotServe(str(exc)) from exc
 
 
 def serving_config(
@@ -92,17 +92,17 @@ def serving_config(
     imported to know whether it authenticates.
     """
     plugins = _plugins(loaded)
+    name = our_plugin(plugins)
+    ours = dict(plugins.get(name) or {})
     try:
         listeners = _listeners(loaded, bind)
         _check_amqtt(loaded, listeners)
         times = read_values(_TIMES, {n: loaded[n] for n in _TIMES.keys() & loaded.keys()})
         if not any(map(_is_authentication, plugins)):
-            _require_loopback(listeners)
-            plugins = {ANONYMOUS: {"allow_anonymous": True}} | plugins
+            access = read_settings({"access": ours.get("access")}).access or AccessSettings()
+            plugins = _admit_local_clients(listeners, access) | plugins
     except ValueError as exc:
         raise CannotServe(str(exc)) from exc
-    name = our_plugin(plugins)
-    ours = dict(plugins.get(name) or {})
     if data is not None or "data" not in ours:
         ours["data"] = str((data or DEFAULT_DATA).absolute())
     ours |= {key: word for key, word in (("store", store), ("durability", durability)) if word}
@@ -134,10 +134,7 @@ def _plugins(config: Mapping[str, Any]) -> dict[str, Any]:
     if not config.get("plugins"):
         old = [key for key in ("auth", "topic-check", "topic_check") if config.get(key)]
         if old:
-            raise CannotServe(
-                f"the configuration uses amqtt's old '{old[0]}' section, which amqtt ignores "
-                "once a plugin is named; write it as entries of 'plugins'"
-            )
+            raise CannotServe(ignored_section(old[0]))
     plugins: dict[str, Any] = {}
     section = config.get("plugins") or {}
     parts = section if isinstance(section, list) else [section]
@@ -148,6 +145,8 @@ def _plugins(config: Mapping[str, Any]) -> dict[str, Any]:
     for name, settings in plugins.items():
         if not isinstance(name, str) or not isinstance(settings, (dict, type(None))):
             raise CannotServe(f"the settings of plugin '{name}' must be a mapping")
+    if plugins.keys() >= set(PLUGIN_NAMES):
+        raise CannotServe(f"{' and '.join(PLUGIN_NAMES)} are the same plugin; merge both")
     return plugins
 
 
@@ -163,6 +162,8 @@ def _listeners(config: Mapping[str, Any], bind: Bind | None) -> dict[str, dict[s
     elif "bind" not in default and default.get("type") != "external":
         default["bind"] = DEFAULT_BIND  # amqtt's own default is every interface
     for listener in listeners.values():
+        if "type" in default:
+            listener.setdefault("type", default["type"])  # as amqtt inherits
         if listener.get("bind") is not None:
             listener["bind"] = _with_a_port(parse_bind(str(listener["bind"]))).for_amqtt()
     return listeners
@@ -170,13 +171,13 @@ def _listeners(config: Mapping[str, Any], bind: Bind | None) -> dict[str, dict[s
 
 def _check_amqtt(loaded: Mapping[str, Any], listeners: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise ValueError for an option that amqtt does not have, and for what a listener lacks."""
-    from amqtt.contexts import BrokerConfig, ListenerConfig, ListenerType  # noqa: PLC0415
-
     known = [one.name for one in dataclasses.fields(BrokerConfig)]
     check_names(loaded, [*known, "topic-check"], "amqtt's configuration")
     kinds = [str(kind) for kind in ListenerType]
     for name, listener in listeners.items():
         whose = f"listener {name!r}"
+        for option in listener.keys() & LISTENER_OPTIONS:
+            raise ValueError(f"{whose}: {option} belongs under access.listeners.{name} of {PLUGIN}")
         check_names(listener, [one.name for one in dataclasses.fields(ListenerConfig)], whose)
         kind = listener.get("type", "tcp")
         if kind not in kinds:
@@ -212,23 +213,26 @@ def bound(listeners: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, Bin
             yield kind, Bind(host, int(port))
 
 
-def _require_loopback(listeners: Mapping[str, Mapping[str, Any]]) -> None:
-    for _, bind in bound(listeners):
+def _admit_local_clients(
+    listeners: Mapping[str, Mapping[str, Any]], access: AccessSettings
+) -> dict[str, Any]:
+    """Return the plugin that admits everybody, if some listener has no access options. Raises
+    CannotServe unless those listeners are on loopback."""
+    unguarded = {name: one for name, one in listeners.items() if not access.of(name).admits_clients}
+    for _, bind in bound(unguarded):
         if not bind.is_loopback():
             raise CannotServe(
                 f"refusing to listen on {bind}, where others can connect, without "
-                "authentication: give a --config whose 'plugins' name an authentication plugin "
-                "(such as amqtt.plugins.authentication.FileAuthPlugin), or bind to loopback with "
-                f"--bind {DEFAULT_BIND}"
+                "authentication: give a --config with a password_file, user_from or "
+                "allow_anonymous under 'access' (see `amqtt-durable docs security`) or with an "
+                f"authentication plugin, or bind to loopback with --bind {DEFAULT_BIND}"
             )
+    return {ANONYMOUS: {"allow_anonymous": True}} if unguarded else {}
 
 
 def _is_authentication(plugin: str) -> bool:
     if plugin in PLUGIN_NAMES:
         return False
-    from amqtt.plugins.base import BaseAuthPlugin  # noqa: PLC0415 - imports all of amqtt
-    from amqtt.utils import import_string  # noqa: PLC0415
-
     try:
         found = import_string(plugin)
     except ImportError as exc:

@@ -1,4 +1,4 @@
-"""`passwd`: a user in the file that amqtt's FileAuthPlugin reads, a line `user:hash` for each.
+"""`passwd`: adds, changes and deletes the users of a password file.
 
 Rule 1. A password comes from a terminal or from stdin, never from an argument, which every process
         of the machine can read.
@@ -18,8 +18,9 @@ import typer
 from pwdlib import PasswordHash
 from pwdlib.hashers.argon2 import Argon2Hasher
 
+from broker_ext.access.files import BLANKS, read_text
 from broker_ext.admin.errors import CannotOperate
-from storage.sealing.keys import replace_file
+from storage.durable import write_file
 
 
 def set_password(file: Path, user: str) -> None:
@@ -47,7 +48,7 @@ def _password(user: str) -> str:
             f"Password of {user}", hide_input=True, confirmation_prompt=True, err=True
         )
     else:
-        password = sys.stdin.readline().rstrip("\r\n")
+        password = sys.stdin.readline().removeprefix("\ufeff").rstrip("\r\n")
     if not password:
         raise CannotOperate("there is no password: type one, or give it as a line on stdin")
     return password
@@ -61,14 +62,14 @@ def _lines(file: Path) -> Iterator[list[str]]:
         directory = os.open(file.parent, os.O_RDONLY)
         try:
             fcntl.flock(directory, fcntl.LOCK_EX)
-            before = file.read_text(encoding="utf-8") if file.exists() else ""
+            before = read_text(file) if file.exists() else ""
             lines = [f"{line}\n" for line in before.splitlines()]
             yield lines
-            replace_file(file, "".join(lines))
+            write_file(file, "".join(lines))
         finally:
             os.close(directory)
-    except UnicodeDecodeError as error:
-        raise CannotOperate(f"{file} is no password file: it is not UTF-8 text") from error
+    except ValueError as error:
+        raise CannotOperate(str(error)) from error
     except OSError as error:
         raise CannotOperate(f"{file}: {error.strerror}") from error
 
@@ -76,5 +77,5 @@ def _lines(file: Path) -> Iterator[list[str]]:
 def _drop(lines: list[str], user: str) -> bool:
     """Take the lines of a user out; whether there was one."""
     before = len(lines)
-    lines[:] = [line for line in lines if line.strip().partition(":")[0] != user]
+    lines[:] = [line for line in lines if line.partition(":")[0].strip(BLANKS) != user]
     return len(lines) < before

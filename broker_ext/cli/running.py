@@ -18,7 +18,9 @@ from amqtt.broker import Broker
 
 from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
 from broker_ext.events import Event
-from broker_ext.plugin.process import calm_collector
+from broker_ext.plugin.amqtt_config import honour_listeners
+from broker_ext.plugin.plugin import DurableSessionPlugin
+from broker_ext.plugin.process import calm_collector, claim_process
 from broker_ext.settings import read_settings
 
 OPEN_FILES_MAX = 1 << 20  # some systems have a hard limit of 2**63 and tables sized by the soft one
@@ -61,6 +63,24 @@ class LogWriter(logging.StreamHandler[TextIO]):
             self.release()
 
 
+class _TextLines(logging.Formatter):
+    """Formats the time only once a second: every connect and disconnect is a line."""
+
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
+        self._second = (0, "")
+
+    def format(self, record: logging.LogRecord) -> str:
+        if record.exc_info or record.exc_text or record.stack_info:
+            return super().format(record)
+        second, time = self._second
+        if second != int(record.created):
+            time = self.formatTime(record, self.default_time_format)
+            self._second = int(record.created), time
+        message = record.getMessage()
+        return f"{time},{int(record.msecs):03} {record.levelname} {record.name}: {message}"
+
+
 class _JsonLines(logging.Formatter):
     """A log record as one JSON object; that of an event has the event's fields, too."""
 
@@ -83,12 +103,9 @@ def set_up_logging(level: str | None, *, as_json: bool = False) -> None:
     """Log to stderr: warnings of everybody and our own news, or all at the level asked for."""
     # no line names them, and each client that connects is a line
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
-    logging.basicConfig(
-        format="%(asctime)s %(levelname)s %(name)s: %(message)s", handlers=[LogWriter()]
-    )
-    if as_json:
-        for handler in logging.getLogger().handlers:
-            handler.setFormatter(_JsonLines())
+    writer = LogWriter()
+    writer.setFormatter(_JsonLines() if as_json else _TextLines())
+    logging.basicConfig(handlers=[writer])
     if level is None:
         logging.getLogger().setLevel(logging.WARNING)
         logger.setLevel(logging.INFO)
@@ -99,6 +116,7 @@ def set_up_logging(level: str | None, *, as_json: bool = False) -> None:
 
 def run(config: dict[str, Any]) -> None:
     """Run a broker with this serving_config until a signal. Raises CannotServe."""
+    claim_process()
     _raise_open_files_limit()
     uvloop.run(_serve(config))
 
@@ -108,9 +126,8 @@ def check(config: dict[str, Any]) -> None:
 
     async def make() -> None:
         broker = _make(config)
-        plugin: Any = broker.plugins_manager.get_plugin("DurableSessionPlugin")
         try:
-            plugin.check()
+            DurableSessionPlugin.of(broker).check()
         except Exception as exc:
             raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
         finally:
@@ -145,7 +162,7 @@ async def _serve(config: dict[str, Any]) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal)
-    loop.add_signal_handler(signal.SIGHUP, lambda: None)  # nothing that is read now is old
+    loop.add_signal_handler(signal.SIGHUP, lambda: None)  # until the plugin takes it over
     alive = asyncio.ensure_future(stay_alive())
     starting = asyncio.ensure_future(_start(config))
     if config["plugins"][our_plugin(config["plugins"])].get("cluster"):
@@ -157,8 +174,7 @@ async def _serve(config: dict[str, Any]) -> None:
             await asyncio.wait([starting])
             return
     broker = await starting
-    plugin: Any = broker.plugins_manager.get_plugin("DurableSessionPlugin")
-    loop.add_signal_handler(signal.SIGHUP, plugin.reload)
+    plugin = DurableSessionPlugin.of(broker)
     calm_collector()
     summary = _summary(config, plugin.site.url if plugin.site is not None else "")
     typer.echo(summary)
@@ -171,19 +187,21 @@ async def _serve(config: dict[str, Any]) -> None:
 
 def _make(config: dict[str, Any]) -> Broker:
     """Make amqtt's broker and its plugins, or raise CannotServe with the root cause."""
-    from amqtt.broker import Broker  # noqa: PLC0415 - a tenth of a second
-
     with _told_here():
         try:
-            return Broker(config)
+            broker = Broker(config)
         except Exception as exc:
             # plugins and the reading of settings raise what they like; there is no broker
             raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
+    honour_listeners(broker, config["listeners"])
+    return broker
 
 
 async def _start(config: dict[str, Any]) -> Broker:
     """Start the broker, or raise CannotServe with the root cause after undoing what began."""
     broker = _make(config)
+    reload = DurableSessionPlugin.of(broker).reload
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
     with _told_here():
         try:
             await broker.start()

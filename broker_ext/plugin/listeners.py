@@ -1,44 +1,40 @@
-"""Takes the connections that amqtt's listeners accept.
-
-amqtt reads their options; they are bound here.
-"""
+"""Binds amqtt's listeners, and takes each client from its socket to its ``Connection``: PROXY
+header, TLS handshake, the user in its certificate, ``max_connections``."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import socket
-import ssl
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from amqtt.adapters import ReaderAdapter, WriterAdapter
-from amqtt.broker import DEFAULT_PORTS, Server
-from amqtt.contexts import ListenerConfig, ListenerType
+from amqtt.broker import Server
+from amqtt.contexts import ListenerType
 from amqtt.errors import BrokerError
-from websockets.asyncio.server import Server as WebSocketServer
 
+from broker_ext.access.proxy import Proxies, read_header
+from broker_ext.access.tls import Tls, handshake_problem, user_of
 from broker_ext.broker import Broker
 from broker_ext.cluster.settings import host_and_port
-from broker_ext.connections.channel import WRITE_HIGH_BYTES, Transport
+from broker_ext.connections.channel import WRITE_HIGH_BYTES
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.guarded import connection_of
+from broker_ext.connections.transport import Transport
 from broker_ext.entrance import Entrance, bind
+from broker_ext.plugin.access import Access
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
 from broker_ext.plugin.guard import PluginGuard
-from broker_ext.plugin.transports import external_transport, websocket_transport
+from broker_ext.plugin.topic_checks import run_now
+from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
-from broker_ext.plugin.websocket import WebSocket
+from broker_ext.plugin.websocket_transport import WebSocket
+from broker_ext.wire import Reason
 
-
-async def _place(server: Server) -> Callable[[], None]:
-    """Wait for one of the ``max_connections`` places of a listener. Returns what releases it; that
-    may be called twice."""
-    await server.acquire_connection()
-    taken = [server.release_connection]
-    return lambda: taken.pop()() if taken else None
+log = logging.getLogger("amqtt_durable.seam")
 
 
 def _break_cycle(transport: Any) -> None:
@@ -57,7 +53,6 @@ class _Tls:
         self.write, self.close, self.abort = transport.write, transport.close, transport.abort
         self.pause_reading, self.resume_reading = transport.pause_reading, transport.resume_reading
         self.write_eof = partial(client.shutdown, socket.SHUT_WR)
-        self._ssl_protocol = getattr(transport, "_ssl_protocol", None)
 
     def can_write_eof(self) -> bool:
         return True
@@ -73,121 +68,192 @@ class _Arrival(asyncio.Protocol):
         self._arrived(transport)
 
 
-log = logging.getLogger("amqtt_durable.seam")
-
-
-def _certificate(
-    create: Callable[[ListenerConfig], ssl.SSLContext], listener: ListenerConfig
-) -> ssl.SSLContext:
-    """Read the certificate of a listener. create: amqtt's, which does not name the files.
-
-    Raises BrokerError, OSError.
-    """
-    try:
-        return create(listener)
-    except ssl.SSLError:
-        msg = f"{listener.certfile}, {listener.keyfile}: no certificate and its key, in PEM"
-        raise OSError(msg) from None
-
-
-def check_certificates(broker: Any) -> None:
-    """Read the certificates as the listeners will. Raises BrokerError, OSError."""
-    for listener in broker.listeners_config.values():
-        if listener.ssl:
-            _certificate(broker._create_ssl_context, listener)
-
-
-def ports(broker: Any) -> dict[str, tuple[str | None, int]]:
-    """Return name -> host and port of the listeners that open a port."""
-    return {
-        name: broker._split_bindaddr_port(listener.bind, DEFAULT_PORTS[listener.type])
-        for name, listener in broker.listeners_config.items()
-        if listener.type != ListenerType.EXTERNAL and listener.bind
-    }
-
-
-def _set_context(context: ssl.SSLContext, connection: ssl.SSLObject, *_: object) -> None:
-    connection.context = context
-
-
 class Listeners:
     """Takes the connections of one broker."""
 
-    def __init__(self, broker: Any, hub: Broker, plugins: Plugins, context: Context) -> None:
+    def __init__(
+        self, broker: Any, hub: Broker, plugins: Plugins, context: Context, access: Access
+    ) -> None:
         self._broker = broker
         self._hub = hub
         self._plugins = plugins
         self._context = context
-        broker.external_connected = self._external_connected
-        self._contexts: dict[str, ssl.SSLContext] = {}
-        self._websockets: dict[str, Callable[[tuple[str, int] | None], WebSocket]] = {}
+        self._access = access
+        self._proxies = {
+            name: Proxies(options.proxy_from)
+            for name, options in access.options.items()
+            if options.proxy_from
+        }
+        self._websockets: set[str] = set()
         self._ports: dict[str, int] = {}
         self.reference = ""
         """HOST or HOST:PORT. The broker sends MQTT 5 clients here that other nodes pass on."""
-        broker._create_ssl_context = partial(_certificate, broker._create_ssl_context)
+        self._create_context = broker._create_ssl_context
+        broker._create_ssl_context = lambda _: None  # ``access`` has read the certificates
         broker._create_server_instance = self._listen
+        broker.external_connected = self._external_connected
+
+    def release(self) -> None:
+        """Give amqtt back its way to read certificates, which the next start needs."""
+        self._broker._create_ssl_context = self._create_context
 
     async def _listen(
-        self,
-        name: str,
-        kind: ListenerType,
-        address: str | None,
-        port: int,
-        ssl_context: ssl.SSLContext | None,
-    ) -> Any:
+        self, name: str, kind: ListenerType, address: str | None, port: int, _context: None
+    ) -> Entrance:
         """Bind a listener."""
         self._ports[name] = port
-        if ssl_context is not None:
-            self._contexts[name] = ssl_context
-        entrance = Entrance(await bind(address, port), partial(self.take, name))
-        if kind is not ListenerType.WS:
-            return entrance
-        server = WebSocketServer(partial(self._ws_connected, listener_name=name))
-        server.wrap(entrance)  # type: ignore[arg-type] # it is all that it needs of a server
-        self._websockets[name] = partial(WebSocket, server, self._hub.reception.strangers)
-        return server
+        if kind == ListenerType.WS:
+            self._websockets.add(name)
+        return Entrance(await bind(address, port), partial(self.take, name))
 
-    def reload(self) -> None:
-        """Read the certificates again. They are for new connections."""
-        for name, bound in self._contexts.items():
-            try:
-                fresh = self._broker._create_ssl_context(self._broker.listeners_config[name])
-            except (BrokerError, OSError) as error:
-                log.error("listener %r keeps its certificate: %s", name, error)  # noqa: TRY400
-                continue
-            # asyncio keeps the context that it was bound with, but each handshake calls this
-            bound.sni_callback = partial(_set_context, fresh)
-            log.info("listener %r has read its certificate again", name)
-
-    def _admit(
+    async def take(
         self,
         name: str,
-        transport: Transport,
-        peer: tuple[str, int],
-        ssl_object: Any,
-        leave: Callable[[], None],
-        on_accepted: Callable[[], None] | None = None,
-        *,
-        is_passed_on: bool = False,
-    ) -> Connection:
-        """Make the connection of a client. leave: releases its place."""
+        client: socket.socket,
+        came_from: tuple[str, int] | None = None,
+        on_connection: Callable[[Connection], None] | None = None,
+    ) -> None:
+        """Take a client that connected to the listener of this name. Raises OSError.
+
+        came_from: its address, if another node passes it on. on_connection: gets its connection.
+        """
+        if name not in self._broker._servers:
+            # amqtt fills its table after it has bound the listener; the client may try again
+            raise ConnectionError("its listener is not bound yet")
+        view = self._view(name, came_from or client.getpeername()[:2])
+        if name in self._proxies:
+            await self._read_proxy_header(client, view)
+        tls = self._access.tls.get(name)
+
+        def admit(below: Any, transport: Transport) -> Connection:
+            connection = self._admit(view, transport, below)
+            if came_from is not None and self.reference:
+                connection.elsewhere = self._own_address(name).encode()
+            if on_connection is not None:
+                on_connection(connection)
+            return connection
+
+        def arrived(transport: Any) -> None:
+            stream = below = transport
+            if tls is not None:
+                if not self._accepts_certificate(view, transport.get_extra_info("ssl_object"), tls):
+                    transport.abort()
+                    return
+                stream = _Tls(transport, client)
+                below = getattr(getattr(transport, "_ssl_protocol", None), "_transport", None)
+            transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
+            if name in self._websockets:
+                transport.set_protocol(WebSocket(stream, partial(admit, below)))
+            else:
+                transport.set_protocol(admit(below, stream))
+
+        try:
+            await self._broker._loop.connect_accepted_socket(
+                partial(_Arrival, arrived),
+                client,
+                ssl=tls and tls.context,
+                ssl_handshake_timeout=tls and self._hub.settings.connect_timeout_s,
+            )
+        except OSError as error:
+            if tls is not None and view.ssl_object is None:
+                self._handshake_failed(view, handshake_problem(error))
+            raise
+
+    async def _external_connected(
+        self, reader: ReaderAdapter, writer: WriterAdapter, listener_name: str
+    ) -> None:
+        if listener_name not in self._broker._servers:
+            raise BrokerError(f"Invalid listener name '{listener_name}'")
+        if self._access.options[listener_name].require_certificate:
+            raise BrokerError(f"listener '{listener_name}' has to verify certificates itself")
+        view = self._view(listener_name, writer.get_peer_info() or ("", 0))
+        view.ssl_object = writer.get_ssl_info()
+        await external_transport(reader, writer, partial(self._admit, view))
+
+    # ----------------------------------------------------------------------- who the client is
+
+    def _view(self, name: str, peer: tuple[str, int]) -> SessionView:
         view = SessionView()
+        view.listener = name
         view.remote_address, view.remote_port = peer
-        view.ssl_object = ssl_object
-        # of TLS, the one below it
-        of_socket = getattr(getattr(transport, "_ssl_protocol", None), "_transport", transport)
+        view.allow_anonymous = self._access.options[name].admits_anonymous
+        return view
+
+    async def _read_proxy_header(self, client: socket.socket, view: SessionView) -> None:
+        """Take the client's address from the header, and its user if the proxy has terminated TLS.
+        Raises OSError."""
+        try:
+            async with asyncio.timeout(self._hub.settings.connect_timeout_s):
+                await self._apply_proxy_header(client, view)
+        except (ValueError, TimeoutError) as error:
+            reason = str(error) or "no PROXY header within connect_timeout"
+            self._handshake_failed(view, reason)
+            raise ConnectionError(reason) from None
+
+    async def _apply_proxy_header(self, client: socket.socket, view: SessionView) -> None:
+        name = view.listener
+        if str(view.remote_address) not in self._proxies[name]:
+            raise ValueError("the address is not in proxy_from")
+        header = await read_header(client)
+        if header.source is not None:
+            view.remote_address, view.remote_port = header.source
+        options = self._access.options[name]
+        if not options.require_certificate or name in self._access.tls:
+            return
+        if not header.is_verified:
+            if header.source is None:
+                raise ConnectionError("a health check of the proxy")
+            raise ValueError("the proxy reports no verified client certificate")
+        if options.user_from:
+            view.identity = _user_name(header.common_name, options.user_from)
+
+    def _accepts_certificate(self, view: SessionView, peer: Any, tls: Tls) -> bool:
+        """Take the user from a certificate that the handshake has verified with ``tls``."""
+        view.ssl_object = peer
+        current = self._access.tls[view.listener]
+        if current is not tls and current.revokes(peer):
+            self._handshake_failed(view, "the client certificate has just been revoked")
+            return False
+        if field := self._access.options[view.listener].user_from:
+            try:
+                view.identity = _user_name(user_of(peer, field), field)
+            except ValueError as error:
+                self._handshake_failed(view, str(error))
+                return False
+        return True
+
+    def _handshake_failed(self, view: SessionView, reason: str) -> None:
+        self._hub.events.add(
+            "handshake_failed", address=_peername(view), listener=view.listener, reason=reason
+        )
+
+    # -------------------------------------------------------------------------- its connection
+
+    def _admit(self, view: SessionView, transport: Transport, below: Any = None) -> Connection:
+        """Make the connection of a client. below: the event loop's transport of its socket."""
+        server: Server = self._broker._servers[view.listener]
+        has_place = server.semaphore is None or not server.semaphore.locked()
 
         def on_left() -> None:
-            leave()
-            _break_cycle(of_socket)
+            nonlocal has_place
+            if has_place:
+                has_place = False
+                server.release_connection()
+            _break_cycle(below)
 
-        guard = PluginGuard(self._plugins, self._context, view, on_left, on_accepted)
-        connection = connection_of(
-            self._hub.reception, transport, guard, peername=f"{peer[0]}:{peer[1]}"
-        )
+        guard = PluginGuard(self._plugins, self._context, view, on_left)
+        connection = connection_of(self._hub.reception, transport, guard, peername=_peername(view))
         guard.attach(connection)
-        if is_passed_on and self.reference:
-            connection.elsewhere = self._own_address(name).encode()
+        if has_place:
+            run_now(server.acquire_connection())
+        else:
+            connection.refuse_with = Reason.SERVER_BUSY
+            log.warning(
+                "client %s is refused: listener %r is at its max_connections of %d",
+                connection.peername,
+                view.listener,
+                server.max_connections,
+            )
         return connection
 
     def _own_address(self, name: str) -> str:
@@ -195,72 +261,13 @@ class Listeners:
         host, port = host_and_port(self.reference)
         return f"{host}:{port or self._ports[name]}"
 
-    async def take(
-        self, name: str, client: socket.socket, came_from: tuple[str, int] | None = None
-    ) -> None:
-        """Take a client that connected to the listener of this name. came_from: its address, if
-        another node passes it on. Raises OSError."""
-        server: Server | None = self._broker._servers.get(name)
-        if server is None:
-            # amqtt fills its table after it has bound the listener; the client may try again
-            raise ConnectionError("its listener is not bound yet")
-        tls = self._contexts.get(name)
-        connect = partial(
-            self._broker._loop.connect_accepted_socket,
-            sock=client,
-            ssl=tls,
-            ssl_handshake_timeout=tls and self._hub.settings.connect_timeout_s,
-        )
-        if name in self._websockets:
-            await connect(partial(self._websockets[name], came_from))
-            return
-        peer = came_from or client.getpeername()[:2]
-        leave = await _place(server)  # as amqtt: it reads nothing before
 
-        def arrived(transport: Any) -> None:
-            ssl_object = transport.get_extra_info("ssl_object")
-            connection = self._admit(
-                name,
-                transport if ssl_object is None else _Tls(transport, client),
-                peer,
-                ssl_object,
-                leave,
-                is_passed_on=came_from is not None,
-            )
-            transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
-            transport.set_protocol(connection)
+def _peername(view: SessionView) -> str:
+    return f"{view.remote_address}:{view.remote_port}"
 
-        try:
-            await connect(partial(_Arrival, arrived))
-        except BaseException:
-            leave()
-            raise
 
-    async def _ws_connected(self, websocket: WebSocket, listener_name: str) -> None:
-        leave = await _place(self._broker._servers[listener_name])
-        await websocket_transport(
-            websocket,
-            lambda t: self._admit(
-                listener_name,
-                t,
-                (websocket.remote_address or ("", 0))[:2],
-                websocket.transport.get_extra_info("ssl_object"),
-                leave,
-                websocket.accepted,
-                is_passed_on=websocket.came_from is not None,
-            ),
-        )
-
-    async def _external_connected(
-        self, reader: ReaderAdapter, writer: WriterAdapter, listener_name: str
-    ) -> None:
-        server: Server | None = self._broker._servers.get(listener_name)
-        if server is None:
-            raise BrokerError(f"Invalid listener name '{listener_name}'")
-        leave = await _place(server)
-        peer = writer.get_peer_info() or ("", 0)
-        await external_transport(
-            reader,
-            writer,
-            lambda t: self._admit(listener_name, t, peer, writer.get_ssl_info(), leave),
-        )
+def _user_name(name: str, field: str) -> str:
+    """Raise ValueError unless a name of a certificate could also stand in a CONNECT."""
+    if not name or "\0" in name or len(name.encode()) > 0xFFFF:
+        raise ValueError(f"the client certificate has no usable {field}")
+    return name

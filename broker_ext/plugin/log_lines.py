@@ -4,13 +4,18 @@ Rule 1. A line break or another control character in a client id or topic is esc
         cannot begin a line of its own; a traceback is indented.
 Rule 2. Each place in the code logs at most LINES_MAX lines a minute. Debug lines and those of
         amqtt's plugins have no limit.
+Rule 3. The filters are removed when the broker stops. asyncio's logger has the errors of a host
+        program too, so it is filtered only where there is none.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final
+
+from broker_ext.plugin.process import owns_process
 
 LINES_MAX: Final = 100
 """Enough to see which clients cause them, and 20 MB a day at most."""
@@ -21,7 +26,6 @@ LIMITED: Final = (
     "amqtt_durable.registry",
     "amqtt_durable.seam",
     "amqtt_durable.strangers",
-    "asyncio",
 )
 """Loggers whose lines a client can cause before it is authenticated."""
 
@@ -38,7 +42,10 @@ class LogLines(logging.Filter):
         """File and line -> minute, and lines in it."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        text = record.getMessage()
+        try:
+            text = record.getMessage()
+        except Exception:  # noqa: BLE001 - a bad format is for the handler to report, as usual
+            return True
         if self._lines_max and record.levelno > logging.DEBUG:
             place = (record.pathname, record.lineno)
             now = int(record.created // PERIOD_S)
@@ -63,13 +70,16 @@ def _escaped(text: str) -> str:
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-_limited: Final = LogLines()
-_all: Final = LogLines(lines_max=0)
-
-
-def guard_logs(plugins: Iterable[logging.Logger]) -> None:
-    """Filter our logs, amqtt's, and those of its plugins. Idempotent."""
-    for name in LIMITED:
-        logging.getLogger(name).addFilter(_limited)
-    for logger in plugins:
-        logger.addFilter(_all)
+@contextmanager
+def guarded_logs(plugins: Iterable[logging.Logger]) -> Iterator[None]:
+    """Filter our logs, amqtt's, and those of its plugins."""
+    limited = (*LIMITED, "asyncio") if owns_process() else LIMITED
+    filters = {logging.getLogger(name): LogLines() for name in limited}
+    filters |= {logger: LogLines(lines_max=0) for logger in plugins}
+    for logger, lines in filters.items():
+        logger.addFilter(lines)
+    try:
+        yield
+    finally:
+        for logger, lines in filters.items():
+            logger.removeFilter(lines)

@@ -4,39 +4,60 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from amqtt.broker import Broker as AmqttBroker
 from amqtt.broker import BrokerContext
 from amqtt.contexts import BaseContext
 from amqtt.plugins.base import BasePlugin
+from yaml import FullLoader
 
+from broker_ext.access.settings import AccessSettings
 from broker_ext.admin.control import Control
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.admin.rekey import Rekeying, rekeying_operations
-from broker_ext.admin.site import Site, server_tls
+from broker_ext.admin.site import Site, check_site
 from broker_ext.broker import Broker
+from broker_ext.events import Events
 from broker_ext.history.subscription import History
+from broker_ext.plugin.access import Access
+from broker_ext.plugin.amqtt_config import (
+    check_amqtt,
+    honour_listeners,
+    inherited_transports,
+    ports,
+    unused_certificates,
+)
 from broker_ext.plugin.amqtt_plugins import Plugins
+from broker_ext.plugin.config_file import read_config
 from broker_ext.plugin.context import Context
-from broker_ext.plugin.guard import permits_will
-from broker_ext.plugin.listeners import Listeners, check_certificates, ports
+from broker_ext.plugin.guard import permits_will, recheck
+from broker_ext.plugin.listeners import Listeners
+from broker_ext.plugin.log_lines import guarded_logs
 from broker_ext.plugin.process import (
     own_process,
+    owns_process,
     read_by,
     refuse_to_start,
+    reload_on_hangup,
+    script_config_file,
     watch_listeners,
 )
 from broker_ext.plugin.requires import SeamError, broker_of
+from broker_ext.plugin.session_db import clear_queue
 from broker_ext.settings import Settings, read_settings
 from broker_ext.sinks.sink import sender_of
 from storage import open_store
 from storage.api import Store
 from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
 from storage.clock import SystemClock
+from storage.durable import make_directory
 from storage.errors import StoreError
 from storage.queues import LEASE_MS, Producer, Worker
 from storage.sealing.keys import Keyring, read_keys
@@ -66,6 +87,13 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """A ``broker_ext.plugin.member.Member``, which is imported only in a cluster."""
         self._rekeying: Rekeying | None = None
         """Only if the store is sealed."""
+        self._access: Access | None = None
+        self._events = Events(SystemClock())
+        """Replaced by the broker's as soon as there is one."""
+        self._reloads: set[asyncio.Task[None]] = set()
+        self._reloading = asyncio.Lock()
+        self._undo = ExitStack()
+        """What a start has changed, and a stop takes back."""
         self._data = Path(self.config.data).expanduser()
         try:
             self._broker = broker_of(context)
@@ -74,13 +102,14 @@ class DurableSessionPlugin(BasePlugin[Any]):
             raise
 
     @classmethod
-    def of(cls, context: BaseContext) -> DurableSessionPlugin:
-        """Return the plugin of a broker, for another plugin with its context, from
+    def of(cls, context: BaseContext | AmqttBroker) -> DurableSessionPlugin:
+        """Return the plugin of a broker. Another plugin passes its context instead, from
         on_broker_pre_start on.
 
         Raises LookupError where the broker has none.
         """
-        manager = broker_of(context).plugins_manager
+        broker: Any = context if isinstance(context, AmqttBroker) else broker_of(context)
+        manager = broker.plugins_manager
         found: DurableSessionPlugin | None = manager.get_plugin(cls.__name__)
         if found is None:
             raise LookupError("the broker has no DurableSessionPlugin")
@@ -90,6 +119,13 @@ class DurableSessionPlugin(BasePlugin[Any]):
     def history(self) -> History:
         """The history, to read on from a position of your own; while the broker runs."""
         return self._running().history
+
+    def port(self, listener: str = "default") -> int:
+        """Return the port of a listener while the broker runs; useful after binding port 0.
+        Raises KeyError for an unknown listener."""
+        self._running()
+        port: int = self._broker._servers[listener].instance.sockets[0].getsockname()[1]
+        return port
 
     def producer(self, queue: str) -> Producer:
         """Add messages to a queue of your own, while the broker runs. Raises ValueError for a queue
@@ -124,17 +160,51 @@ class DurableSessionPlugin(BasePlugin[Any]):
         return name
 
     def check(self) -> None:
-        """Read every file that the configuration names, without a start. Raises BrokerError,
-        OSError, StoreError, ValueError."""
+        """Check the configuration and read every file that it names, without a start. What a start
+        only warns of is an error here. Raises OSError, StoreError, ValueError."""
+        _, access = self._load()
+        for mistake in self._mistakes(access):
+            raise ValueError(mistake)
         self._keys()
-        check_certificates(self._broker)
+        _check_data(self._data)
+        self._check_sinks()
+        if self.config.admin is not None:
+            check_site(self.config.admin)
+
+    def _load(self) -> tuple[Plugins, Access]:
+        """Check amqtt's configuration, and read the files of access control."""
+        check_amqtt(self._broker)
+        plugins = Plugins(self._broker)
+        return plugins, Access(self._broker, self.config.access or AccessSettings(), plugins)
+
+    def _mistakes(self, access: Access) -> list[str]:
+        return [*unused_certificates(self._broker), *access.mistakes()]
+
+    def _check_sinks(self) -> None:
         for sink in self.config.sinks:
             try:
                 sender_of(sink, SystemClock(), "").read_files()
             except ValueError as error:
                 raise sink.bad(str(error)) from None
-        if self.config.admin is not None:
-            server_tls(self.config.admin)
+
+    def _prepare(self) -> Access:
+        """Do all that needs no store. Raises OSError, SeamError, ValueError."""
+        broker = self._broker
+        reload_on_hangup(broker, self.reload)
+        if (file := script_config_file()) is not None:
+            honour_listeners(broker, read_config(file, FullLoader).get("listeners") or {})
+        elif not owns_process():
+            for doubt in inherited_transports(broker):
+                log.warning("%s", doubt)
+        self._plugins, access = self._load()
+        self._undo.callback(access.close)
+        for mistake in self._mistakes(access):
+            log.warning("%s", mistake)
+        if self.config.cluster is not None:
+            self._check_sinks()  # a standby must not learn of a bad file at the failover
+        others = (one for one in self._plugins.all if isinstance(one, BasePlugin))
+        self._undo.enter_context(guarded_logs(one.context.logger for one in others))
+        return access
 
     async def on_broker_pre_start(self) -> None:
         """Open the store and take over the connections."""
@@ -142,6 +212,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         hub: Broker | None = None
         clock = SystemClock()
         try:
+            access = self._access = self._prepare()
             store: Store
             keyring = self._keys()
             disk = store = open_store(
@@ -158,21 +229,26 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 self._member = Member(config.cluster, self._stop, must_sync=must_sync)
                 store = await self._member.join(disk, clock, ports(self._broker))
             starting = Broker(store, self._settings(), clock, self._member)
+            self._events = starting.events
             if keyring is not None:
                 self._rekeying = Rekeying(disk, self._some_keys)
             if self._member is not None:
                 self._member.watch(starting.events)
-                self._data.mkdir(mode=0o700, parents=True, exist_ok=True)
+                make_directory(self._data)
                 self._answer_operators(starting)  # a standby does, too
             await starting.start()
             hub = starting
-            self._take_over(hub)
+            if hub.opened.minted == "created":
+                log.info("created a new, empty store in %s", self._data.absolute())
+            if self._member is not None:
+                await self._reload_access(access)  # the files may have changed during standby
+            self._take_over(hub, access)
             await hub.load()
             if self._member is not None:
                 await self._member.own(self._listeners)
         except Exception as error:
             # amqtt would ignore the error, and serve without durable sessions
-            if not isinstance(error, (StoreError, OSError)):
+            if not isinstance(error, (StoreError, OSError, ValueError)):
                 log.exception("the plugin cannot start")
             if hub is not None:
                 await hub.stop()
@@ -187,15 +263,19 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self._answer_operators(hub)
         watch_listeners(self._broker, self.on_broker_pre_shutdown)
 
-    def _take_over(self, hub: Broker) -> None:
+    def _take_over(self, hub: Broker, access: Access) -> None:
         """Put our parts in place of amqtt's connections and contexts. Raises SeamError."""
-        plugins = self._plugins = Plugins(self._broker)
+        plugins = self._plugins
         hub.losses.on_reset = plugins.tell_reset
         hub.router.guarded = plugins.filter_topics
         if plugins.filter_topics:
             hub.wills.permits = partial(permits_will, plugins)
         context = Context(self._broker, hub, plugins)
-        self._listeners = Listeners(self._broker, hub, plugins, context)
+        context.on_queue_taken = lambda client_id: plugins.spawn(
+            clear_queue(plugins.all, hub.committer, client_id)
+        )
+        self._listeners = Listeners(self._broker, hub, plugins, context, access)
+        self._undo.callback(self._listeners.release)
 
     def _answer_operators(self, hub: Broker) -> None:
         """Open the control socket and, if the options ask for it, the site."""
@@ -204,22 +284,38 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._control = Control(calls, health, self._data)
         self._control.start()
         if self.config.admin is not None:
-            self.site = Site(calls, health, self.config.admin, self._data)
+            reserved = [port for _, port in ports(self._broker).values()]
+            self.site = Site(calls, health, self.config.admin, self._data, reserved=reserved)
             self.site.start()
 
     async def on_broker_post_start(self) -> None:
         """Go on when the listeners are bound."""
-        own_process(self._broker, self.reload)
+        own_process(self._broker)
         self._is_listening = True
 
     def reload(self) -> None:
-        """Begin to read password files, certificates and keys again, as SIGHUP does. No client is
-        disconnected, a file that cannot be used changes nothing, and the log has the outcome."""
-        self._plugins.spawn(self._reload())
+        """Begin to read users, ACLs, certificates, CRLs and keys again, as SIGHUP does.
 
-    async def _reload(self) -> None:
-        self._listeners.reload()
-        await self._plugins.reload()
+        Only deleted users and revoked certificates are disconnected. A file that cannot be used
+        changes nothing. The events ``reloaded`` and ``reload_failed`` have the outcome.
+        """
+        if self._access is not None:
+            task = asyncio.ensure_future(self._reload(self._access))
+            self._reloads.add(task)
+            task.add_done_callback(self._reloads.discard)
+
+    async def _reload_access(self, access: Access) -> None:
+        async with self._reloading:  # else an older reading could finish last
+            failures = await access.reload()
+        if self.hub is not None:
+            recheck(self.hub.reception, access.keeps)
+        for failure in failures:
+            self._events.add("reload_failed", reason=failure)
+        if not failures:
+            self._events.add("reloaded")
+
+    async def _reload(self, access: Access) -> None:
+        await self._reload_access(access)
         if self.site is not None:
             self.site.reload()
         if self.hub is not None:
@@ -244,6 +340,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         control, self._control = self._control, None
         site, self.site = self.site, None
         self._is_listening = False
+        self._access = None
+        await asyncio.gather(*self._reloads, return_exceptions=True)
         for one in (site, control):
             if one is not None:
                 await one.stop()
@@ -253,6 +351,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             await hub.stop()
         if self._member is not None:
             await self._member.close()
+        self._undo.close()
 
     async def close(self) -> None:
         """Amqtt calls this at the very end."""
@@ -277,6 +376,15 @@ class DurableSessionPlugin(BasePlugin[Any]):
             session_expiry_interval_s=amqtt.session_expiry_interval,
             timeout_disconnect_delay_s=float(amqtt.timeout_disconnect_delay or 0),
         )
+
+
+def _check_data(data: Path) -> None:
+    """Raise ValueError unless the data directory can be used or created."""
+    existing = next(path for path in (data, *data.absolute().parents) if path.exists())
+    if not existing.is_dir():
+        raise ValueError(f"data is {data}, but {existing} is not a directory")
+    if not os.access(existing, os.W_OK | os.X_OK):
+        raise ValueError(f"data is {data}, but this user cannot write to {existing}")
 
 
 read_by("broker_ext.DurableSessionPlugin", Settings, read_settings)

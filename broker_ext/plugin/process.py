@@ -6,6 +6,7 @@ Its script `amqtt -c` ignores errors of ``Broker.start``, and knows no signal bu
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import gc
@@ -13,6 +14,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -26,6 +28,8 @@ log = logging.getLogger("amqtt_durable.seam")
 COLLECTOR_THRESHOLDS: Final = (100_000, 1, 100)
 """The collector looks when there are 100,000 more objects than before, which takes 10 to 30 ms.
 Steady traffic frees as many as it makes, and a few hundred clients that return make fewer."""
+
+_claimed: Final = threading.Event()
 
 
 def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None:
@@ -91,9 +95,37 @@ def calm_collector() -> None:
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
 
 
-def own_process(broker: Any, reload: Callable[[], None]) -> None:
-    """In a process of `amqtt -c`: let SIGTERM and SIGINT stop the broker, and SIGHUP reload, and
-    calm the garbage collector. In another program nothing is changed.
+def claim_process() -> None:
+    """Declare that this process is nothing but a broker, as `serve` does."""
+    _claimed.set()
+
+
+def owns_process() -> bool:
+    """Whether this is `serve` or `amqtt -c`. Any other process belongs to a host program: its
+    signals, logs and garbage collector are left alone, and it is never restarted."""
+    return _claimed.is_set() or _run_by_script()
+
+
+def script_config_file() -> Path | None:
+    """Return the file of `amqtt -c FILE`; None in other programs, and for a pipe."""
+    if not _run_by_script():
+        return None
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("-c", type=Path)
+    parser.add_argument("-d", action="store_true")
+    file: Path | None = parser.parse_known_args()[0].c
+    return file if file is not None and file.is_file() else None
+
+
+def reload_on_hangup(broker: Any, reload: Callable[[], None]) -> None:
+    """In a process of `amqtt -c`: let SIGHUP reload."""
+    if _run_by_script():
+        _handle(broker, signal.SIGHUP, reload)
+
+
+def own_process(broker: Any) -> None:
+    """In a process of `amqtt -c`: let SIGTERM and SIGINT stop the broker, and calm the garbage
+    collector.
 
     Python raises KeyboardInterrupt between any two instructions. Here it is raised between two
     callbacks of the event loop.
@@ -105,14 +137,17 @@ def own_process(broker: Any, reload: Callable[[], None]) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    for number, usual, call in (
-        (signal.SIGTERM, signal.SIG_DFL, interrupt),
-        (signal.SIGINT, signal.default_int_handler, interrupt),
-        (signal.SIGHUP, signal.SIG_DFL, reload),
-    ):
-        if signal.getsignal(number) is usual:
-            with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
-                broker._loop.add_signal_handler(number, call)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        _handle(broker, number, interrupt)
+
+
+def _handle(broker: Any, number: int, call: Callable[[], None]) -> None:
+    """Handle a signal, unless another plugin does. `nohup` has SIGHUP ignored, which must not turn
+    a reload into nothing."""
+    unhandled = signal.SIG_IGN if number == signal.SIGHUP else signal.default_int_handler
+    if signal.getsignal(number) in (signal.SIG_DFL, unhandled):
+        with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
+            broker._loop.add_signal_handler(number, call)
 
 
 def start_anew() -> NoReturn:

@@ -1,4 +1,26 @@
-"""The amqtt that we know: what we rely on and it does not document for plugins."""
+"""Everything that the plugin changes or relies on in amqtt, asyncio and websockets, beyond what
+they document. ``RELIES_ON`` is compared with the installed amqtt at start.
+
+Replaced on the objects of the one broker that has the plugin: see ``PATCHES``. Also:
+
+    ListenerConfig   values that a listener states are restored after inheritance (amqtt_config)
+    PluginManager    BrokerSysPlugin's handlers leave ``_event_plugin_callbacks`` (sys_topics)
+    FileAuthPlugin   is not asked; a ``PasswordFile`` answers for it (passwords)
+    SessionDBPlugin  a queue that was taken over is deleted from its database (session_db)
+    asyncio          ``_read_ready_cb`` of a closed client transport is cleared, found below TLS by
+                     ``_ssl_protocol._transport``; skipped where they do not exist (listeners)
+    websockets       nothing; only its public sans-I/O protocol is used
+
+In the whole process:
+
+    at import        ``amqtt.plugins.manager.from_dict`` reads our options with our own parser and
+                     passes all others on (process); a filter on FileAuthPlugin's logger cuts
+                     malformed lines, which may hold passwords (passwords)
+    until shutdown   filters on the loggers of amqtt's broker and of its plugins (log_lines)
+
+Only under `serve` and `amqtt -c` (``process.owns_process``): signal handlers, the thresholds of the
+garbage collector, a filter on asyncio's logger, ending and restarting the process.
+"""
 
 from __future__ import annotations
 
@@ -8,31 +30,64 @@ import amqtt
 from amqtt.broker import Server
 from amqtt.session import Session as AmqttSession
 
+PATCHES: Final[dict[str, tuple[str, ...]]] = {
+    "Broker": (
+        "external_connected",
+        "internal_message_broadcast",
+        "retain_message",
+        "add_subscription",
+        "create_offline_session",
+        "_cleanup_session",
+        "_session_monitor",
+        "_retained_messages",
+        "_start_listeners",
+        "_create_server_instance",
+        "_create_ssl_context",
+    ),
+    "BrokerSysPlugin": ("_stats", "broadcast_dollar_sys_topics"),
+}
+"""Object of amqtt -> the attributes that we replace."""
+
 RELIES_ON: Final[dict[str, tuple[str, ...]]] = {
     "BrokerContext": ("_broker_instance",),
     "Broker": (
-        "external_connected",
-        *("internal_message_broadcast", "retain_message", "add_subscription"),
-        *("create_offline_session", "_cleanup_session"),
-        *("_start_listeners", "_create_server_instance", "_create_ssl_context"),
-        *("_split_bindaddr_port", "_topic_filtering"),
-        *("sessions", "subscriptions", "retained_messages"),
-        *("_sessions", "_subscriptions", "_retained_messages"),
-        *("_servers", "_loop", "config", "listeners_config"),
+        *PATCHES["Broker"],
+        "_split_bindaddr_port",
+        "sessions",
+        "subscriptions",
+        "retained_messages",
+        "_sessions",
+        "_subscriptions",
+        "_servers",
+        "_loop",
+        "config",
+        "listeners_config",
     ),
     "Server": (
-        *("acquire_connection", "release_connection"),
-        *("instance", "semaphore", "listener_name"),
+        "acquire_connection",
+        "release_connection",
+        "instance",
+        "semaphore",
+        "max_connections",
     ),
     "Session": ("_init_states", "_on_enter_connected", "_on_enter_disconnected"),
     "PluginManager": (
-        *("fire_event", "get_plugin", "plugins"),
-        *("_auth_plugins", "_topic_plugins", "_event_plugin_callbacks"),
+        "fire_event",
+        "get_plugin",
+        "plugins",
+        "is_topic_filtering_enabled",
+        "_auth_plugins",
+        "_topic_plugins",
+        "_event_plugin_callbacks",
     ),
     "FileAuthPlugin": (
-        *("_users", "pwd_hasher", "is_hash_supported"),
-        *("_read_password_file", "_get_config_option"),
+        "pwd_hasher",
+        "is_hash_supported",
+        "_read_password_file",
+        "_get_config_option",
     ),
+    "BrokerSysPlugin": PATCHES["BrokerSysPlugin"],
+    "SessionDBPlugin": ("_engine",),
 }
 """Object of amqtt -> the attributes that we use, as read in 0.12.1."""
 

@@ -44,6 +44,7 @@ from tests.broker.mqtt import Client
 from tests.clock import ManualClock
 from tests.seam.amqtt_broker import Running, running
 from tests.seam.conftest import Certificate
+from tests.seam.test_passwords import until
 
 TCP = {"type": "tcp", "bind": "127.0.0.1:0"}
 
@@ -407,85 +408,35 @@ class _UnixClient(Client):
         super().__init__(broker, reader, writer)
 
 
-async def test_a_connection_beyond_max_connections_waits_for_its_turn(tmp_path: Path) -> None:
-    listeners = {"default": {**TCP, "max_connections": 2}}
-    async with running(tmp_path, listeners=listeners) as broker:
-        clock = broker.hub.clock = ManualClock()
+async def test_a_client_beyond_max_connections_is_refused_and_takes_no_place(tmp_path, caplog):
+    async with running(tmp_path, listeners={"default": {**TCP, "max_connections": 2}}) as broker:
         first = await broker.connect(b"one")
         second = await broker.connect(b"two")
-        third, fourth = await broker.dial(), await broker.dial()
-        answers = [asyncio.ensure_future(c.connect(i)) for c, i in ((third, b"3"), (fourth, b"4"))]
+        for version, reason in ((4, 3), (5, 0x89)):
+            late = await broker.dial()
+            assert (await late.connect(b"two", version=version)).reason == reason
+            await late.closed()
+        assert "listener 'default' is at its max_connections of 2" in caplog.text
         await second.quiet()
-        clock.advance(ms=3_600_000)  # far beyond connect_timeout: it was not heard, nor listened to
-        broker.hub._look_for_silence()
-        await second.quiet()
-        assert not any(a.done() for a in answers)
         await first.disconnect()
-        assert (await asyncio.wait_for(answers[0], 30)).reason == 0
-        await second.quiet()
-        assert not answers[1].done()
-        third._writer.transport.abort()
-        assert (await asyncio.wait_for(answers[1], 30)).reason == 0
+        await until(lambda: len(broker.hub.reception.connections) == 1)
+        await broker.connect(b"three")
         assert broker.broker._servers["default"].conn_count == 2
 
 
-async def test_one_that_waited_long_for_its_place_has_the_whole_time_for_its_connect(
-    tmp_path: Path,
-) -> None:
-    listeners = {"default": {**TCP, "max_connections": 1}}
-    async with running(tmp_path, listeners=listeners) as broker:
-        clock = broker.hub.clock = ManualClock()
-        first = await broker.connect(b"one")
-        waiting = await broker.dial()
-        await first.quiet()
-        clock.advance(ms=3_600_000)
-        broker.hub._look_for_silence()
-        await first.disconnect()
-        async with asyncio.timeout(30):
-            while all(c.session for c in broker.hub.reception.connections):  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-        broker.hub._look_for_silence()
-        assert (await waiting.connect(b"two")).reason == 0
-
-
-async def test_one_that_waits_and_leaves_takes_no_place(tmp_path: Path) -> None:
-    listeners = {"default": {**TCP, "max_connections": 1}}
-    async with running(tmp_path, listeners=listeners) as broker:
-        first = await broker.connect(b"one")
-        waiting = await broker.dial()
-        await waiting.close()
-        last = await broker.dial()
-        answer = asyncio.ensure_future(last.connect(b"two"))
-        await first.quiet()
-        assert not answer.done()
-        await first.disconnect()
-        assert (await asyncio.wait_for(answer, 30)).reason == 0
-        await last.disconnect()
-        await broker.connect(b"three")
-        assert broker.broker._servers["default"].conn_count == 1
-
-
-async def test_websockets_wait_for_their_turn_too(tmp_path: Path) -> None:
+async def test_a_websocket_beyond_max_connections_is_refused_too(tmp_path):
     listeners = {"default": TCP, "web": {"type": "ws", "bind": "127.0.0.1:0", "max_connections": 1}}
     async with running(tmp_path, listeners=listeners) as broker:
+        first = await web_client(broker)
         url = f"ws://127.0.0.1:{broker.port('web')}"
-        subprotocols = [websockets.Subprotocol("mqtt")]
-        first = await websockets.connect(url, subprotocols=subprotocols)
-        client = WebSocketClient(first)
-        await client.send(encode(Connect(4, b"one")), cut=100)
-        assert await client.next() == Connack(False)
-        second = await websockets.connect(url, subprotocols=subprotocols)
-        waiting = WebSocketClient(second)
-        await waiting.send(encode(Connect(4, b"two")), cut=100)
-        answer = asyncio.ensure_future(waiting.next())
-        await (await broker.connect(b"other")).quiet()
-        assert not answer.done()
+        async with websockets.connect(url, subprotocols=["mqtt"]) as second:
+            await second.send(encode(Connect(4, b"two")))
+            assert await second.recv() == encode(Connack(False, 3))
+        await broker.connect(b"on another listener")
         await first.close()
-        assert await asyncio.wait_for(answer, 30) == Connack(False)
-        await second.close()
 
 
-async def test_a_stop_does_not_wait_for_those_that_wait(tmp_path: Path) -> None:
+async def test_a_stop_does_not_wait_for_clients_beyond_max_connections(tmp_path: Path) -> None:
     listeners = {
         "default": {**TCP, "max_connections": 1},
         "web": {"type": "ws", "bind": "127.0.0.1:0", "max_connections": 1},
@@ -513,14 +464,8 @@ async def test_a_burst_of_connections_does_not_pass_the_limit(tmp_path: Path) ->
         clients = await asyncio.gather(*(broker.dial() for _ in range(10)))
         for number, client in enumerate(clients):
             client.send(client.connect_packet(b"%d" % number))
-        served = 0
-        for client in clients:
-            answer = await asyncio.wait_for(client.next(Connack), 30)
-            assert answer.reason == 0
-            assert len(broker.hub.registry.owners) <= 3
-            await client.disconnect()
-            served += 1
-        assert served == 10
+        answers = [(await client.next(Connack)).reason for client in clients]
+        assert sorted(answers) == [0] * 3 + [3] * 7
 
 
 async def test_keep_alive_is_one_and_a_half_times_what_the_client_said(tmp_path: Path) -> None:
@@ -653,19 +598,3 @@ async def test_a_websocket_that_publishes_while_the_broker_stops_reads_every_ack
                 answers.append(await websocket.recv())
         await stopping
         assert len(b"".join(answers)) == 4 * hub.committer.head
-
-
-async def test_what_a_websocket_sends_while_nothing_is_read_is_handled_later(
-    tmp_path: Path,
-) -> None:
-    async with running(tmp_path, listeners=WEB) as broker:
-        websocket = await web_client(broker)
-        (connection,) = broker.hub.reception.connections
-        connection.pause()  # while it waits for the next message
-        await websocket.send(encode(Publish(2, b"a", 1, b"x")))
-        await (await websocket.ping())
-        for _ in range(10):
-            await asyncio.sleep(0)
-        assert connection.published == 0
-        connection.resume()
-        assert await websocket.recv() == encode(Puback(1))

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.plugin.passwords import AT_ONCE_MAX
+from broker_ext.access.passwords import AT_ONCE_MAX
 from broker_ext.wire import Connack
 from tests.broker.mqtt import Client
 from tests.seam.amqtt_broker import PATIENCE_S, Running, running

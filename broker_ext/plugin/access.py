@@ -1,0 +1,142 @@
+"""The password files, ACLs and certificates of one broker, and their reload.
+
+They are loaded before the store is opened: a bad file stops the start, and a standby of a cluster
+can reload them as the owner does.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from amqtt.plugins.authentication import AnonymousAuthPlugin
+
+from broker_ext.access.acl import AclFile, Permissions
+from broker_ext.access.hashes import Hashes
+from broker_ext.access.passwords import PasswordFile
+from broker_ext.access.settings import AccessSettings
+from broker_ext.access.tls import Tls
+from broker_ext.plugin.amqtt_plugins import Plugins
+from broker_ext.plugin.certificates import check_options, load_tls
+from broker_ext.plugin.file_plugins import AclFilePlugin, PasswordFilePlugin, permissions_of
+from broker_ext.plugin.passwords import Users, file_of
+from broker_ext.plugin.views import SessionView
+
+log = logging.getLogger("amqtt_durable.access")
+
+
+class Access:
+    """Reads all files, and registers them with ``plugins``. Raises SeamError, ValueError.
+
+    options: by the name of each listener. tls: of the listeners that have TLS.
+    """
+
+    def __init__(self, broker: Any, settings: AccessSettings, plugins: Plugins) -> None:
+        self._listeners = broker.listeners_config
+        self._create_context = broker._create_ssl_context
+        self.options = {name: settings.of(name) for name in self._listeners}
+        self._check_listeners(settings)
+        self.tls = {name: self._tls(name) for name, one in self._listeners.items() if one.ssl}
+        self._plugins_verify = any(
+            type(plugin) is not AnonymousAuthPlugin for plugin in plugins.authenticators
+        ) or any(hasattr(plugin, "authentication_method") for plugin in plugins.all)
+        self._plugins_admit = self._plugins_verify or bool(plugins.authenticators)
+        self._users = list(self._load_users(plugins))
+        plugins.password_files.extend(self._users)
+        self._acls = list(self._load_acls(plugins))
+        if not self._plugins_verify and not any(o.verifies_users for o in self.options.values()):
+            for acl in self._acls:
+                acl.trust_names()
+
+    def _check_listeners(self, settings: AccessSettings) -> None:
+        for name, options in settings.listeners.items():
+            if name not in self._listeners:
+                known = ", ".join(self._listeners)
+                raise ValueError(f"access.listeners has {name!r}, but the listeners are {known}")
+            try:
+                check_options(self._listeners[name], options)
+            except ValueError as error:
+                raise ValueError(f"access.listeners.{name}: {error}") from None
+
+    def _tls(self, name: str) -> Tls:
+        return load_tls(self._create_context, self._listeners[name], self.options[name])
+
+    def _load_users(self, plugins: Plugins) -> Iterator[Users]:
+        for index, plugin in enumerate(plugins.authenticators):
+            if isinstance(plugin, PasswordFilePlugin):
+                yield Users(plugin.file, self._listeners)
+            elif (file := file_of(plugin)) is not None:
+                users = plugins.authenticators[index] = Users(file, self._listeners)
+                yield users
+        for path, listeners in self._files("password_file").items():
+            users = Users(PasswordFile(path, Hashes()), listeners)
+            plugins.authenticators.append(users)
+            yield users
+
+    def _load_acls(self, plugins: Plugins) -> Iterator[AclFile]:
+        yield from (plugin.file for plugin in plugins.all if isinstance(plugin, AclFilePlugin))
+        for path, listeners in self._files("acl_file").items():
+            file = AclFile(path)
+            plugins.add_acl(partial(_permissions, file, listeners))
+            yield file
+
+    def _files(self, option: str) -> dict[Path, set[str]]:
+        """Return each file that an option names, and the listeners that use it."""
+        files: dict[Path, set[str]] = {}
+        for name, options in self.options.items():
+            if path := getattr(options, option):
+                files.setdefault(Path(path), set()).add(name)
+        return files
+
+    def mistakes(self) -> Iterator[str]:
+        """Describe what does not stop the start, but locks clients out."""
+        for users in self._users:
+            yield from users.file.problems[:1]
+        for name, options in self.options.items():
+            needs_user = options.allow_anonymous is False
+            plugins_admit = self._plugins_verify if needs_user else self._plugins_admit
+            if self._listeners[name].bind and not (options.admits_clients or plugins_admit):
+                yield (
+                    f"nobody can log in on listener {name!r}: it needs a password_file, user_from, "
+                    "allow_anonymous or an authentication plugin"
+                )
+
+    async def reload(self) -> list[str]:
+        """Read all files again. Returns what is wrong with those that stay as they were."""
+        failures = []
+        for name in self.tls:
+            try:
+                self.tls[name] = self._tls(name)
+            except ValueError as error:
+                failures.append(f"listener {name!r} keeps its certificate: {error}")
+            else:
+                log.info("listener %r has read its certificate again", name)
+        files: list[PasswordFile | AclFile] = [users.file for users in self._users]
+        for file in files + self._acls:
+            try:
+                await file.reload()
+            except ValueError as error:
+                failures.append(str(error))
+        return failures
+
+    def keeps(self, view: SessionView) -> bool:
+        """Whether a client may stay: its user was not deleted, nor its certificate revoked."""
+        tls = self.tls.get(view.listener)
+        if tls is not None and view.ssl_object is not None and tls.revokes(view.ssl_object):
+            return False
+        return not any(users.has_deleted(view) for users in self._users)
+
+    def close(self) -> None:
+        """Let the threads of the password files end."""
+        for users in self._users:
+            users.file.close()
+
+
+def _permissions(
+    file: AclFile, listeners: Collection[str], view: SessionView
+) -> Permissions | None:
+    """A stored will does not name its listener, so every file has to permit it."""
+    return permissions_of(file, view) if not view.listener or view.listener in listeners else None

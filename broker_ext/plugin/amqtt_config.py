@@ -1,0 +1,105 @@
+"""amqtt's own part of the configuration: finds what amqtt would ignore, override or fail on."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator, Mapping
+from itertools import combinations
+from typing import Any, Final
+
+from amqtt.broker import DEFAULT_PORTS
+from amqtt.contexts import ListenerType
+
+from broker_ext.validation import check_number
+
+_EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
+
+
+def ports(broker: Any) -> dict[str, tuple[str | None, int]]:
+    """Return name -> host and port of the listeners that open a port."""
+    return {
+        name: broker._split_bindaddr_port(listener.bind, DEFAULT_PORTS[listener.type])
+        for name, listener in broker.listeners_config.items()
+        if listener.type != ListenerType.EXTERNAL and listener.bind
+    }
+
+
+def honour_listeners(broker: Any, stated: Mapping[str, Mapping[str, Any]]) -> None:
+    """Give each listener the values that its section states.
+
+    amqtt takes ``type: tcp``, ``ssl: false`` and every other value that equals a default for unset,
+    and overwrites it with that of the listener ``default``.
+    """
+    for name, section in stated.items():
+        listener = broker.listeners_config[name]
+        for option, value in section.items():
+            default = getattr(type(listener), option)
+            if value == default:
+                setattr(listener, option, default)
+        if section.get("ssl") is False:  # plain text on purpose
+            listener.certfile = listener.keyfile = None
+
+
+def inherited_transports(broker: Any) -> Iterator[str]:
+    """Describe what amqtt may have overwritten, where the sections as written are unknown."""
+    default = broker.listeners_config["default"]
+    for name, listener in broker.listeners_config.items():
+        if listener is default or not listener.bind:
+            continue
+        if listener.type == default.type != ListenerType.TCP:
+            yield f"listener {name!r} has type {default.type} like 'default', even if it says tcp"
+        if default.ssl:
+            yield f"listener {name!r} has TLS like 'default', even if it says ssl: false"
+
+
+def unused_certificates(broker: Any) -> Iterator[str]:
+    """Describe the listeners that name a certificate and serve plain text."""
+    listeners = broker.listeners_config
+    for name in ports(broker):
+        certfile = listeners[name].certfile
+        # listeners that inherit a path share the object
+        if certfile and not any(one.ssl and one.certfile is certfile for one in listeners.values()):
+            yield f"listener {name!r} has a certfile but serves plain text: add ssl: true"
+
+
+def check_amqtt(broker: Any) -> None:
+    """Raise ValueError for a configuration that cannot work as it is written."""
+    config = broker.config
+    if config.plugins is not None:
+        for section in _restricting_sections(config.auth or {}, config.topic_check or {}):
+            raise ValueError(ignored_section(section))
+    check_number("session_expiry_interval", config.session_expiry_interval, 0, None)
+    check_number("timeout_disconnect_delay", config.timeout_disconnect_delay, 0, None)
+    for (one, (host, port)), (other, there) in combinations(ports(broker).items(), 2):
+        if port and port == there[1] and _overlap(host, there[0]):
+            raise ValueError(f"listeners {one!r} and {other!r} both bind port {port}")
+
+
+def ignored_section(name: str) -> str:
+    """Explain why a section of amqtt's older style is refused."""
+    return (
+        f"the configuration uses amqtt's old '{name}' section, which amqtt ignores once a plugin "
+        "is named; write it as entries of 'plugins'"
+    )
+
+
+def _restricting_sections(auth: Mapping[str, Any], topics: Mapping[str, Any]) -> Iterator[str]:
+    """Name the old-style sections whose loss would widen access."""
+    admits_all = {"allow-anonymous": True, "allow_anonymous": True, "plugins": ["auth_anonymous"]}
+    if any(admits_all.get(option) != value for option, value in auth.items()):
+        yield "auth"
+    if topics and topics.get("enabled") is not False:
+        yield "topic-check"
+
+
+def _overlap(host: str | None, other: str | None) -> bool:
+    """Whether two hosts cannot bind the same port. Raises OSError for an unknown name."""
+    first, second = (
+        socket.getaddrinfo(one or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        for one in (host, other)
+    )
+    return any(
+        family == its_family and (address == its or {address, its} & _EVERY_ADDRESS)
+        for family, _, _, _, (address, *_) in first
+        for its_family, _, _, _, (its, *_) in second
+    )

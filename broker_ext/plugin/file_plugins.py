@@ -1,0 +1,78 @@
+"""Password and ACL files as plugins of amqtt, for configurations that name them under ``plugins``.
+
+They apply to all listeners. Beside DurableSessionPlugin they are reloaded like the files of its
+``access`` options.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from amqtt.contexts import Action, BaseContext
+from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
+from amqtt.session import Session as AmqttSession
+
+from broker_ext.access.acl import AclFile, Permissions
+from broker_ext.access.hashes import Hashes
+from broker_ext.access.passwords import PasswordFile
+from broker_ext.plugin.passwords import verify_session
+from broker_ext.plugin.views import SessionView
+
+
+class PasswordFilePlugin(BaseAuthPlugin):
+    """Admits the users of a password file, and nobody else."""
+
+    @dataclass
+    class Config:
+        """Its options."""
+
+        password_file: str
+
+    def __init__(self, context: BaseContext) -> None:
+        super().__init__(context)
+        self.file = PasswordFile(Path(self._get_config_option("password_file")), Hashes())
+
+    async def authenticate(self, *, session: AmqttSession) -> bool:
+        return await verify_session(self.file, session)
+
+    async def close(self) -> None:
+        self.file.close()
+
+
+class AclFilePlugin(BaseTopicPlugin):
+    """Applies an ACL file."""
+
+    @dataclass
+    class Config:
+        """Its options."""
+
+        acl_file: str
+
+    def __init__(self, context: BaseContext) -> None:
+        super().__init__(context)
+        self.file = AclFile(Path(self._get_config_option("acl_file")))
+
+    def acl_for(self, view: SessionView) -> Permissions:
+        """Return the permissions of a client. Our broker asks this, not ``topic_filtering``."""
+        return permissions_of(self.file, view)
+
+    async def topic_filtering(
+        self,
+        *,
+        session: AmqttSession | None = None,
+        topic: str | None = None,
+        action: Action | None = None,
+    ) -> bool:
+        if session is None or topic is None:
+            return False
+        may = self.file.acl.of((session.username or "").encode(), str(session.client_id).encode())
+        if action is Action.PUBLISH:
+            return may.may_publish(topic.encode())
+        return action is Action.SUBSCRIBE or may.may_receive(topic.encode())
+
+
+def permissions_of(file: AclFile, view: SessionView) -> Permissions:
+    """Return what a file permits a client."""
+    user = (view.username or "").encode() if file.trusts_names else view.user
+    return file.acl.of(user, str(view.client_id).encode())
