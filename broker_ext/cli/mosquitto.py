@@ -1,0 +1,55 @@
+"""`import-mosquitto`: its arguments. ``mosquitto_import`` carries it out."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from broker_ext.cli.options import Store, at_store
+
+app = typer.Typer()
+
+
+@app.command()
+@at_store
+def import_mosquitto(  # noqa: PLR0917 - each is an option
+    store: Store,
+    conf: Annotated[Path, typer.Argument(metavar="CONF", help="Mosquitto's configuration file.")],
+    output: Annotated[Path, typer.Option(help="The YAML file to write.")] = Path("broker.yaml"),
+    kind: Annotated[
+        Literal["sqlite", "lmdb"], typer.Option("--store", help="Kind of the new store.")
+    ] = "sqlite",
+    db: Annotated[
+        Path | None, typer.Option(help="The mosquitto.db, if it is not where CONF says.")
+    ] = None,
+    defaults: Annotated[
+        Literal["1.6", "2"], typer.Option(help="The Mosquitto version whose defaults apply.")
+    ] = "2",
+    drop: Annotated[
+        list[str] | None,
+        typer.Option(metavar="DIRECTIVE", help="Go on without it, although that widens access."),
+    ] = None,
+    config_only: Annotated[
+        bool, typer.Option("--config-only", help="Write the YAML, and import no database.")
+    ] = False,
+    allow_stale: Annotated[
+        bool, typer.Option("--allow-stale", help="Import although Mosquitto runs or has crashed.")
+    ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check everything, print the YAML, write nothing.")
+    ] = False,
+) -> None:
+    """Import the configuration and sessions of a stopped Mosquitto.
+
+    Sessions keep their subscriptions and their queued and in-flight messages. Mosquitto's files and
+    an existing store are never changed.
+    """
+    from broker_ext.cli.mosquitto_import import Import  # noqa: PLC0415 - not for `--help`
+
+    if db and config_only:
+        raise typer.BadParameter("--db and --config-only do not go together")
+    job = Import(conf, store, kind, output, is_version_1=defaults == "1.6", is_dry=dry_run)
+    job.check_config(accepted=drop or [])
+    job.run(None if config_only else db or job.translation.database, allow_stale=allow_stale)

@@ -1,0 +1,182 @@
+"""The steps of `import-mosquitto`, and what it prints. Each raises CannotOperate."""
+
+from __future__ import annotations
+
+import errno
+import shlex
+import socket
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import typer
+import yaml
+
+from broker_ext.admin.errors import CannotOperate
+from broker_ext.cli import configuration, running
+from broker_ext.cli.maintenance import as_one_line, show_step
+from broker_ext.cli.options import Store
+from broker_ext.mosquitto.conf import read_conf
+from broker_ext.mosquitto.database import Database
+from broker_ext.mosquitto.plan import Plan
+from broker_ext.mosquitto.translate import translate
+from broker_ext.mosquitto.writing import must_be_empty, write_store
+from broker_ext.settings import Settings
+from broker_ext.validation import parse_bind
+from storage.api import UNCLAIMED
+from storage.durable import make_directory, write_file
+from storage.maintenance.files import Kind
+
+
+@contextmanager
+def _reported() -> Iterator[None]:
+    try:
+        with as_one_line("name another directory with --data"):
+            yield
+    except ValueError as error:
+        raise CannotOperate(str(error)) from error
+    except sqlite3.Error as error:
+        raise CannotOperate(f"the temporary index in $TMPDIR failed: {error}") from error
+
+
+class Import:
+    """One run of the command."""
+
+    def __init__(
+        self,
+        conf: Path,
+        store: Store,
+        kind: Kind,
+        output: Path,
+        *,
+        is_version_1: bool,
+        is_dry: bool,
+    ) -> None:
+        self._store = store
+        self._kind = kind
+        self._output = output
+        self._is_dry = is_dry
+        with _reported():
+            self.translation = translate(read_conf(conf), is_version_1=is_version_1)
+        options = {"data": str(store.data.absolute()), "store": kind}
+        if store.keys.file:
+            options["seal_key_file"] = str(store.keys.file.absolute())
+        if store.keys.variable:
+            options["seal_key_env"] = store.keys.variable
+        self.translation.options = options | self.translation.options
+
+    def check_config(self, accepted: list[str]) -> None:
+        """List what is dropped, and read the files that the configuration names."""
+        dropped = self.translation.dropped
+        for one in dropped:
+            label = "WIDENS ACCESS" if one.widens else "not carried over"
+            typer.echo(f"{label}: {one.directive}: {one.reason}")
+        if names := sorted({one.directive.name for one in dropped if one.widens} - {*accepted}):
+            flags = " ".join(f"--drop {name}" for name in names)
+            raise CannotOperate(f"the import would widen access; to accept that, pass {flags}")
+        if closed := self.translation.closed:
+            raise CannotOperate(
+                f"the listener on {closed[0]} admits no client: it needs a password_file or"
+                " `allow_anonymous true`. For a file of Mosquitto 1.6, pass `--defaults 1.6`"
+            )
+        running.check(configuration.serving_config(self.translation.config()))
+
+    def run(self, database: Path | None, *, allow_stale: bool) -> None:
+        """Import a database, if there is one, and write the YAML."""
+        with _reported():
+            if database is not None:
+                self._import(database, allow_stale=allow_stale)
+            else:
+                typer.echo("no database is imported: clients start with new sessions")
+                if not self._is_dry:
+                    self._write_yaml()
+            if self._is_dry:
+                typer.echo(f"dry run: nothing was written. {self._output} would be:\n")
+                typer.echo(self._yaml(), nl=False)
+                return
+        typer.echo(f"start it with: amqtt-durable serve --config {shlex.quote(str(self._output))}")
+
+    def _import(self, database: Path, *, allow_stale: bool) -> None:
+        data, translation = self._store.data, self.translation
+        must_be_empty(data)
+        if not database.is_file():
+            raise ValueError(f"{database} is missing: name it with --db, or pass --config-only")
+        with database.open("rb") as file:
+            source = Database(file, str(database))
+            if reason := self._why_stale(source):
+                if not (allow_stale or self._is_dry):
+                    raise ValueError(f"{reason}. Stop it first, or pass --allow-stale")
+                typer.echo(f"warning: {reason}")
+            now_ms = int(time.time() * 1000)
+            with closing(Plan(source, translation.verifies, translation.expiry_s, now_ms)) as plan:
+                plan.make(show_step)
+                self._summarize(plan)
+                self._yaml()  # refuses another file before the long part
+                if not self._is_dry:
+                    write_store(
+                        plan,
+                        data,
+                        self._kind,
+                        keyring=self._store.keys.read(),
+                        step=show_step,
+                        when_built=self._write_yaml,
+                    )
+
+    def _why_stale(self, source: Database) -> str:
+        """Return why the file may lack the latest messages, "" = it has them."""
+        if not source.is_final:
+            return "the database is an autosave, so Mosquitto still runs or has crashed"
+        for listener in self.translation.listeners.values():
+            bind = parse_bind(listener["bind"])
+            try:
+                with socket.socket(
+                    socket.AF_INET6 if ":" in bind.host else socket.AF_INET
+                ) as probe:
+                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                    probe.bind((bind.host, bind.port))
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    return f"port {bind.port} is in use, so Mosquitto seems to be running"
+        return ""
+
+    def _summarize(self, plan: Plan) -> None:
+        sessions = plan.sessions.values()
+        retained = retained_bytes = 0
+        for message in plan.retained():
+            retained += 1
+            retained_bytes += message.size
+        subscriptions = [len(session.subscriptions) for session in sessions]
+        typer.echo(
+            f"{len(sessions)} sessions, {sum(subscriptions)} subscriptions, {plan.queued} queued"
+            f" and in-flight messages, {retained} retained messages"
+        )
+        for what, number in (+plan.left_out).items():
+            typer.echo(f"left out: {number} {what}")
+        if unowned := sum(session.user == UNCLAIMED for session in sessions):
+            typer.echo(f"{unowned} sessions have no verified user: the first to connect owns each")
+        self._raise_limit("max_retained_messages", 2 * retained)
+        self._raise_limit("max_retained_bytes", 2 * retained_bytes)
+        self._raise_limit("max_subscriptions", 2 * max(subscriptions, default=0))
+        self._raise_limit("max_client_id_bytes", max(map(len, plan.sessions), default=0))
+        self._raise_limit("max_held_messages", 2 * plan.head)
+        self._raise_limit("max_held_bytes", 2 * plan.source.size)
+
+    def _raise_limit(self, option: str, needed: int) -> None:
+        """Leave room for what is imported, where Mosquitto had no limit."""
+        if option not in self.translation.options and needed > getattr(Settings(), option):
+            self.translation.options[option] = needed
+            typer.echo(f"{option} is raised to {needed}")
+
+    def _yaml(self) -> str:
+        """Return the text of the YAML. Raises ValueError if another file is in its place."""
+        text = yaml.safe_dump(self.translation.config(), sort_keys=False)
+        if self._output.exists() and self._output.read_bytes() != text.encode():
+            raise ValueError(f"{self._output} exists: name another file with --output")
+        return text
+
+    def _write_yaml(self) -> None:
+        make_directory(self._output.parent, 0o755)
+        write_file(self._output, self._yaml())
+        self._output.chmod(0o644)  # it has no secret, and the broker may run as another user

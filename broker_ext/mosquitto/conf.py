@@ -1,0 +1,97 @@
+"""Reads mosquitto.conf: a directive and its value on each line."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from broker_ext.access.files import read_lines
+
+DIRECTIVES_MAX: Final = 100_000
+
+_NAME: Final = re.compile(r"[a-z][\w.-]{0,99}", re.ASCII)
+_BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
+_UNITS_S: Final = {"s": 1, "h": 3600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 31_536_000}
+
+
+@dataclass(frozen=True, slots=True)
+class Directive:
+    """One line. Its methods raise ValueError. No message has the value, which may be a password."""
+
+    file: Path
+    line: int
+    name: str
+    value: str = field(repr=False)
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line}: {self.name}"
+
+    def words(self) -> list[str]:
+        """Return the words before a trailing comment, at least one."""
+        if not (words := re.split(r"(?:^|\s)#", self.value)[0].split()):
+            raise ValueError(f"{self} has no value")
+        return words
+
+    def choice(self, *allowed: str) -> str:
+        """Return one of some words."""
+        if (word := self.words()[0]) not in allowed:
+            raise ValueError(f"{self} must be one of {', '.join(allowed)}")
+        return word
+
+    def flag(self) -> bool:
+        """Return a boolean."""
+        return _BOOLEANS[self.choice(*_BOOLEANS)]
+
+    def number(self, low: int = 0, high: int = 0xFFFF_FFFF) -> int:
+        """Return an integer."""
+        word = self.words()[0]
+        if not re.fullmatch(r"-?[0-9]{1,20}", word) or not low <= int(word) <= high:
+            raise ValueError(f"{self} must be a whole number from {low} to {high}")
+        return int(word)
+
+    def seconds(self) -> int:
+        """Return a duration. Mosquitto's `m` is a month."""
+        found = re.fullmatch(r"0*([1-9][0-9]{0,9})([shdwmy])", self.words()[0])
+        if found is None:
+            raise ValueError(f"{self} must be a number followed by h, d, w, m or y")
+        return int(found[1]) * _UNITS_S[found[2]]
+
+    def path(self) -> Path:
+        """Return the rest of the line as a path. As in Mosquitto, a relative one starts from the
+        working directory."""
+        self.words()
+        return Path(self.value).absolute()
+
+
+def read_conf(file: Path) -> list[Directive]:
+    """Read a configuration with the files of its `include_dir`. Raises ValueError."""
+    directives = list(islice(_with_includes(file), DIRECTIVES_MAX + 1))
+    if len(directives) > DIRECTIVES_MAX:
+        raise ValueError(f"{file}: it has more than {DIRECTIVES_MAX} directives")
+    return directives
+
+
+def _with_includes(file: Path) -> Iterator[Directive]:
+    for directive in _directives(file):
+        if directive.name != "include_dir":
+            yield directive
+            continue
+        try:
+            files = [path for path in directive.path().iterdir() if path.suffix == ".conf"]
+        except OSError as error:
+            raise ValueError(f"{directive}: {error.filename}: {error.strerror}") from None
+        # Mosquitto's order is A, a, B, b
+        for included in sorted(files, key=lambda path: [(c.upper(), c) for c in path.name]):
+            yield from _directives(included)
+
+
+def _directives(file: Path) -> Iterator[Directive]:
+    for number, line in read_lines(file):
+        name, *value = re.split(r"\s+", line, maxsplit=1)
+        if not _NAME.fullmatch(name) or "\0" in line:
+            raise ValueError(f"{file}:{number}: the line is not a directive and its value")
+        yield Directive(file, number, name, "".join(value))

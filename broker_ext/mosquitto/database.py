@@ -1,0 +1,221 @@
+"""Reads mosquitto.db, versions 5 (Mosquitto 1.6) and 6 (late 1.6, and 2.x), a chunk at a time.
+
+    file    15s MAGIC, u32 unused, u32 version, chunks
+    chunk   u32 kind, u32 size, a C struct, its strings, and for some kinds MQTT 5 properties
+
+Numbers of 64 bits are in the byte order of the machine, all others big-endian. The padding at the
+end of a struct depends on the machine, too. There is no checksum and no end mark, so a file that is
+cut exactly between two chunks looks whole.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from struct import calcsize, unpack
+from typing import BinaryIO, Final, NamedTuple, TypeAlias
+
+from broker_ext.wire import MalformedPacket, Properties, kinds, valid_filter
+from broker_ext.wire.fields import REMAINING_BYTES_MAX, Fields, variable_length
+from broker_ext.wire.names import check_text, check_topic
+from broker_ext.wire.properties import Property, read_properties
+from storage.api import RETAINED, Entry, Subscription
+
+MAGIC: Final = b"\x00\xb5\x00mosquitto db"
+VERSIONS: Final = (5, 6)
+HEADER_BYTES: Final = len(MAGIC) + 8
+CHUNK_BYTES_MAX: Final = REMAINING_BYTES_MAX + (1 << 18)
+"""The largest MQTT packet, and the names of its publisher."""
+TIME_MAX: Final = 1 << 40
+
+QUEUED: Final = 11
+AWAITS_PUBCOMP: Final = (6, 9)
+"""States of a Queued message. With any but QUEUED, it may have been sent."""
+
+
+class Settings(NamedTuple):
+    """is_final: Mosquitto wrote the file when it stopped, and not as an autosave."""
+
+    is_final: bool
+
+
+class Message(NamedTuple):
+    """A message that is queued or retained. Ids grow in the order of arrival."""
+
+    id: int
+    entry: Entry
+
+
+class Client(NamedTuple):
+    """A persistent session. expires_at: seconds since 1970. user, port: not in version 5."""
+
+    client_id: bytes
+    user: bytes
+    port: int
+    expiry_s: int
+    expires_at: int
+    last_packet_id: int
+
+
+class Queued(NamedTuple):
+    """A message for a client, or one of QoS 2 from a client that has not released it yet.
+    identifiers: encoded Subscription Identifier properties."""
+
+    client_id: bytes
+    message_id: int
+    is_outbound: bool
+    packet_id: int
+    qos: int
+    state: int
+    retain: bool
+    dup: bool
+    identifiers: bytes
+
+
+class Subscribed(NamedTuple):
+    """A subscription of a client."""
+
+    client_id: bytes
+    subscription: Subscription
+
+
+class Retained(NamedTuple):
+    """Marks a message as retained."""
+
+    message_id: int
+
+
+Chunk: TypeAlias = Settings | Message | Client | Queued | Subscribed | Retained
+
+
+class Database:
+    """An open mosquitto.db. Every method raises ValueError, which names the offset."""
+
+    def __init__(self, file: BinaryIO, name: str) -> None:
+        self._file = file
+        self._name = name
+        self.size = file.seek(0, os.SEEK_END)
+        if not MAGIC.startswith(self._read(0, min(self.size, len(MAGIC)))):
+            raise ValueError(f"{name} is not a Mosquitto database: see the bytes at offset 0")
+        self.version = int.from_bytes(self._read(0, HEADER_BYTES)[-4:])
+        if self.version not in VERSIONS:
+            raise ValueError(
+                f"{name} has version {self.version} (at offset {HEADER_BYTES - 4}); versions 5 and"
+                " 6 can be imported. Mosquitto 2 converts an older file when it starts and stops"
+            )
+        self._decoders: dict[int, Callable[[Fields], Chunk]] = {
+            1: _settings,
+            2: _message,
+            3: _queued,
+            4: lambda fields: Retained(*_take(fields, "=q")),
+            5: _subscribed,
+            6: self._client,
+        }
+        first, _ = self.chunk_at(HEADER_BYTES)
+        self.is_final = isinstance(first, Settings) and first.is_final
+
+    def chunks(self) -> Iterator[tuple[int, Chunk]]:
+        """Return each chunk with its offset."""
+        offset = HEADER_BYTES
+        while offset < self.size:
+            chunk, end = self.chunk_at(offset)
+            yield offset, chunk
+            offset = end
+
+    def chunk_at(self, offset: int) -> tuple[Chunk, int]:
+        """Return a chunk, and the offset of the next one."""
+        kind, size = unpack(">II", self._read(offset, 8))
+        if kind not in self._decoders or size > CHUNK_BYTES_MAX:
+            raise self._damaged(offset, f"no chunk has kind {kind} and {size} bytes")
+        fields = Fields(self._read(offset, 8 + size))
+        fields.take(8)
+        try:
+            return self._decoders[kind](fields), offset + 8 + size
+        except (MalformedPacket, ValueError) as error:
+            raise self._damaged(offset, str(error)) from None
+
+    def _damaged(self, offset: int, reason: str) -> ValueError:
+        return ValueError(f"{self._name} is damaged at offset {offset}: {reason}")
+
+    def _read(self, offset: int, count: int) -> bytes:
+        self._file.seek(offset)
+        data = self._file.read(count) if offset + count <= self.size else b""
+        if len(data) < count:
+            raise ValueError(
+                f"{self._name} is truncated: it ends after {self.size} bytes, but {count} are"
+                f" needed at offset {offset}"
+            )
+        return data
+
+    def _client(self, fields: Fields) -> Client:
+        (expires_at,) = _take(fields, "=q")
+        expiry_s, last_packet_id, id_bytes = _take(fields, ">IHH")
+        port, user_bytes = _take(fields, ">HH") if self.version >= 6 else (0, 0)
+        client_id, user = _last_strings(fields, id_bytes, user_bytes)
+        return Client(client_id, user, port, expiry_s, expires_at, last_packet_id)
+
+
+def _take(fields: Fields, layout: str) -> tuple[int, ...]:
+    return unpack(layout, fields.take(calcsize(layout)))
+
+
+def _require(condition: object, what: str) -> None:
+    if not condition:
+        raise ValueError(f"{what} is not valid")
+
+
+def _last_strings(fields: Fields, first_bytes: int, second_bytes: int) -> tuple[bytes, bytes]:
+    """Read the two strings that end a chunk, after any padding."""
+    rest = fields.rest()
+    padding = len(rest) - first_bytes - second_bytes
+    _require(first_bytes and 0 <= padding < 8, "the length of a name")
+    strings = rest[padding : padding + first_bytes], rest[padding + first_bytes :]
+    for text in strings:
+        check_text(text)
+    return strings
+
+
+def _properties(fields: Fields) -> Properties:
+    found = read_properties(fields, kinds.PUBLISH) if fields else None
+    _require(not fields, "the length of the chunk")
+    return found or Properties(())
+
+
+def _settings(fields: Fields) -> Settings:
+    is_final, id_bytes = _take(fields, "8xBB")
+    _require(id_bytes == 8, "the size of message ids")
+    return Settings(bool(is_final))
+
+
+def _message(fields: Fields) -> Message:
+    message_id, expires_at = _take(fields, "=qq")
+    payload_bytes, *name_sizes, qos, retain = _take(fields, ">I2xHHH2xBB")
+    origin, _user, topic = (fields.take(size) for size in name_sizes)
+    payload = fields.take(payload_bytes)
+    check_topic(topic)
+    _require(qos <= 2 and 0 <= expires_at < TIME_MAX, "the QoS or expiry of a message")
+    properties = _properties(fields).forwarded()
+    flags = RETAINED if retain else 0
+    entry = Entry(0, topic, payload, qos, flags, origin, expires_at * 1000, properties)
+    return Message(message_id, entry)
+
+
+def _queued(fields: Fields) -> Queued:
+    (message_id,) = _take(fields, "=q")
+    packet_id, id_bytes, qos, state, flags, direction = _take(fields, ">HHBBBB")
+    _require(qos <= 2 and state <= QUEUED and direction <= 1, "the state of a queued message")
+    client_id = fields.take(id_bytes)
+    identifiers = b"".join(
+        bytes((Property.SUBSCRIPTION_IDENTIFIER,)) + variable_length(identifier)
+        for identifier in _properties(fields).all(Property.SUBSCRIPTION_IDENTIFIER)
+    )
+    is_out, retain, dup = bool(direction), bool(flags & 0xF0), bool(flags & 0x0F)
+    return Queued(client_id, message_id, is_out, packet_id, qos, state, retain, dup, identifiers)
+
+
+def _subscribed(fields: Fields) -> Subscribed:
+    identifier, id_bytes, filter_bytes, qos, options = _take(fields, ">IHHBB")
+    client_id, topic_filter = _last_strings(fields, id_bytes, filter_bytes)
+    is_valid = qos <= 2 and identifier <= REMAINING_BYTES_MAX and valid_filter(topic_filter)
+    _require(is_valid, "a subscription")
+    return Subscribed(client_id, Subscription(topic_filter, qos, 0, options & 0x3C, identifier))

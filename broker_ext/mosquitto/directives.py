@@ -1,0 +1,93 @@
+"""The directives of Mosquitto 1.6 to 2.1: what each applies to, or why it does not carry over."""
+
+from __future__ import annotations
+
+from typing import Final
+
+
+def _by_name(reasons: dict[str, str]) -> dict[str, str]:
+    return {name: reason for reason, names in reasons.items() for name in names.split()}
+
+
+BRIDGE: Final = "set the bridge up again: see `amqtt-durable docs bridges`"
+PLUGIN: Final = "Mosquitto's plugins do not run here"
+
+HARMLESS: Final = _by_name(
+    {
+        BRIDGE: """
+            address addresses cleansession clientid connection idle_timeout keepalive_interval
+            local_cleansession local_clientid local_password local_username notification_topic
+            notifications notifications_local_only password remote_clientid remote_password
+            remote_username restart_timeout round_robin start_type threshold topic try_private
+            username
+        """,
+        "not needed: each message is stored before it is acknowledged": """
+            autosave_interval autosave_on_changes
+        """,
+        "the log goes to stderr: see `serve --log-level` and `--log-format`": """
+            connection_messages log_dest log_facility log_timestamp log_timestamp_format log_type
+            websockets_log_level
+        """,
+        "set this in the service manager": "memory_limit pid_file user",
+        "a backlog is never cut short; max_held_messages and max_held_bytes reset a session": """
+            max_queued_bytes max_queued_messages
+        """,
+        "max_packet_bytes limits whole packets instead": "message_size_limit",
+        "set max_connections on each listener": "global_max_clients global_max_connections",
+        "the defaults of Python's ssl module apply": "ciphers ciphers_tls1.3 dhparamfile",
+        "Mosquitto ignores it in an included file": "include_dir",
+        "there is no such option": """
+            allow_duplicate_messages auth_plugin_deny_special_chars auto_id_prefix
+            disable_client_cert_date_checks enable_control_api http_dir listener_auto_id_prefix
+            max_inflight_bytes max_topic_alias_broker packet_buffer_size retain_expiry_interval
+            retry_interval set_tcp_nodelay store_clean_interval tls_engine tls_engine_kpass_sha1
+            tls_keyform upgrade_outgoing_qos websockets_headers_size
+        """,
+    }
+)
+HARMLESS_PREFIXES: Final = {"bridge_": BRIDGE, "auth_opt_": PLUGIN, "plugin_opt_": PLUGIN}
+
+RESTRICTING: Final = _by_name(
+    {
+        PLUGIN: "auth_plugin global_plugin plugin plugin_load plugin_use",
+        "TLS-PSK is not supported": "psk_file psk_hint",
+        "its clients would see the topics of all others": "mount_point",
+        "clients could choose any client id": """
+            allow_zero_length_clientid clientid_prefixes use_username_as_clientid
+        """,
+        "name the interface's address in `listener` instead": "bind_interface",
+        "all MQTT versions would be accepted": "accept_protocol_versions",
+        "pages of any origin could connect": "websockets_origin",
+        "a retained message stays when its publisher loses access": "check_retain_source",
+        "name the proxies in proxy_from: see `amqtt-durable docs security`": """
+            enable_proxy_protocol proxy_protocol_v2_require_tls
+        """,
+    }
+)
+"""Without these, clients could do more than before."""
+
+NO_RESTRICTION: Final = {
+    "allow_zero_length_clientid": True,
+    "check_retain_source": False,
+    "proxy_protocol_v2_require_tls": False,
+    "use_username_as_clientid": False,
+}
+"""The value with which a switch of RESTRICTING says what this broker does anyway."""
+
+OF_LISTENER: Final = frozenset(
+    """
+    bind_address cafile capath certfile crlfile keyfile listener listener_allow_anonymous
+    max_connections max_qos max_topic_alias port protocol require_certificate socket_domain
+    tls_version use_identity_as_username use_subject_as_username
+    """.split()  # noqa: SIM905
+)
+OF_SECURITY: Final = frozenset({"acl_file", "allow_anonymous", "password_file"})
+"""Of a listener with `per_listener_settings true`, else of the broker."""
+OF_BROKER: Final = frozenset(
+    """
+    max_inflight_messages max_keepalive max_packet_size per_listener_settings persistence
+    persistence_file persistence_location persistent_client_expiration queue_qos0_messages
+    retain_available sys_interval
+    """.split()  # noqa: SIM905
+)
+ALIASES: Final = {"maximum_qos": "max_qos", "retained_persistence": "persistence"}

@@ -1,0 +1,275 @@
+"""Turns Mosquitto's queue per client into one history, with a position per session.
+
+Every queued message enters the history once, in the order of arrival. A session receives what its
+subscriptions match after its cursor, but its queue may differ from that: a message is in flight, is
+acknowledged already, was dropped from a full queue, or is of a filter that was unsubscribed. So the
+cursor is put at the last difference, and the queue up to there is stored as deliveries in flight.
+
+Mosquitto routes a QoS 2 message at its PUBREL, and this broker at its PUBLISH. So messages that are
+not released yet go to the end of the history, for all subscribers.
+
+Sessions and subscriptions are in memory. Queues are indexed in a temporary SQLite file, which has
+no topics or payloads.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import itemgetter
+from typing import Final
+
+from broker_ext.mosquitto.database import (
+    AWAITS_PUBCOMP,
+    QUEUED,
+    Client,
+    Database,
+    Message,
+    Queued,
+    Retained,
+    Subscribed,
+)
+from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED
+from storage.api import HELD, RECEIVED, RETAINED, SENT, UNCLAIMED, Delivery, Entry, Subscription
+from storage.maintenance.files import Step
+from storage.rows.filters import Filters
+from storage.rows.names import is_shared
+
+PACKET_IDS: Final = 65_535
+NEVER: Final = 0xFFFF_FFFF
+
+_SCHEMA: Final = """
+    CREATE TABLE message (id INTEGER PRIMARY KEY, place, is_expired);
+    CREATE TABLE queued (client, id, qos, retain, is_sent, state, packet_id, identifiers);
+    CREATE TABLE unreleased (id INTEGER PRIMARY KEY);
+    CREATE TABLE retained (id INTEGER PRIMARY KEY);
+    CREATE TABLE history (offset INTEGER PRIMARY KEY, id UNIQUE, place);
+"""
+_EXPIRE: Final = """
+    DELETE FROM queued WHERE NOT EXISTS
+    (SELECT 1 FROM message WHERE id = queued.id AND (is_sent OR NOT is_expired))
+"""
+_ORDER: Final = """
+    CREATE INDEX by_message ON queued (id);
+    CREATE INDEX by_client ON queued (client);
+    INSERT INTO history (id, place)
+    SELECT id, place FROM message WHERE id IN (SELECT id FROM queued) ORDER BY id;
+"""
+_NEWEST_FIRST: Final = """
+    SELECT offset, place, client, qos, retain, is_sent
+    FROM history JOIN queued USING (id) ORDER BY offset DESC
+"""
+_QUEUE: Final = """
+    SELECT offset, place, qos, retain, state, packet_id, identifiers
+    FROM queued JOIN history USING (id) WHERE client = ? AND offset <= ? AND qos
+    ORDER BY queued.rowid
+"""
+_BEFORE_CURSOR: Final = """
+    SELECT min(offset), total(offset <= ?2 AND qos), total(offset <= ?2 AND NOT qos)
+    FROM queued JOIN history USING (id) WHERE client = ?1
+"""
+
+
+@dataclass(slots=True)
+class Session:
+    """A session to create. inbound: packet ids of QoS 2 that await their PUBREL."""
+
+    client_id: bytes
+    user: bytes
+    expiry_s: int | None
+    detached_ms: int
+    next_packet_id: int
+    subscriptions: dict[bytes, Subscription] = field(default_factory=dict)
+    inbound: set[int] = field(default_factory=set)
+    cursor: int = 0
+
+
+class Plan:
+    """What a store gets from one mosquitto.db. Methods raise ValueError and sqlite3.Error.
+
+    verifies, expiry_s: see Translation. queued: deliveries of all sessions. left_out: what is not
+    imported -> how many.
+    """
+
+    def __init__(
+        self, source: Database, verifies: Mapping[int, bool], expiry_s: int | None, now_ms: int
+    ) -> None:
+        self.sessions: dict[bytes, Session] = {}
+        self.queued = 0
+        self.head = 0
+        self.left_out: Counter[str] = Counter()
+        self.now_ms = now_ms
+        self.source = source
+        self._verifies = verifies
+        self._expiry_s = expiry_s or NEVER
+        self._index = sqlite3.connect("")
+
+    def close(self) -> None:
+        """Delete the index."""
+        self._index.close()
+
+    def make(self, step: Step) -> None:
+        """Read the whole file, and place every session."""
+        self._index.executescript(_SCHEMA)
+        self._read(step)
+        step("placing sessions")
+        self.left_out["expired messages"] += self._index.execute(_EXPIRE).rowcount
+        self._index.executescript(_ORDER)
+        (self.head,) = self._index.execute("SELECT count(*) FROM history").fetchone()
+        (self.queued,) = self._index.execute("SELECT count(*) FROM queued").fetchone()
+        self._find_differences()
+        for session in self.sessions.values():
+            self._place(session)
+
+    # ------------------------------------------------------------------------------------ reading
+
+    def _read(self, step: Step) -> None:
+        shown = -1
+        for place, chunk in self.source.chunks():
+            match chunk:
+                case Message(number, entry):
+                    row = number, place, 0 < entry.expires_ms <= self.now_ms
+                    self._index.execute("REPLACE INTO message VALUES (?, ?, ?)", row)
+                case Retained():
+                    self._index.execute("REPLACE INTO retained VALUES (?)", chunk)
+                case Client():
+                    self._add_session(chunk)
+                case Queued() | Subscribed() if chunk.client_id not in self.sessions:
+                    self.left_out["subscriptions and messages of sessions that have ended"] += 1
+                case Queued():
+                    self._add_queued(chunk)
+                case Subscribed(_, subscription) if is_shared(subscription.filter):
+                    self.left_out["shared subscriptions"] += 1
+                case Subscribed(client_id, subscription):
+                    self.sessions[client_id].subscriptions[subscription.filter] = subscription
+            if (tenths := 10 * place // self.source.size) > shown:
+                shown = tenths
+                step(f"reading: {10 * tenths} %")
+
+    def _add_session(self, client: Client) -> None:
+        expiry_s = min(client.expiry_s, self._expiry_s)
+        detached_ms = self.now_ms
+        if expiry_s != NEVER and client.expires_at > 0:
+            detached_ms = min(detached_ms, max(1, (client.expires_at - expiry_s) * 1000))
+        if detached_ms + expiry_s * 1000 <= self.now_ms:
+            self.left_out["expired sessions"] += 1
+            return
+        is_proven = self._verifies.get(client.port, all(self._verifies.values()))
+        self.sessions[client.client_id] = Session(
+            client.client_id,
+            user=client.user if client.user and is_proven else UNCLAIMED,
+            expiry_s=None if expiry_s == NEVER else expiry_s,
+            detached_ms=detached_ms,
+            next_packet_id=client.last_packet_id % PACKET_IDS + 1,
+        )
+
+    def _add_queued(self, one: Queued) -> None:
+        if one.is_outbound:
+            is_sent = one.state != QUEUED or one.dup
+            state = RECEIVED if one.state in AWAITS_PUBCOMP and one.qos == 2 else SENT
+            row = one.client_id, one.message_id, one.qos, one.retain, is_sent, state, one.packet_id
+            sql = "INSERT INTO queued VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+            self._index.execute(sql, (*row, one.identifiers))
+        else:
+            self.sessions[one.client_id].inbound.add(one.packet_id)
+            self._index.execute("REPLACE INTO unreleased VALUES (?)", (one.message_id,))
+
+    def _entry(self, place: int) -> Entry:
+        message, _ = self.source.chunk_at(place)
+        if not isinstance(message, Message):
+            raise ValueError("the database changed while it was read")  # noqa: TRY004
+        return message.entry
+
+    # ------------------------------------------------------------------------------------ cursors
+
+    def _find_differences(self) -> None:
+        """Put each cursor at the last offset where queue and subscriptions disagree. A session
+        leaves the search there, so the cost follows the number of queued messages."""
+        filters: Filters[dict[bytes, Subscription]] = Filters()
+        for session in self.sessions.values():
+            for name, subscription in session.subscriptions.items():
+                if name not in filters:
+                    filters[name] = {}
+                filters[name][session.client_id] = subscription
+        for (offset, place), rows in groupby(self._index.execute(_NEWEST_FIRST), itemgetter(0, 1)):
+            expected = _receivers(filters, self._entry(place))
+            different = [
+                client_id
+                for _, _, client_id, qos, retain, is_sent in rows
+                if expected.pop(client_id, None) != (qos, retain) or is_sent
+            ]
+            for client_id in (*different, *expected):
+                session = self.sessions[client_id]
+                if not session.cursor:
+                    session.cursor = offset
+                    for name in session.subscriptions:
+                        del filters[name][client_id]
+
+    def _place(self, session: Session) -> None:
+        arguments = session.client_id, session.cursor
+        first, in_flight, qos0 = self._index.execute(_BEFORE_CURSOR, arguments).fetchone()
+        if in_flight > PACKET_IDS:
+            raise ValueError(
+                f"session {session.client_id.decode()!r} has {in_flight:.0f} messages before a gap"
+                f" in its queue, and {PACKET_IDS} can be imported: let its client fetch them from"
+                " Mosquitto first"
+            )
+        self.left_out["QoS 0 messages"] += int(qos0)
+        self.queued -= int(qos0)
+        session.cursor = self.head if first is None else max(session.cursor, first - 1)
+
+    # ------------------------------------------------------------------------------------ results
+
+    def _unexpired(self, table: str) -> Iterator[Entry]:
+        sql = f"SELECT place FROM {table} JOIN message USING (id) WHERE NOT is_expired ORDER BY id"  # noqa: S608
+        return (self._entry(place) for (place,) in self._index.execute(sql))
+
+    def history(self) -> Iterator[Entry]:
+        """Return the messages of the history."""
+        for offset, place in self._index.execute("SELECT offset, place FROM history ORDER BY 1"):
+            yield self._entry(place)._replace(offset=offset)
+        for offset, entry in enumerate(self._unexpired("unreleased"), self.head + 1):
+            yield entry._replace(offset=offset)
+
+    def retained(self) -> Iterator[Entry]:
+        """Return the retained messages. A later one replaces an earlier one of its topic."""
+        yield from self._unexpired("retained")
+        yield from (entry for entry in self._unexpired("unreleased") if entry.flags & RETAINED)
+
+    def in_flight(self, session: Session) -> Iterator[tuple[Delivery, Entry | None]]:
+        """Return the deliveries up to the cursor, in order. One with RETAIN set comes with the
+        message that the store has to hold for it."""
+        rows = self._index.execute(_QUEUE, (session.client_id, session.cursor)).fetchall()
+        taken = {packet_id for *_, packet_id, _ in rows}
+        free = (number for number in range(1, PACKET_IDS + 1) if number not in taken)
+        used = {0}
+        for number, (offset, place, qos, retain, state, wanted, identifiers) in enumerate(rows, 1):
+            # ids wrap around in a long queue; what was really sent comes first, and keeps its id
+            packet_id = next(free) if wanted in used else wanted
+            used.add(packet_id)
+            if retain:
+                entry = self._entry(place)
+                held = entry._replace(flags=RETAINED, properties=identifiers + entry.properties)
+                yield Delivery(number, packet_id, qos, state | HELD), held
+            else:
+                yield Delivery(offset, packet_id, qos, state), None
+
+
+def _receivers(
+    filters: Filters[dict[bytes, Subscription]], entry: Entry
+) -> dict[bytes, tuple[int, bool]]:
+    """Return client id -> QoS and RETAIN with which it would get an entry from the history."""
+    found: dict[bytes, tuple[int, int]] = {}
+    for subscribers in filters.match(entry.topic):
+        for client_id, subscription in subscribers.items():
+            if not (subscription.options & NO_LOCAL and client_id == entry.origin):
+                qos, options = found.get(client_id, (0, 0))
+                found[client_id] = max(qos, subscription.qos), options | subscription.options
+    return {
+        client_id: (min(qos, entry.qos), bool(entry.flags and options & RETAIN_AS_PUBLISHED))
+        for client_id, (qos, options) in found.items()
+        if qos
+    }
