@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from contextlib import ExitStack
+from collections.abc import Coroutine
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from amqtt.broker import Broker as AmqttBroker
 from amqtt.broker import BrokerContext
@@ -59,10 +60,14 @@ from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
 from storage.clock import SystemClock
 from storage.durable import make_directory
 from storage.errors import StoreError
+from storage.outbox.schedule import Schedule
 from storage.queues import LEASE_MS, Producer, Worker
 from storage.sealing.keys import Keyring, read_keys
 
 log = logging.getLogger("amqtt_durable")
+
+FINISH_S: Final = 5.0
+"""How long a stop waits for background work, such as a reload."""
 
 
 class DurableSessionPlugin(BasePlugin[Any]):
@@ -90,7 +95,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._access: Access | None = None
         self._events = Events(SystemClock())
         """Replaced by the broker's as soon as there is one."""
-        self._reloads: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._reloading = asyncio.Lock()
         self._undo = ExitStack()
         """What a start has changed, and a stop takes back."""
@@ -138,12 +143,15 @@ class DurableSessionPlugin(BasePlugin[Any]):
         *,
         lease_ms: int = LEASE_MS,
         retry_delays_ms: tuple[int, ...] = RETRY_DELAYS_MS,
+        schedule: Schedule | None = None,
     ) -> Worker:
         """Claim and settle messages of a queue of your own, while the broker runs. The options are
         those of ``storage.queues.Worker``. Raises ValueError as ``producer``."""
         committer = self._running().committer
         name = self._own_queue(queue)
-        return Worker(committer, name, lease_ms=lease_ms, retry_delays_ms=retry_delays_ms)
+        return Worker(
+            committer, name, lease_ms=lease_ms, retry_delays_ms=retry_delays_ms, schedule=schedule
+        )
 
     def _running(self) -> Broker:
         if self.hub is None:
@@ -271,7 +279,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         if plugins.filter_topics:
             hub.wills.permits = partial(permits_will, plugins)
         context = Context(self._broker, hub, plugins)
-        context.on_queue_taken = lambda client_id: plugins.spawn(
+        context.on_queue_taken = lambda client_id: self._spawn(
             clear_queue(plugins.all, hub.committer, client_id)
         )
         self._listeners = Listeners(self._broker, hub, plugins, context, access)
@@ -300,9 +308,12 @@ class DurableSessionPlugin(BasePlugin[Any]):
         changes nothing. The events ``reloaded`` and ``reload_failed`` have the outcome.
         """
         if self._access is not None:
-            task = asyncio.ensure_future(self._reload(self._access))
-            self._reloads.add(task)
-            task.add_done_callback(self._reloads.discard)
+            self._spawn(self._reload(self._access))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _reload_access(self, access: Access) -> None:
         async with self._reloading:  # else an older reading could finish last
@@ -341,7 +352,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         site, self.site = self.site, None
         self._is_listening = False
         self._access = None
-        await asyncio.gather(*self._reloads, return_exceptions=True)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*self._tasks, return_exceptions=True), FINISH_S)
         for one in (site, control):
             if one is not None:
                 await one.stop()
