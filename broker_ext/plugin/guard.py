@@ -27,9 +27,8 @@ from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import REFUSED_RESUME
 from broker_ext.wire import Connect, Packet, Publish, Reason
-from storage.api import Entry, Will
+from storage.api import AUTHORIZED, Entry, Will
 
-AUTHORIZED: Final = 0x08
 REVOKED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
 
 
@@ -37,7 +36,6 @@ class PluginGuard:
     """Implements ``broker_ext.connections.guard.Guard``.
 
     view: the client, as plugins see it. on_left: called when the connection has ended.
-    on_accepted: called when the client is accepted.
     """
 
     def __init__(
@@ -46,7 +44,6 @@ class PluginGuard:
         context: Context,
         view: SessionView,
         on_left: Callable[[], None],
-        on_accepted: Callable[[], None] | None = None,
     ) -> None:
         self.view = view
         self.will_view = view
@@ -55,7 +52,6 @@ class PluginGuard:
         self._plugins = plugins
         self._context = context
         self._on_left = on_left
-        self._on_accepted = on_accepted
         self.is_authenticated = False
         self._acl = UNRESTRICTED
         self._aliases: dict[int, bytes] = {}
@@ -217,8 +213,6 @@ class PluginGuard:
 
     def connected(self, session: Session) -> None:
         """Inform the plugins that the client has a session, which gets what they queued for it."""
-        if self._on_accepted is not None:
-            self._on_accepted()
         view = self.view
         view.ours = session
         view.client_id = session.client_id.decode()

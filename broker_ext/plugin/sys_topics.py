@@ -15,6 +15,7 @@ from amqtt.plugins.sys import broker as amqtt_sys
 from broker_ext.broker import Broker
 from broker_ext.connections.reception import Traffic
 from broker_ext.plugin.amqtt_plugins import Plugins
+from broker_ext.plugin.requires import check
 from storage.errors import StoreError
 
 RECOUNT_S_PER_SESSION: Final = 0.001
@@ -35,6 +36,7 @@ def supply_sys_plugins(hub: Broker, plugins: Plugins) -> None:
     handlers = [f"on_{event}" for event in _COUNTED]
     for plugin in plugins.all:
         if all(getattr(type(plugin), name, None) is getattr(stock, name) for name in handlers):
+            check("BrokerSysPlugin", plugin)
             plugins.mute(plugin, _COUNTED)
             plugin.broadcast_dollar_sys_topics = _Supplier(hub, plugins, plugin).broadcast
 
