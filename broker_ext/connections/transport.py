@@ -26,11 +26,10 @@ def left_in_socket(transport: Transport, error: Exception | None) -> Iterator[by
     """Read what a client sent before it reset its connection. Call it from ``connection_lost``.
 
     A write to a client that has just closed fails, and the event loop then drops the socket with
-    all that was not read yet: typically a last PUBLISH and the DISCONNECT. Only plain TCP can be
-    read here, since TLS has given up its socket by now.
+    all that was not read yet: typically a last PUBLISH and the DISCONNECT.
     """
     extra_info = getattr(transport, "get_extra_info", None)
-    if not isinstance(error, ConnectionError) or extra_info is None or extra_info("ssl_object"):
+    if not isinstance(error, ConnectionError) or extra_info is None:
         return
     sock = extra_info("socket")
     with contextlib.suppress(OSError):  # the reset itself, behind the last byte
