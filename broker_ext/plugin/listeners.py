@@ -22,6 +22,7 @@ from broker_ext.cluster.settings import host_and_port
 from broker_ext.connections.channel import WRITE_HIGH_BYTES
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.guarded import connection_of
+from broker_ext.connections.tls import accept_tls
 from broker_ext.connections.transport import Transport
 from broker_ext.entrance import Entrance, bind
 from broker_ext.plugin.access import Access
@@ -42,20 +43,6 @@ def _break_cycle(transport: Any) -> None:
     keeps a bound method of its own, so that only the garbage collector would find it."""
     if hasattr(transport, "_read_ready_cb"):
         transport._read_ready_cb = None
-
-
-class _Tls:
-    """The transport of a TLS client. The broker can end only its own side, which clients take for
-    the end. asyncio ends both sides at once, and so resets the connection of a client that still
-    sends."""
-
-    def __init__(self, transport: Any, client: socket.socket) -> None:
-        self.write, self.close, self.abort = transport.write, transport.close, transport.abort
-        self.pause_reading, self.resume_reading = transport.pause_reading, transport.resume_reading
-        self.write_eof = partial(client.shutdown, socket.SHUT_WR)
-
-    def can_write_eof(self) -> bool:
-        return True
 
 
 class _Arrival(asyncio.Protocol):
@@ -134,28 +121,26 @@ class Listeners:
             return connection
 
         def arrived(transport: Any) -> None:
-            stream = below = transport
+            below = transport
             if tls is not None:
                 if not self._accepts_certificate(view, transport.get_extra_info("ssl_object"), tls):
                     transport.abort()
                     return
-                stream = _Tls(transport, client)
-                below = getattr(getattr(transport, "_ssl_protocol", None), "_transport", None)
+                below = transport.socket
             transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
             if name in self._websockets:
-                transport.set_protocol(WebSocket(stream, partial(admit, below)))
+                transport.set_protocol(WebSocket(transport, partial(admit, below)))
             else:
-                transport.set_protocol(admit(below, stream))
+                transport.set_protocol(admit(below, transport))
 
+        arrival = partial(_Arrival, arrived)
+        if tls is None:
+            await self._broker._loop.connect_accepted_socket(arrival, client)
+            return
         try:
-            await self._broker._loop.connect_accepted_socket(
-                partial(_Arrival, arrived),
-                client,
-                ssl=tls and tls.context,
-                ssl_handshake_timeout=tls and self._hub.settings.connect_timeout_s,
-            )
+            await accept_tls(arrival, client, tls.context, self._hub.settings.connect_timeout_s)
         except OSError as error:
-            if tls is not None and view.ssl_object is None:
+            if view.ssl_object is None:
                 self._handshake_failed(view, handshake_problem(error))
             raise
 

@@ -7,8 +7,8 @@ Replaced on the objects of the one broker that has the plugin: see ``PATCHES``. 
     PluginManager    BrokerSysPlugin's handlers leave ``_event_plugin_callbacks`` (sys_topics)
     FileAuthPlugin   is not asked; a ``PasswordFile`` answers for it (passwords)
     SessionDBPlugin  a queue that was taken over is deleted from its database (session_db)
-    asyncio          ``_read_ready_cb`` of a closed client transport is cleared, found below TLS by
-                     ``_ssl_protocol._transport``; skipped where they do not exist (listeners)
+    asyncio          ``_read_ready_cb`` of a closed client transport is cleared, if it has one
+                     (listeners)
     websockets       nothing; only its public sans-I/O protocol is used
 
 In the whole process:

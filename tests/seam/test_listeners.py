@@ -80,8 +80,7 @@ async def test_a_connection_that_is_over_leaves_nothing_for_the_collector(
             await there_and_back(client)
             (connection,) = broker.hub.reception.connections
             transport: Any = connection.transport
-            # uvloop has no such attribute
-            below = getattr(getattr(transport, "_ssl_protocol", None), "_transport", transport)
+            below = transport.socket if is_tls else transport
             left = [weakref.ref(one) for one in (connection, transport, below)]
             del connection, transport, below
             await client.disconnect()
