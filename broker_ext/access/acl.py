@@ -143,6 +143,8 @@ def read_acl(file: Path) -> Acl:
                     raise ValueError(f"expected {expected}")  # noqa: TRY301 - gets its line below
         except ValueError as error:
             raise ValueError(f"{file}:{number}: {error}") from None
+    if not (acl.users or acl.patterns):  # probably truncated, and it would drop every backlog
+        raise ValueError(f"{file}:1: the file has no rules; to deny all, write `pattern deny #`")
     return acl
 
 

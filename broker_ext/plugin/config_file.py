@@ -30,9 +30,9 @@ def read_config(
         raise ValueError(f"{file} is not YAML: {line}{error.problem}") from None
     except (yaml.YAMLError, ValueError) as error:
         raise ValueError(f"{file} is not YAML: {' '.join(str(error).split())}") from None
-    if not isinstance(loaded, dict):
+    if root is None or not isinstance(loaded, dict):
         msg = f"{file} is no configuration: it is {shown(loaded)}, not a mapping"
-        raise ValueError(msg)  # noqa: TRY004 - see broker_ext.validation
+        raise ValueError(msg)
     _Checker(file).check(root, "", checks_numbers=True)
     return loaded
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import ssl
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -121,28 +122,17 @@ class Listeners:
             return connection
 
         def arrived(transport: Any) -> None:
-            below = transport
-            if tls is not None:
-                if not self._accepts_certificate(view, transport.get_extra_info("ssl_object"), tls):
-                    transport.abort()
-                    return
-                below = transport.socket
+            below = transport if tls is None else transport.socket
             transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
             if name in self._websockets:
                 transport.set_protocol(WebSocket(transport, partial(admit, below)))
             else:
                 transport.set_protocol(admit(below, transport))
 
-        arrival = partial(_Arrival, arrived)
         if tls is None:
-            await self._broker._loop.connect_accepted_socket(arrival, client)
-            return
-        try:
-            await accept_tls(arrival, client, tls.context, self._hub.settings.connect_timeout_s)
-        except OSError as error:
-            if view.ssl_object is None:
-                self._handshake_failed(view, handshake_problem(error))
-            raise
+            await self._broker._loop.connect_accepted_socket(partial(_Arrival, arrived), client)
+        else:
+            await self._shake_hands(client, view, tls, arrived)
 
     async def _external_connected(
         self, reader: ReaderAdapter, writer: WriterAdapter, listener_name: str
@@ -192,20 +182,35 @@ class Listeners:
         if options.user_from:
             view.identity = _user_name(header.common_name, options.user_from)
 
-    def _accepts_certificate(self, view: SessionView, peer: Any, tls: Tls) -> bool:
-        """Take the user from a certificate that the handshake has verified with ``tls``."""
+    async def _shake_hands(
+        self, client: socket.socket, view: SessionView, tls: Tls, arrived: Callable[[Any], None]
+    ) -> None:
+        """Do the TLS handshake. arrived: gets the transport if it succeeds. Raises OSError."""
+
+        def verified(transport: Any) -> None:
+            try:
+                self._apply_certificate(view, transport.get_extra_info("ssl_object"), tls)
+            except ValueError as error:
+                self._handshake_failed(view, str(error))
+                transport.abort()
+            else:
+                arrived(transport)
+
+        timeout_s = self._hub.settings.connect_timeout_s
+        try:
+            await accept_tls(partial(_Arrival, verified), client, tls.context, timeout_s)
+        except OSError as error:
+            self._handshake_failed(view, handshake_problem(error))
+            raise
+
+    def _apply_certificate(self, view: SessionView, peer: ssl.SSLObject, tls: Tls) -> None:
+        """Take the user from a certificate that ``tls`` has verified. Raises ValueError."""
         view.ssl_object = peer
         current = self._access.tls[view.listener]
         if current is not tls and current.revokes(peer):
-            self._handshake_failed(view, "the client certificate has just been revoked")
-            return False
+            raise ValueError("the client certificate was revoked during the handshake")
         if field := self._access.options[view.listener].user_from:
-            try:
-                view.identity = _user_name(user_of(peer, field), field)
-            except ValueError as error:
-                self._handshake_failed(view, str(error))
-                return False
-        return True
+            view.identity = _user_name(user_of(peer, field), field)
 
     def _handshake_failed(self, view: SessionView, reason: str) -> None:
         self._hub.events.add(

@@ -77,6 +77,11 @@ def test_a_bad_acl_line_is_named(line):
         read_acl(write("acl", b"user alice\n" + line))
 
 
+def test_an_empty_acl_file_is_refused():
+    with pytest.raises(ValueError, match="has no rules"):
+        read_acl(write("acl", ""))
+
+
 def test_a_file_beyond_the_limit_is_refused(monkeypatch):
     monkeypatch.setattr(files, "FILE_BYTES_MAX", 10)
     with pytest.raises(ValueError, match="acl: the file is larger"):
