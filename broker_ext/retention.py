@@ -1,7 +1,7 @@
 """How long messages stay in the history, and which consumers lose some.
 
-Rule 1. Messages that all consumers have had are deleted after ``retain_for``. Messages that are
-        older than ``max_age`` are deleted in any case.
+Rule 1. Messages that all consumers have had are deleted after ``retain_for``, wherever they are
+        in the history. Messages that are older than ``max_age`` are deleted in any case.
 Rule 2. A session that needs more than ``max_held_messages`` or ``max_held_bytes`` is reset.
 Rule 3. If the history exceeds ``max_messages`` or ``max_bytes``, messages that no consumer needs
         are deleted first. Then sessions are reset, those that need most first, until the history
@@ -11,31 +11,36 @@ Rule 3. If the history exceeds ``max_messages`` or ``max_bytes``, messages that 
 Rule 4. A session that loses a message to a limit is reset at once. The log names the option, and
         the next CONNACK informs the client.
 Rule 5. Messages that have expired, or have QoS 0, are deleted before a session is reset for them.
+Rule 6. A session is reset only for what it holds at that moment. A census only names candidates.
+        Publishers wait while the history is compacted and a candidate's backlog is counted again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from heapq import nlargest, nsmallest
 from operator import attrgetter
 from typing import Final
 
+from broker_ext.compaction import SPARE, Compaction
+from broker_ext.figures import Drop
 from broker_ext.history.census import Census, Holding
 from broker_ext.history.resume import Finding, Verdict, words_of
 from broker_ext.history.subscription import History
 from broker_ext.sessions.connect import GaveUpError, Registry
 from broker_ext.sessions.subscriber import REFUSED_RESUME
-from storage.api import Erase, Holder, Prune, Pruned
-from storage.errors import EntryDamaged, ResumeHistoryUnavailable
+from storage.api import Erase, Holder, LogState
+from storage.errors import EntryDamaged, ResumeHistoryUnavailable, StoreError
 from storage.rows.filters import Filters
 
-PRUNE_BLOCKS_MAX: Final = 16
-PRUNE_TOPICS_MAX: Final = 500
-"""Blocks and topics that one commit deletes messages of, at most. Other commits wait for it some 20
-ms. Between two of them the others have as much time as the last one took."""
+log = logging.getLogger("amqtt_durable.store")
+
+GRACE_S: Final = 0.25
+"""How long publishers wait at a limit for a connected consumer to catch up, before it loses."""
 ERASE_MAX: Final = 512
 ERASE_BYTES_MAX: Final = 1 << 20
 """Messages, and their bytes, that one commit erases at most."""
@@ -48,8 +53,6 @@ URGENT_REST: Final = 50
 """An operator's census lists so many sessions, and has longer pauses: it delays the commits beside
 it, and a page may be open all day."""
 DAY_MS: Final = 86_400_000
-SPARE: Final = 16
-"""If the history exceeds a limit, one part in so many more is freed."""
 
 
 def _is_session(holder: Holder) -> bool:
@@ -61,6 +64,11 @@ async def _in_turns(holdings: Sequence[Holding]) -> AsyncIterator[Sequence[Holdi
     for begin in range(0, len(holdings), URGENT_MAX):
         yield holdings[begin : begin + URGENT_MAX]
         await asyncio.sleep(0)
+
+
+def _surplus(amount: int, limit: int) -> int:
+    """Return how much is to be freed of an amount, 0 or less = nothing."""
+    return amount - limit + limit // SPARE if limit else 0
 
 
 def _largest(holdings: Iterable[Holding], option: str, count: int) -> list[Holding]:
@@ -75,7 +83,6 @@ class Retention:
     """Deletes messages, and resets the sessions that need too many."""
 
     def __init__(self, registry: Registry, history: History, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
         self._registry = registry
         self._history = history
         self._settings = registry.settings
@@ -83,70 +90,93 @@ class Retention:
         self._store = registry.committer.store
         self._skips = registry.settings.on_history_pruned == "skip"
         self._is_skipping = False
-        self._floor = -1
+        self._compaction = Compaction(
+            self._committer, self._settings, registry.figures, bytes_max, self._wake
+        )
+        self._pruning = asyncio.Lock()
+        self._woken: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self._searched_floor = 0
+        self.urgent_at_ms = 0
+        """When the last answer of ``urgent`` was counted."""
         self._rests_until_s = 0.0
         self._urgent: dict[bytes, Holding] = {}
         self._urgent_until_s = 0.0
         self._asking = asyncio.Lock()
 
     async def prune(self) -> None:
-        """Apply the rules (by the clock)."""
-        committer, settings = self._committer, self._settings
-        if not committer.can_delete or committer.head == self._floor:
-            return  # the store cannot, or there are no messages
+        """Apply the rules: by the clock, and whenever enough has been published."""
+        async with self._pruning:
+            is_within_limits = False
+            try:
+                is_within_limits = self._committer.can_delete and await self._apply_rules()
+            finally:
+                if not is_within_limits:
+                    self._compaction.give_up()
+
+    def _wake(self) -> None:
+        if not self._is_closed and (self._woken is None or self._woken.done()):
+            self._woken = asyncio.ensure_future(self._prune_now())
+
+    async def _prune_now(self) -> None:
+        try:
+            await self.prune()
+        except StoreError as error:
+            log.debug("compaction is put off: %s", error)  # the committer logs it
+        except Exception:
+            log.exception("compaction failed")
+
+    async def close(self) -> None:
+        """Start no more work, and end what publishers have started."""
+        self._is_closed = True
+        if self._woken is not None:
+            self._woken.cancel()
+            await asyncio.wait([self._woken])
+        self._compaction.give_up()
+
+    async def _apply_rules(self) -> bool:
+        """Returns whether the history is within its limits now."""
+        committer, settings, compaction = self._committer, self._settings, self._compaction
+        if committer.head == compaction.floor:
+            return not committer.is_crowded  # no message is left to make room
         if not committer.full:
             await self._history.checkpoint()
         since_ms = 0
         if settings.max_age_s is not None:
             since_ms = max(committer.clock.now_ms() - int(settings.max_age_s * 1000), 0)
-        await self._prune(older_than_ms=since_ms)
-        if committer.clock.monotonic() < self._rests_until_s:
-            return
-        if since_ms:
+        state = await compaction.run(older_than_ms=since_ms)
+        is_rested = committer.clock.monotonic() >= self._rests_until_s
+        if since_ms and is_rested:
             await self._reset_losers("max_age")
-        if option := await self._exceeded():
-            if self._skips or not await self._reset_largest():
-                through = max(committer.head - (settings.max_messages or committer.head), 0)
-                await self._prune(through=through, bytes_max=self._bytes_max)
+        if option := compaction.exceeded(state):
+            forces = (
+                bool(await self._exceeded()) if self._skips else not await self._reset_largest()
+            )
+            state = await compaction.run(forces=forces)
+            if forces and is_rested:
                 await self._reset_losers(option)
-        elif not committer.full:
-            await self._bound_sessions()
+        elif is_rested and not committer.full:
+            await self._bound_sessions(state)
+        return not compaction.exceeded(state)
 
     # ------------------------------------------------------------------------- the old end
-
-    async def _prune(self, *, through: int = 0, older_than_ms: int = 0, bytes_max: int = 0) -> None:
-        """Delete the oldest messages that no consumer needs, or that exceed one of these limits."""
-        committer = self._committer
-        now_ms = committer.clock.now_ms()
-        prune = Prune(
-            through,
-            now_ms - int(self._settings.retain_for_s * 1000),
-            PRUNE_BLOCKS_MAX,
-            older_than_ms=older_than_ms,
-            bytes_max=bytes_max,
-            topics_max=PRUNE_TOPICS_MAX,
-            now_ms=now_ms,
-        )
-        while True:
-            begun_s = committer.clock.monotonic()
-            outcome = await committer.delete(prune)
-            took_s = committer.clock.monotonic() - begun_s
-            assert isinstance(outcome, Pruned)
-            self._registry.figures.pruned_blocks += outcome.blocks
-            self._floor = outcome.floor
-            if not outcome.more:
-                return
-            await asyncio.sleep(took_s)
 
     async def _reset_losers(self, option: str) -> None:
         """Reset the sessions of absent clients that needed deleted messages. Other consumers notice
         when they read."""
+        floor = self._compaction.floor
+        if floor == self._searched_floor:
+            return
         begun_s = self._committer.clock.monotonic()
         was_skipping, self._is_skipping = self._is_skipping, False
         async for holder in self._holders():
-            if holder.position >= self._floor or self._is_skipping:
+            if self._is_skipping:
                 break
-            if _is_session(holder) and holder.client_id not in self._registry.owners:
+            if (
+                holder.position < floor
+                and _is_session(holder)
+                and holder.client_id not in self._registry.owners
+            ):
                 snapshot = await self._store.snapshot(holder.client_id)
                 if snapshot is None or snapshot.loss is None:
                     continue
@@ -154,6 +184,7 @@ class Retention:
                     self._is_skipping = True
                 else:
                     await self._reset(holder, snapshot.loss.pruned_through, option)
+        self._searched_floor = floor
         if self._is_skipping and not was_skipping:
             why = f"{option} deletes messages that sessions need: they will skip a gap"
             self._registry.losses.events.add("capped", why=why)
@@ -161,19 +192,12 @@ class Retention:
 
     # ------------------------------------------------------------------------------ the caps
 
-    async def _surplus(self) -> tuple[int, int]:
-        """Return by how many messages and bytes the history exceeds its limits; 0 or less = it does
-        not."""
-        state, messages_max = await self._store.log(), self._settings.max_messages
-        return (
-            state.messages - messages_max if messages_max else 0,
-            state.bytes - self._bytes_max if self._bytes_max else 0,
-        )
-
     async def _exceeded(self) -> str:
-        """Return the option whose limit the history exceeds, "" = none."""
-        messages, size = await self._surplus()
-        return "max_messages" if messages > 0 else "max_bytes" if size > 0 else ""
+        """Stop publishers, delete what no consumer needs, and return the option whose limit the
+        history still exceeds, "" = none."""
+        if not self._committer.full:
+            await self._history.checkpoint()
+        return self._compaction.exceeded(await self._compaction.run(holds=True))
 
     async def _reset_largest(self) -> bool:
         """Erase messages that no consumer needs, and reset sessions that need most, until the
@@ -181,9 +205,8 @@ class Retention:
         skipped: dict[int, int] = {}
         count = 1
         while option := await self._exceeded():
-            begun_s = self._committer.clock.monotonic()
+            self._compaction.admit(await self._store.log(), beyond=True)  # a census may take long
             census, holdings = await self._take_census(skipped)
-            self._rest(begun_s)
             largest = _largest(holdings, option, count)
             await self._erase(census, largest, makes_room=True)
             if not await self._exceeded():
@@ -194,22 +217,41 @@ class Retention:
                 holding.holder.client_id in self._registry.owners for holding in largest
             ):
                 return True  # their end would have to be written, and there is no room
+            if any(self._may_catch_up(holding.holder) for holding in largest):
+                await asyncio.sleep(GRACE_S)
+                if not await self._exceeded():
+                    break
             for holding in largest:
-                holder = holding.holder
-                if _is_session(holder):
-                    await self._reset(holder, census.head, option)
-                else:
-                    skipped[holder.consumer_id] = (holder.after + census.head + 1) // 2
-                    filters = [topic_filter for topic_filter, _ in holder.filters]
-                    why = f"{option} takes the older half of what waits for {filters}"
-                    self._registry.losses.events.add("capped", why=why)
+                await self._take_from(holding, option, census.head, skipped)
             count *= 2  # thousands may need the same messages
         return True
 
-    async def _bound_sessions(self) -> None:
+    def _may_catch_up(self, holder: Holder) -> bool:
+        return not _is_session(holder) or holder.client_id in self._registry.owners
+
+    async def _take_from(
+        self, holding: Holding, option: str, head: int, skipped: dict[int, int]
+    ) -> None:
+        """Reset a session, or have a group or sink skip, unless it has moved since the census and
+        holds less than half by now."""
+        holder, amount = holding.holder, attrgetter(option.removeprefix("max_"))
+        if holder.consumer_id not in skipped:
+            has_moved = await self._store.holders((0, holder.consumer_id - 1), 1) != [holder]
+            if has_moved and 2 * amount(await self._store.backlog(holder.client_id)) < amount(
+                holding
+            ):
+                return
+        if _is_session(holder):
+            await self._reset(holder, head, option)
+            return
+        skipped[holder.consumer_id] = (holder.after + head + 1) // 2
+        filters = [topic_filter for topic_filter, _ in holder.filters]
+        why = f"{option} takes the older half of what waits for {filters}"
+        self._registry.losses.events.add("capped", why=why)
+
+    async def _bound_sessions(self, state: LogState) -> None:
         """Reset the sessions that need more than a session may."""
         messages_max, bytes_max = self._settings.max_held_messages, self._settings.max_held_bytes
-        state = await self._store.log()
         if state.messages <= messages_max and state.bytes <= bytes_max:
             return
         for erases in (True, False):
@@ -227,9 +269,11 @@ class Retention:
             if erases:
                 await self._erase(census, beyond, makes_room=False)
         for holding in beyond:
-            is_many = holding.messages > messages_max
-            option = "max_held_messages" if is_many else "max_held_bytes"
-            await self._reset(holding.holder, census.head, option)
+            queued = await self._store.backlog(holding.holder.client_id)
+            if queued.messages > messages_max:
+                await self._reset(holding.holder, census.head, "max_held_messages")
+            elif queued.bytes > bytes_max:
+                await self._reset(holding.holder, census.head, "max_held_bytes")
 
     async def _reset(self, holder: Holder, lost_through: int, option: str) -> None:
         error = ResumeHistoryUnavailable(holder.after, lost_through)
@@ -258,15 +302,22 @@ class Retention:
         def accept(topic: bytes) -> int:
             return any(held.match(topic)) or (makes_room and census.needed_after(topic) > after)
 
+        filters = list(held)
         messages = size = math.inf
         if makes_room:
-            messages, size = await self._surplus()
-            messages += (self._settings.max_messages or 0) // SPARE
-            size += self._bytes_max // SPARE
+            filters += census.passed
+            state, limits = await self._store.log(), self._compaction
+            messages = _surplus(state.messages, limits.messages_max)
+            size = _surplus(state.bytes, limits.bytes_max)
         while after < census.head and (messages > 0 or size > 0):
             try:
                 chunk = await self._store.read(
-                    after, accept, entries_max=ERASE_MAX, bytes_max=ERASE_BYTES_MAX
+                    after,
+                    accept,
+                    filters=filters,
+                    subscribed=True,
+                    entries_max=ERASE_MAX,
+                    bytes_max=ERASE_BYTES_MAX,
                 )
             except EntryDamaged as error:
                 after = error.offset
@@ -275,12 +326,18 @@ class Retention:
             going: dict[bool, list[int]] = {False: [], True: []}
             for entry, _ in chunk.entries:
                 topic, offset = entry.topic, entry.offset
-                if census.is_under_way(offset) or (messages <= 0 and size <= 0):
+                if (
+                    offset > census.head
+                    or census.is_under_way(offset)
+                    or (messages <= 0 and size <= 0)
+                ):
                     continue
                 if (not entry.qos or 0 < entry.expires_ms <= now_ms) and held.match(topic):
                     going[False].append(offset)
+                    if offset > census.needed_after(topic):
+                        self._registry.figures.drop(Drop.EXPIRED if entry.qos else Drop.RETENTION)
                 elif makes_room and offset <= census.needed_after(topic):
-                    going[census.is_missed(topic)].append(offset)
+                    going[True].append(offset)
                 else:
                     continue
                 messages -= 1
@@ -300,20 +357,15 @@ class Retention:
     async def _take_census(self, skipped: Mapping[int, int]) -> tuple[Census, list[Holding]]:
         """Count how much history each consumer needs. skipped: consumer -> offset up to which it
         will not get messages."""
-        head = self._committer.head
-        for number, session in enumerate(list(self._registry.owners.values())):
-            if not number % PAGE:
-                await asyncio.sleep(0)
-            if session is not None:
-                await session.subscriptions_saved()  # else messages for a new one would be missed
-        await self._committer.delete(Erase(()))  # and groups that were made meanwhile are stored
+        head = self._committer.prunable
+        await self._committer.delete(Erase(()))  # so all subscriptions up to there are stored
         return await self._ask_store(head, skipped)
 
     async def _ask_store(
         self, head: int, skipped: Mapping[int, int]
     ) -> tuple[Census, list[Holding]]:
         """Take a census that may miss subscriptions that are being saved."""
-        census, store = Census(head, self._history.followed), self._store
+        census, store = Census(head), self._store
         async for holder in self._holders():
             census.add_holder(holder, skipped.get(holder.consumer_id, 0))
         after = b""
@@ -332,7 +384,7 @@ class Retention:
 
     async def urgent(self) -> dict[bytes, Holding]:
         """The most urgent of the sessions that hold history, and what each holds: first those that
-        lose some of it within a day, the next one first, then those that hold most. For an
+        lose some of it within a day, the next one first, then those nearest a limit. For an
         operator, who is given the last answer again unless that is old.
         """
         clock = self._committer.clock
@@ -340,6 +392,7 @@ class Retention:
             begun_s = clock.monotonic()
             if begun_s >= self._urgent_until_s:
                 self._urgent = await self._find_urgent()
+                self.urgent_at_ms = clock.now_ms()
                 ended_s = clock.monotonic()
                 self._urgent_until_s = ended_s + URGENT_REST * (ended_s - begun_s)
         return self._urgent
@@ -349,8 +402,10 @@ class Retention:
         soon_ms = self._committer.clock.now_ms() + DAY_MS
         too_old_ms = await self._too_old_ms(holdings, soon_ms)
 
-        def urgency(holding: Holding) -> tuple[int, int]:
-            return holding.loses_ms or soon_ms, -holding.bytes
+        def urgency(holding: Holding) -> tuple[int, float]:
+            of_messages = holding.messages / self._settings.max_held_messages
+            of_bytes = holding.bytes / self._settings.max_held_bytes
+            return holding.loses_ms or soon_ms, -max(of_messages, of_bytes)
 
         def with_loss(holding: Holding) -> Holding:
             expires_ms = holding.holder.deadline_ms or soon_ms
@@ -380,7 +435,7 @@ class Retention:
         return found
 
     async def _holders(self) -> AsyncIterator[Holder]:
-        """Iterate over the consumers that need history, lowest position first."""
+        """Iterate over the consumers that need history."""
         after = (0, -1)
         while page := await self._store.holders(after, PAGE):
             for holder in page:

@@ -41,16 +41,16 @@ class Space(IntEnum):
     """b"format", b"identity", b"ends" -> see storage.rows.meta"""
     HISTORY = 1
     """first offset u64 -> block (storage.rows.blocks)"""
-    TOPIC_INDEX = 2
-    """topic id u64, first offset u64 -> blocks (storage.engine.index)"""
-    TOPIC = 3
-    """name -> topic id u64"""
-    TOPIC_NAME = 4
-    """topic id u64 -> topic"""
+    FILTER_INDEX = 2
+    """account id u64, last offset u64 -> its entries in that block (storage.engine.index)"""
+    IN_FLIGHT = 3
+    """deliveries of consumers at rest, by offset (storage.engine.accounts)"""
+    JOURNAL = 4
+    """number u64 -> progress of active consumers (storage.engine.journal)"""
     MARK = 5
-    """topic id u64 -> last deleted offset of the topic u64"""
-    MARK_ORDER = 6
-    """last deleted offset u64, topic id u64 -> nothing"""
+    """offset u64 -> last deleted offsets of some topics (storage.engine.marks)"""
+    CHORE = 6
+    """work that retention has yet to do (storage.engine.index)"""
     CLIENT = 7
     """name -> consumer id u64"""
     CONSUMER = 8
@@ -58,7 +58,7 @@ class Space(IntEnum):
     SUBSCRIPTION = 9
     """consumer id u64, hash of the filter -> subscription"""
     FILTER = 10
-    """name -> count u64, filter: distinct filters of subscriptions with QoS >= 1"""
+    """name -> account of a filter with QoS >= 1 (storage.engine.accounts)"""
     CLAIM = 11
     """consumer id u64, claim number u64 -> deliveries"""
     HELD = 12
@@ -66,7 +66,7 @@ class Space(IntEnum):
     INBOUND = 13
     """consumer id u64, packet id u16 -> nothing"""
     POSITION = 14
-    """position u64, consumer id u64 -> nothing: the consumer needs nothing up to the position"""
+    """account id u64, position u64, consumer id u64 -> nothing: subscribers at rest"""
     EXPIRY = 15
     """deadline_ms u64, consumer id u64 -> nothing: detached consumers that expire"""
     ATTACHED = 16
@@ -94,14 +94,28 @@ class Space(IntEnum):
     """number u64 -> audit record (storage.outbox.rows)"""
     LENT = 27
     """payloads of retained messages that held ones need (storage.engine.held)"""
+    LOSS = 28
+    """number u64 -> lost backlog (storage.engine.losses)"""
 
 
 MESSAGE_SPACES: Final = frozenset(
-    {Space.HISTORY, Space.HELD, Space.RETAINED, Space.WILL, Space.OUTBOX_BODY, Space.LENT}
+    {
+        Space.HISTORY,
+        Space.HELD,
+        Space.RETAINED,
+        Space.WILL,
+        Space.OUTBOX_BODY,
+        Space.LENT,
+        Space.MARK,
+        Space.LOSS,
+    }
 )
-"""Spaces whose rows hold messages. These rows are large, and they are sealed."""
+"""Spaces whose rows hold messages, or many topics. These rows are large, and they are sealed."""
 
-NUMBERED_SPACES: Final = frozenset({Space.HISTORY})
+TOPIC_SPACES: Final = {Space.RETAINED: 0, Space.FILTER: 0, Space.SUBSCRIPTION: 8}
+"""Spaces whose keys are made of a topic or a filter, from this byte on. See ``blinded``."""
+
+NUMBERED_SPACES: Final = frozenset({Space.HISTORY, Space.JOURNAL, Space.MARK, Space.LOSS})
 """Spaces whose keys are one u64, up to MAX_OFFSET."""
 
 
@@ -164,6 +178,13 @@ class Database(Protocol):
     def close(self) -> None:
         """Close the file, when no transaction runs."""
         ...
+
+
+def blinded(txn: ReadTxn, key: bytes) -> bytes:
+    """Return a key that is made of a topic as the database has it: a keyed hash of it, if topics
+    are encrypted (storage.sealing.database). Then such rows are in no useful order."""
+    blind: Callable[[bytes], bytes] | None = getattr(txn, "blind", None)
+    return key if blind is None else blind(key)
 
 
 def get_u64(txn: ReadTxn, space: Space, key: bytes) -> int | None:

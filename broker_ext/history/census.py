@@ -1,19 +1,18 @@
 """Which consumers need which part of the history, and how much of it. Pure.
 
-A *census* counts what the store's index knows of consumers and topics (``Store.holders``,
+A *census* counts what the store's index knows of consumers and filters (``Store.holders``,
 ``Store.sizes``). It reads no message.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, NamedTuple
 
 from storage.api import Holder, TopicSizes
-from storage.rows.blocks import GRAVESTONE, ONE_MESSAGE
+from storage.rows.blocks import ONE_MESSAGE
 from storage.rows.filters import Filters
 
 OFFSET_MAX: Final = 1 << 63
@@ -55,14 +54,13 @@ class Census:
     """A count at one moment. First all consumers are added, then all sizes. Then it gives answers.
 
     head: of the history when it began. Later messages count as needed. unneeded_after: so does
-    everything up to here. followed: filters of readers whose position is not stored.
+    everything up to here. passed: filters with messages that their subscribers have passed.
     """
 
-    def __init__(self, head: int, followed: Iterable[bytes]) -> None:
+    def __init__(self, head: int) -> None:
         self.head = self.unneeded_after = head
         self.holders: list[Holder] = []
-        self._followed: Filters[bool] = Filters()
-        self._follow(followed)
+        self.passed: set[bytes] = set()
         self._under_way: set[int] = set()
         self._waiting: Filters[_Waiting] = Filters()
 
@@ -70,7 +68,6 @@ class Census:
         """Add a consumer that needs history. skipped: it will not get the messages up to here."""
         if skipped > holder.after:
             holder = holder._replace(after=skipped)
-            self._follow(topic_filter for topic_filter, _ in holder.filters)
         self.holders.append(holder)
         self._under_way.update(holder.under_way)
         for topic_filter, from_offset in holder.filters:
@@ -81,20 +78,22 @@ class Census:
             waiting.sizes.append(0)
             waiting.oldest.append(OFFSET_MAX)
 
-    def _follow(self, filters: Iterable[bytes]) -> None:
-        for topic_filter in filters:
-            self._followed[topic_filter] = True
-
     def add_sizes(self, sizes: TopicSizes) -> None:
-        """Add how much some blocks have of a topic."""
-        topic, blocks = sizes
-        for waiting in self._waiting.match(topic):
+        """Add how much some blocks have of a topic or a filter."""
+        topic, blocks, is_filter = sizes
+        found = (
+            list(filter(None, [self._waiting.get(topic)]))
+            if is_filter
+            else self._waiting.match(topic)
+        )
+        for waiting in found:
             for first, size in blocks:
                 place = bisect_left(waiting.after, first)
                 waiting.sizes[place] += size
                 waiting.oldest[place] = min(waiting.oldest[place], first)
         first = blocks[0][0]
-        if first <= self.needed_after(topic):
+        if first <= min([self.head, *(waiting.after[0] for waiting in found)]):
+            self.passed.add(topic)
             self.unneeded_after = min(self.unneeded_after, first - 1)
 
     def weigh(self, holder: Holder) -> Holding:
@@ -113,13 +112,7 @@ class Census:
 
     def needed_after(self, topic: bytes) -> int:
         """No consumer needs messages of a topic up to this offset, unless they are under way."""
-        if topic == GRAVESTONE:
-            return 0
         return min([self.head, *(waiting.after[0] for waiting in self._waiting.match(topic))])
 
     def is_under_way(self, offset: int) -> bool:
         return offset in self._under_way
-
-    def is_missed(self, topic: bytes) -> bool:
-        """Whether a reader may ask for deleted messages of a topic."""
-        return bool(self._followed.match(topic))

@@ -110,7 +110,7 @@ class Advance:
         passed over.
     received, released: packet ids of inbound QoS 2 to add and to delete.
     next_packet_id: None = unchanged.
-    checkpoint: write the position for retention, too. Until then retention keeps more than needed.
+    checkpoint: has no effect: retention sees every Advance.
     enqueue, dead: messages for the outbox, and deliveries that become dead letters. So a sink moves
         its cursor and enqueues in one step, and a session settles and leaves a dead letter.
     Outcome: None, Fenced or ClaimNotHeld. Every claim is checked before the first change.
@@ -274,20 +274,27 @@ class DropWill:
 
 @dataclass(frozen=True, slots=True)
 class Prune:
-    """Delete blocks of history from the old end. Outcome: Pruned.
+    """Compact the history. Outcome: Pruned.
 
-    Blocks that no consumer needs are deleted if they were stored before ``before_ms``. Others are
-    deleted only if one of these says so (0 = it does not):
+    Entries that no consumer needs are deleted wherever they are, if they were stored before
+    ``before_ms``. One that shares its block with needed ones may take further calls.
+
+    upto: later entries are left alone, None = the head.
+    young_ms: a needed block that was stored since then will soon be acknowledged, so the call may
+        stop there. 0 = none is young.
+    fit_bytes, fit_messages: while the history is larger, neither time counts. 0 = it never is.
+
+    Needed entries are deleted from the old end, if one of these says so (0 = it does not):
 
     through: delete entries up to this offset.
     older_than_ms: delete blocks that were stored before this time.
-    bytes_max: delete blocks while the history takes more bytes (LogState.bytes).
+    bytes_max, messages_max: delete while the history is larger (LogState).
 
     One call has limits:
 
-    blocks_max: blocks to delete.
+    blocks_max: blocks to delete or rewrite.
     topics_max: topics to look up, those of each block counted. This is the cost of a call.
-    marks_max: marks to keep (storage.engine.retention).
+    marks_max: marks to keep (storage.engine.marks).
     now_ms: messages that have expired by then leave no mark; 0 = all leave one.
     """
 
@@ -299,10 +306,15 @@ class Prune:
     bytes_max: int = 0
     now_ms: int = 0
     topics_max: int = 500
+    messages_max: int = 0
+    upto: int | None = None
+    young_ms: int = 0
+    fit_bytes: int = 0
+    fit_messages: int = 0
 
 
 class Pruned(NamedTuple):
-    """Outcome of Prune. blocks: how many were deleted. more: the next call deletes more."""
+    """Outcome of Prune. blocks: how many were deleted or rewritten. more: work is left."""
 
     floor: int
     blocks: int
@@ -311,10 +323,10 @@ class Pruned(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Erase:
-    """Delete entries out of the middle of the history that no consumer needs. Offsets keep no gap.
+    """Delete entries anywhere in the history, needed or not.
 
-    offsets: ascending. Entries that are gone or damaged are passed over.
-    is_marked: raise the marks of their topics, for readers whose position is not in the store.
+    offsets: ascending. Entries that are gone, or in a damaged block, are passed over.
+    is_marked: they are a loss to those who have not read them.
     Outcome: how many entries were erased.
     """
 

@@ -180,7 +180,9 @@ class Consumer:
 
 def may_own(owner: bytes, login: bytes, user: bytes) -> bool:
     """Return whether ``user`` may acquire a record with this ``Consumer.user`` and ``login``."""
-    return owner in (user, UNCLAIMED) or (owner == b"" and login in (b"", user))
+    return owner in (user, UNCLAIMED) or (
+        owner == b"" and user != UNCLAIMED and login in (b"", user)
+    )
 
 
 class WillHeader(NamedTuple):
@@ -224,8 +226,8 @@ class Will:
 class LogState:
     """The identity of the database and the state of its history, as one transaction saw them.
 
-    head: the last offset. floor: the highest offset that was deleted.
-    bytes: size of the history on disk. messages: entries above the floor, without erased ones.
+    head: the last offset. floor: every entry up to here is deleted; later ones may be, too.
+    bytes: size of the history on disk. messages: how many entries it has.
     """
 
     db_id: str

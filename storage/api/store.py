@@ -97,7 +97,7 @@ class Opened:
 class Holder(NamedTuple):
     """A consumer that needs history.
 
-    position: it needs nothing up to here; the true position may be higher.
+    position: it needs nothing up to here.
     after: it needs the matching entries above this offset.
     filters: (filter, from_offset) each. under_way: offsets of its deliveries, which it needs, too.
     deadline_ms: when it expires, 0 = it does not.
@@ -114,10 +114,14 @@ class Holder(NamedTuple):
 
 class TopicSizes(NamedTuple):
     """How much the history has of a topic. blocks: (first offset, size) of some of its blocks, in
-    order. size: bytes, and ONE_MESSAGE (storage.rows.blocks) for each message."""
+    order. size: bytes, and ONE_MESSAGE (storage.rows.blocks) for each message.
+
+    is_filter: ``topic`` is a filter, and the blocks are those that its subscribers need.
+    """
 
     topic: bytes
     blocks: tuple[tuple[int, int], ...]
+    is_filter: bool = False
 
 
 Accept: TypeAlias = Callable[[bytes], int]
@@ -167,7 +171,7 @@ class Store(Protocol):
     ) -> Chunk:
         """Read the entries after an offset that ``accept`` takes, in order.
 
-        filters: those of ``accept``: then the store may read by topic. Empty = it reads everything.
+        filters: those of ``accept``: then the store passes over other topics. Empty = not known.
         missed: which deleted entries are a loss; None = those whose topic ``accept`` takes.
         subscribed: the filters are stored subscriptions of a consumer, which reads at or above its
             stored position. Then the read costs only what is queued for these filters, and may
@@ -183,15 +187,16 @@ class Store(Protocol):
 
     async def newest(self, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:
         """Return the offset of the newest entry of each topic with QoS >= 1. 0 = there is none, or
-        damage or a newer one with QoS 0 hides it. Reads one block for each topic."""
+        it is too far from the head. filters: of a subscriber that has not read these entries."""
         ...
 
     async def stored_ms(self, offset: int) -> int:
-        """Return when an entry was stored, 0 = it is deleted or damaged."""
+        """Return when an entry was stored, 0 = it is damaged, or not above the floor. For other
+        deleted entries it is a time between those of their neighbours."""
         ...
 
     async def holders(self, after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
-        """List consumers that need history, the lowest position first. after: position and
+        """List consumers that need history, in the order of their ids. after: position and
         consumer_id of the last one of the page before."""
         ...
 

@@ -13,6 +13,7 @@ import logging
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,7 @@ from storage.api import (
     Missed,
     Opened,
     Outcome,
+    Queued,
     TakeOver,
 )
 from storage.api.outbox import OutboxReads
@@ -36,10 +38,12 @@ from storage.disk.ownership import own
 from storage.disk.thread import Worker
 from storage.durable import make_directory, sync_directory
 from storage.engine import batch as engine
-from storage.engine import consumers, history, holdings
+from storage.engine import holdings, losses, reading, records
 from storage.engine.check import check
+from storage.engine.consumers import rest_all
 from storage.engine.history import History
-from storage.engine.index import Matches
+from storage.engine.journal import Journal
+from storage.engine.spans import Tail
 from storage.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
 from storage.kv import Database, ReadTxn, WriteTxn
 from storage.outbox.reads import Reads
@@ -50,6 +54,7 @@ from storage.rows.meta import (
     check_format,
     log_state,
     read_applied,
+    read_ends,
 )
 from storage.sealing.database import Seals, guarded, unlock
 from storage.sealing.keys import Keyring
@@ -85,6 +90,18 @@ def _reading(
     return method
 
 
+def _with_journal(
+    work: Callable[Concatenate[ReadTxn, Journal, P], T],
+) -> Callable[Concatenate[DurableStore, P], Coroutine[Any, Any, T]]:
+    """As ``_reading``, for work that needs the progress of active consumers."""
+
+    async def method(store: DurableStore, /, *args: P.args, **options: P.kwargs) -> T:
+        read, journal = store._read, store._current_journal  # noqa: SLF001
+        return await read(lambda txn: work(txn, journal(txn), *args, **options))
+
+    return method
+
+
 class DurableStore(ABC):
     """A Store on disk; see storage.api.Store for what it guarantees.
 
@@ -104,6 +121,8 @@ class DurableStore(ABC):
         self.directory = directory
         self.durability = durability
         self.keyring = keyring
+        self.seal_topics = False
+        """Set it before opening, with a keyring, to seal topics and filters, too."""
         self.upgrade: Callable[[DurableStore], Awaitable[None]] | None = None
         """Migrates a database of an older format, while the directory is locked."""
         self._seals: Seals | None = None
@@ -111,11 +130,13 @@ class DurableStore(ABC):
         self._sidecar = directory / f"{FILES[self.name]}{SIDECAR}"
         self._lock = DirectoryLock(directory)
         self._history: History | None = None
-        self._matches = Matches()
+        self._journal, self._tail = Journal(), Tail()
+        """Caches of the thread that reads."""
         self._inodes: dict[Path, int] = {}
         """Inodes of the open files."""
         self._looked_ms = 0
         self._is_open = False
+        self._is_copy = False
         self._writer: Worker | None = None
         self._reader: Worker | None = None
         self.outbox: OutboxReads = Reads(self._read)
@@ -149,6 +170,7 @@ class DurableStore(ABC):
     async def open_copy(self) -> tuple[Applied, LogState]:
         """Open or create the copy of a log (storage.log): only records of the log change it. Raises
         as ``open``."""
+        self._is_copy = True
         return await self._opened(self._follow)
 
     async def _opened(self, boot: Callable[[bool, Database], T]) -> T:
@@ -176,7 +198,7 @@ class DurableStore(ABC):
             if isinstance(error, OSError):
                 raise StoreUnavailable.of(error) from error
             raise
-        self._matches = Matches()  # the directory may have had another database before
+        self._journal, self._tail = Journal(), Tail()  # the database may be another one
         self._is_open = True
         return opened
 
@@ -250,7 +272,13 @@ class DurableStore(ABC):
     def _unlock(self, is_new: bool, database: Database) -> tuple[Database, History]:
         """Check the format and the keys. Returns the database as it is read with the keys."""
         database.read(partial(check_format, directory=self.directory))
-        self._seals = unlock(database, self.keyring, path=str(self.directory), is_new=is_new)
+        self._seals = unlock(
+            database,
+            self.keyring,
+            path=str(self.directory),
+            is_new=is_new,
+            seal_topics=self.seal_topics,
+        )
         database = guarded(database, self._seals)
         self._history = history = database.read(History.of)
         return database, history
@@ -304,10 +332,24 @@ class DurableStore(ABC):
             return
         self._is_open = False
         try:
+            await self._in_writer(self._empty_journal)
             await self._in_writer(lambda _: self._write_sidecar())
         finally:
             await self._disconnect()
             self._lock.release()
+
+    def _empty_journal(self, database: Database) -> None:
+        """Move active consumers to their rows, where damage costs one of them instead of all."""
+        writer = self._history
+        if writer is None or self._is_copy or not writer.journal.active:
+            return
+
+        def work(txn: WriteTxn) -> None:
+            rest_all(txn, writer)
+            writer.save(txn)
+
+        with suppress(StoreUnavailable, MetaDamaged):  # the next opening does it
+            writer.change(guarded(database, self._seals), work, frees=True)
 
     def _write_sidecar(self) -> None:
         """Write the head to the sidecar."""
@@ -392,7 +434,7 @@ class DurableStore(ABC):
 
     # ------------------------------------------------------------------------------- sealing
 
-    async def seal_with(self, keyring: Keyring) -> list[str]:
+    async def seal_with(self, keyring: Keyring, *, seal_topics: bool = False) -> list[str]:
         """Seal new rows with the current key of another ring. The ring must have every key that is
         in use. Returns the ids of these keys, the current one first.
 
@@ -400,7 +442,7 @@ class DurableStore(ABC):
         """
 
         def job(database: Database) -> list[str]:
-            seals = unlock(database, keyring, path=str(self.directory))
+            seals = unlock(database, keyring, path=str(self.directory), seal_topics=seal_topics)
             assert seals is not None, "there are keys"
             self.keyring, self._seals = keyring, seals
             return seals.key_ids
@@ -459,18 +501,19 @@ class DurableStore(ABC):
         entries_max: int,
         bytes_max: int,
         missed: Missed | None = None,
-        subscribed: bool = False,  # noqa: ARG002
+        subscribed: bool = False,
     ) -> Chunk:
         """See storage.api.Store. If one transaction finds nothing, the read goes on in the next
         one."""
         work = partial(
-            history.read,
+            reading.read,
             accept=accept,
             filters=filters,
             entries_max=entries_max,
             bytes_max=bytes_max,
             missed=missed,
-            matches=self._matches,
+            subscribed=subscribed,
+            tail=self._tail,
         )
         lost: list[Loss] = []
         while True:
@@ -478,18 +521,27 @@ class DurableStore(ABC):
             if chunk.loss is not None:
                 lost.append(chunk.loss)
             if chunk.entries or chunk.through >= chunk.head:
-                loss = max(lost, key=lambda loss: loss.pruned_through, default=None)
-                return chunk._replace(loss=loss)
+                return chunk._replace(loss=records.highest_loss(lost))
             after = chunk.through
 
-    fetch = _reading(history.fetch)
-    newest = _reading(history.newest)
-    stored_ms = _reading(history.stored_ms)
-    holders = _reading(holdings.holders)
+    def _current_journal(self, txn: ReadTxn) -> Journal:
+        return self._journal.follow(txn, read_ends(txn))
+
+    async def backlog(self, client_id: bytes) -> Queued:
+        """See storage.api.Store."""
+        return await self._read(
+            lambda txn: holdings.backlog(txn, self._current_journal(txn), self._tail, client_id)
+        )
+
+    losses = _reading(losses.read)
+    fetch = _reading(reading.fetch)
+    newest = _reading(reading.newest)
+    stored_ms = _reading(reading.stored_ms)
+    holders = _with_journal(holdings.holders)
     sizes = _reading(holdings.sizes)
-    owner = _reading(consumers.owner)
-    snapshot = _reading(consumers.snapshot)
-    consumers = _reading(consumers.page)
+    owner = _reading(records.owner)
+    snapshot = _with_journal(records.snapshot)
+    consumers = _with_journal(records.page)
     retained = _reading(engine.retained_page)
     will = _reading(engine.will)
     log = _reading(log_state)

@@ -1,8 +1,8 @@
 """Which spaces share a tree of the database: a table of SQLite, or a named database of LMDB.
 
 A commit writes at least a page for each tree that it changes. So only META and the spaces with
-messages have a tree of their own. All others share one, and their keys begin with their number. It
-may be that of META: the keys of META are words, so they come before all others.
+large rows have a tree of their own. All others share one, and their keys begin with their number.
+It may be that of META: the keys of META are words, so they come before all others.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from typing import Final
 
 from storage.kv import KEY_BYTES_MAX, MESSAGE_SPACES, Space
 
-_OWN: Final = {Space.META, *MESSAGE_SPACES}
+_LARGE: Final = {Space.JOURNAL, *MESSAGE_SPACES}
+_OWN: Final = {Space.META, *_LARGE}
 
 PREFIXES: Final = [b"" if space in _OWN else bytes((0x7F + space,)) for space in Space]
 """What the keys of each space begin with in its tree."""
 ENDS: Final = [
-    b"\xff" * (KEY_BYTES_MAX + 1) if space in MESSAGE_SPACES else bytes((0x80 + space,))
-    for space in Space
+    b"\xff" * (KEY_BYTES_MAX + 1) if space in _LARGE else bytes((0x80 + space,)) for space in Space
 ]
 """Above every key of each space, and below those of the next one in its tree."""
 

@@ -12,22 +12,23 @@ from typing import Final
 
 from storage import api
 from storage.api import Batch, Entry, Opened, Outcome, Will, WillHeader, outbox
-from storage.engine import consumers
+from storage.engine import consumers, losses
 from storage.engine.held import keep_lent
 from storage.engine.history import History
-from storage.engine.retention import erase, prune
+from storage.engine.removal import erase
+from storage.engine.retention import prune
 from storage.errors import RecordDamaged, StoreRefusal
-from storage.kv import U64, ReadTxn, Space, WriteTxn
+from storage.kv import ReadTxn, Space, WriteTxn
 from storage.outbox import operations as writing
 from storage.outbox.tables import Tables
 from storage.rows.blocks import decode_message, encode_message
-from storage.rows.meta import Identity, MetaDamaged
-from storage.rows.names import key_of
+from storage.rows.meta import Identity
+from storage.rows.names import topic_key
 from storage.rows.records import decode_will, encode_will, sound
 
 
 def _retain(txn: WriteTxn, history: History, op: api.Retain) -> None:
-    key = key_of(op.message.topic)
+    key = topic_key(txn, op.message.topic)
     if history.lends:
         keep_lent(txn, key)
     if op.message.payload:
@@ -53,19 +54,25 @@ def _drop_will(txn: WriteTxn, _: History, op: api.DropWill) -> bool:
     return txn.delete(Space.WILL, op.incarnation)
 
 
+def _record_loss(txn: WriteTxn, _: History, op: api.RecordLoss) -> None:
+    losses.add(txn, op.lost)
+
+
 def _take_over(txn: WriteTxn, history: History, op: api.TakeOver) -> Opened:
     identity = history.identity = Identity(op.db_id, op.generation, op.boot)
     identity.write(txn)
     ends = history.ends
     ends.bytes_max = ends.bytes_max or op.bytes_max
     now_ms = max(op.now_ms, ends.seen_ms)
-    consumers.detach_all(txn, ends.head, now_ms)
+    consumers.detach_all(txn, history, now_ms)
     log = ends.log(identity)
-    return Opened(log, filter_counts(txn), wills(txn), op.minted, now_ms, ends.bytes_max)
+    filters = {one.filter: one.subscribers for one in history.accounts.by_id.values()}
+    return Opened(log, filters, wills(txn), op.minted, now_ms, ends.bytes_max)
 
 
 _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.Acquire: consumers.acquire,
+    api.Assign: consumers.assign,
     api.Advance: consumers.advance,
     api.Subscribe: consumers.subscribe,
     api.Unsubscribe: consumers.unsubscribe,
@@ -77,6 +84,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.StoreWill: _store_will,
     api.DelayWill: _delay_will,
     api.DropWill: _drop_will,
+    api.RecordLoss: _record_loss,
     api.Prune: prune,
     api.Erase: erase,
     api.TakeOver: _take_over,
@@ -154,17 +162,6 @@ def frees(batch: Batch) -> bool:
     return not batch.entries and all(isinstance(op, _FREEING) for op in batch.ops)
 
 
-def filter_counts(txn: ReadTxn) -> dict[bytes, int]:
-    """Read all durable filters. Raises MetaDamaged: if one is missing, its messages would not enter
-    the history."""
-    found: dict[bytes, int] = {}
-    for _, row in txn.scan(Space.FILTER):
-        if len(row) <= U64.size:
-            raise MetaDamaged("a filter of its sessions is damaged")
-        found[row[U64.size :]] = int.from_bytes(row[: U64.size], "big")
-    return found
-
-
 def will(txn: ReadTxn, incarnation: bytes) -> Will | None:
     """See storage.api.Store.will."""
     raw = txn.get(Space.WILL, incarnation)
@@ -182,6 +179,6 @@ def wills(txn: ReadTxn) -> tuple[WillHeader, ...]:
 
 def retained_page(txn: ReadTxn, after: bytes | None = None, limit: int = 1000) -> list[Entry]:
     """See storage.api.Store.retained."""
-    start = b"" if after is None else key_of(after) + b"\x00"
+    start = b"" if after is None else topic_key(txn, after) + b"\x00"
     rows = (raw for _, raw in txn.scan(Space.RETAINED, start))
     return list(islice(sound(decode_message, rows), limit))

@@ -15,28 +15,28 @@ Without the keys of a sealed database, sealed rows are not decoded.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
+from itertools import islice
 from typing import Final
 
 from storage.api import GROUP, HELD, UNRECORDED, Claim, Subscription
-from storage.engine.consumers import (
-    OWN_ROWS,
-    claims_of,
-    needed_after,
-    needs,
-    rows_of,
-    subscriptions_of,
-)
+from storage.engine import index, losses, marks
+from storage.engine.accounts import Account, Accounts
 from storage.engine.held import lent_faults, whole
-from storage.engine.index import UNKNOWN, named, size_in
+from storage.engine.history import History
+from storage.engine.index import Chore, Share
+from storage.engine.journal import Journal, Progress
+from storage.engine.records import OWN_ROWS, progress_of, rows_of, subscriptions_of
 from storage.errors import RecordDamaged
 from storage.kv import U64, ReadTxn, Space
 from storage.outbox.check import check_outbox, missing, surplus
 from storage.rows.blocks import Block, Damage, decode_message
 from storage.rows.meta import Ends, MetaDamaged, read_ends, read_format, read_identity
-from storage.rows.names import filter_hash, key_of, topic_id
+from storage.rows.names import subscription_key, topic_key
 from storage.rows.records import Record, decode_will, indexes
 from storage.sealing.cipher import OVERHEAD_BYTES, is_sealed
+from storage.sealing.database import key_rows
 
 
 def check(txn: ReadTxn) -> list[str]:
@@ -47,47 +47,61 @@ def check(txn: ReadTxn) -> list[str]:
         ends = read_ends(txn)
     except MetaDamaged as damage:
         return [f"the database cannot be used: {damage}"]
+    faults = [] if txn.is_in_order() else ["a page is in the place of another one"]
+    try:
+        journal, accounts = _state(txn, ends)
+    except MetaDamaged as damage:
+        return [*faults, f"the database cannot be used: {damage}"]
     return [
-        *([] if txn.is_in_order() else ["a page is in the place of another one"]),
-        *_ends(ends),
-        *_history(txn, ends),
-        *_topics(txn, ends),
+        *faults,
+        *_ends(txn, ends),
+        *_history(txn, ends, accounts),
         *_marks(txn, ends),
-        *_consumers(txn, ends),
+        *_consumers(txn, ends, journal, accounts),
         *_messages(txn),
         *lent_faults(txn),
         *check_outbox(txn, ends),
     ]
 
 
-def _count(txn: ReadTxn, space: Space) -> int:
-    return sum(1 for _ in txn.scan(space))
+def _state(txn: ReadTxn, ends: Ends) -> tuple[Journal, Accounts | None]:
+    """Read what the writer has in memory. None = filters are sealed, and no key was given."""
+    if any(is_sealed(raw) for _, raw in islice(txn.scan(Space.SUBSCRIPTION), 1)) and key_rows(txn):
+        return Journal().follow(txn, ends), None
+    history = History.of(txn)
+    return history.journal, history.accounts
 
 
-def _ends(ends: Ends) -> Iterator[str]:
+def _ends(txn: ReadTxn, ends: Ends) -> Iterator[str]:
     if not max(ends.coarse, ends.floor) <= ends.head:
         yield f"coarse {ends.coarse}, floor {ends.floor} and head {ends.head} are out of order"
-    if not ends.indexed <= ends.head:
-        yield f"the index goes to {ends.indexed}, the head is {ends.head}"
+    if not ends.cleaned <= ends.indexed <= ends.head:
+        yield f"the index goes to {ends.indexed} (cleaned: {ends.cleaned}) of {ends.head}"
+    rows = Counter({Space.JOURNAL: ends.journal_next - ends.journal_first})
+    yield from surplus(txn, rows, rows, "the ends")
 
 
 # ---------------------------------------------------------------------------------- history
 
 
-def _history(txn: ReadTxn, ends: Ends) -> Iterator[str]:
-    blocks = _HistoryCheck(txn, ends)
+def _history(txn: ReadTxn, ends: Ends, accounts: Accounts | None) -> Iterator[str]:
+    blocks = _HistoryCheck(txn, ends, accounts or Accounts())
     for key, raw in txn.scan(Space.HISTORY):
         yield from blocks.add(int.from_bytes(key, "big"), raw)
     yield from blocks.totals()
+    if accounts is not None:
+        yield from blocks.index_totals()
 
 
 class _HistoryCheck:
-    """The check of all blocks. rows: how many pairs of topic and block the index should have."""
+    """The check of all blocks. rows: those of the index that they have."""
 
-    def __init__(self, txn: ReadTxn, ends: Ends) -> None:
+    def __init__(self, txn: ReadTxn, ends: Ends, accounts: Accounts) -> None:
+        self.accounts = accounts
+        self.slowest = cache(lambda account: account.slowest(txn))
         self.txn = txn
         self.ends = ends
-        self.begin = self.expected = self.blocks = self.rows = self.bytes = self.gone = 0
+        self.begin = self.expected = self.blocks = self.rows = self.bytes = self.messages = 0
         self.is_sound = True
 
     def add(self, first: int, raw: bytes) -> Iterator[str]:
@@ -109,26 +123,24 @@ class _HistoryCheck:
             yield f"the block of {first} is damaged"
             return
         self.expected = block.last + 1
-        self.gone += block.gone(self.ends.floor)
+        self.messages += block.count
         if block.last <= self.ends.floor:
             yield f"the block of {first} is below the floor {self.ends.floor}"
         yield from entry_faults(block)
-        if first <= self.ends.indexed:
-            yield from self._index(block)
+        yield from self._index(block)
 
     def _index(self, block: Block) -> Iterator[str]:
-        for topic, size in block.sizes().items():
-            self.rows += 1
-            number = topic_id(self.txn, topic)
-            if number is None:
-                yield f"a topic of the block of {block.first} has no id"
-            elif (indexed := size_in(self.txn, number, block.first)) is None:
-                yield f"the index of topic {number} does not name the block of {block.first}"
-            elif indexed != size:
-                yield f"the index has another size of topic {number} in the block of {block.first}"
+        for account, positions in self.accounts.in_block(block).items():
+            share, found = Share.of(block, positions), index.share_in(self.txn, account, block.last)
+            if found is not None:
+                self.rows += 1
+                if found != share:
+                    yield f"the index of filter {account.id} differs from block {block.first}"
+            elif block.last <= self.ends.indexed and share.highest > self.slowest(account):
+                yield f"the index of filter {account.id} does not name the block of {block.first}"
 
     def totals(self) -> Iterator[str]:
-        """Compare the counts, and look for blocks in the index that do not exist."""
+        """Compare the counts."""
         ends = self.ends
         if self.blocks == 0 and ends.floor != ends.head:
             yield f"history is empty, the floor is {ends.floor} and the head {ends.head}"
@@ -140,16 +152,22 @@ class _HistoryCheck:
             yield f"there are {self.blocks} blocks, {ends.blocks} are counted"
         if self.bytes != ends.bytes:
             yield f"the blocks have {self.bytes} bytes, {ends.bytes} are counted"
-        if self.is_sound and self.gone != ends.gone:
-            yield f"{self.gone} entries are gone, {ends.gone} are counted"
+        if self.is_sound and self.messages != ends.messages:
+            yield f"there are {self.messages} entries, {ends.messages} are counted"
+
+    def index_totals(self) -> Iterator[str]:
+        """Look for rows of the index that no block has, or that would never be released."""
+        txn = self.txn
+        rows = Counter(int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.FILTER_INDEX))
         found = 0
-        for key, packed in self.txn.scan(Space.TOPIC_INDEX, U64.pack(UNKNOWN + 1)):
-            firsts = named(key, packed)
-            found += sum(1 for first in firsts if first >= self.begin)
-            if self.blocks == 0 or firsts[-1] < self.begin:
-                yield f"the index names the block of {firsts[-1]}, which was pruned"
+        for number, count in rows.items():
+            account = self.accounts.by_id.get(number)
+            found += count if account else 0
+            may_move = account is None or account.active
+            if may_move and txn.get(Space.CHORE, Chore.RELEASE.key(number)) is None:
+                yield f"the index rows of filter {number} would never be released"
         if self.is_sound and found != self.rows:
-            yield f"the index by topic names {found} blocks for {self.rows}"
+            yield f"the index by filter names {found} blocks for {self.rows}"
 
 
 def entry_faults(block: Block) -> Iterator[str]:
@@ -161,100 +179,90 @@ def entry_faults(block: Block) -> Iterator[str]:
             yield f"entry {damage.offset} is damaged"
 
 
-def _topics(txn: ReadTxn, ends: Ends) -> Iterator[str]:
-    names = 0
-    for packed_id, topic in txn.scan(Space.TOPIC_NAME):
-        names += 1
-        number = int.from_bytes(packed_id, "big")
-        if number >= ends.next_topic:
-            yield f"the id of topic {number} would be used again"
-        if txn.get(Space.TOPIC, key_of(topic)) != packed_id:
-            yield f"topic {number} is not found by its name"
-        rows = txn.scan(Space.TOPIC_INDEX, packed_id, U64.pack(number + 1))
-        if next(rows, None) is None and txn.get(Space.MARK, packed_id) is None:
-            yield f"topic {number} has neither entries nor a mark"
-    if names != (found := _count(txn, Space.TOPIC)):
-        yield f"{found} topics are found by name, {names} by id"
-
-
 def _marks(txn: ReadTxn, ends: Ends) -> Iterator[str]:
-    marks = 0
-    for packed_id, packed in txn.scan(Space.MARK):
-        marks += 1
-        number = int.from_bytes(packed_id, "big")
-        mark = int.from_bytes(packed, "big")
-        if not 0 < mark <= ends.head:
-            yield f"topic {number} is gone through {mark}, the head is {ends.head}"
-        if txn.get(Space.MARK_ORDER, packed + packed_id) is None:
-            yield f"the mark of topic {number} is not in order"
-        if txn.get(Space.TOPIC_NAME, packed_id) is None:
-            yield f"topic {number} has a mark and no name"
-    found = _count(txn, Space.MARK_ORDER)
-    if not marks == ends.marks == found:
-        yield f"there are {marks} marks, {found} in order, {ends.marks} counted"
+    count = 0
+    for key, raw in txn.scan(Space.MARK):
+        if is_sealed(raw):
+            return
+        found = marks.unpack(key, raw)
+        count += marks.weight(found)
+        if b"" in found or max(found.values()) > ends.head:
+            yield f"the marks up to {int.from_bytes(key, 'big')} are damaged"
+    if count != ends.marks:
+        yield f"there are {count} marks, {ends.marks} are counted"
 
 
 # -------------------------------------------------------------------------------- consumers
 
 
-def _consumers(txn: ReadTxn, ends: Ends) -> Iterator[str]:
+def _consumers(
+    txn: ReadTxn, ends: Ends, journal: Journal, accounts: Accounts | None
+) -> Iterator[str]:
     """Check each consumer. Then look for rows that belong to none, and compare the counts."""
     rows: Counter[Space] = Counter()
     filters: Counter[bytes] = Counter()
     for packed_id, raw in txn.scan(Space.CONSUMER):
         number = int.from_bytes(packed_id, "big")
-        for space in OWN_ROWS:
+        is_active = number in journal.active
+        for space in (Space.SUBSCRIPTION, Space.HELD) if is_active else OWN_ROWS:
             rows[space] += sum(1 for _ in rows_of(txn, space, number))
         try:
             record = Record.unpack(number, raw)
-            subs = subscriptions_of(txn, number)
-            faults = [*consumer_faults(txn, record, subs), *_index_faults(txn, record, ends)]
+            progress = progress_of(txn, journal, record)
+            subs = None if accounts is None else subscriptions_of(txn, number)
+            faults = list(consumer_faults(txn, record, progress, subs))
         except (RecordDamaged, Damage):
             yield f"what is stored for consumer {number} is damaged"
             continue
-        yield from (f"consumer {number}: {fault}" for fault in faults)
-        rows.update(space for space, _ in indexes(record))
-        filters.update(sub.filter for sub in subs if sub.qos > 0)
-    spaces = (*OWN_ROWS, Space.CLIENT, Space.POSITION, Space.EXPIRY, Space.ATTACHED)
-    yield from surplus(txn, spaces, rows, "consumers")
+        leading = indexes(record)
+        if accounts is not None and not is_active:
+            leading |= accounts.waiting_rows(progress, subs or ())
+        if number >= ends.next_consumer:
+            faults.append("its id would be used again")
+        yield from (f"consumer {number}: {fault}" for fault in (*faults, *missing(txn, leading)))
+        rows.update(space for space, _ in leading)
+        filters.update(sub.filter for sub in subs or () if sub.qos > 0)
+    for number in journal.active:
+        if txn.get(Space.CONSUMER, U64.pack(number)) is None:
+            yield f"consumer {number} is in the journal, and has no record"
+    yield from surplus(
+        txn, (*OWN_ROWS, Space.CLIENT, Space.EXPIRY, Space.ATTACHED), rows, "consumers"
+    )
+    if accounts is not None:
+        yield from surplus(txn, (Space.POSITION, Space.IN_FLIGHT), rows, "consumers")
+        yield from _accounts(txn, ends, filters)
+
+
+def _accounts(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str]:
     counted: Counter[bytes] = Counter()
-    for key, row in txn.scan(Space.FILTER):
-        counted[row[8:]] = int.from_bytes(row[:8], "big")
-        if key != key_of(row[8:]):
+    for key, raw in txn.scan(Space.FILTER):
+        account = Account.unpack(raw)
+        counted[account.filter] = account.subscribers
+        if key != topic_key(txn, account.filter):
             yield "a filter is counted under another name"
+        if account.id >= ends.next_account:
+            yield f"the id of filter {account.id} would be used again"
     if counted != filters:
         yield f"{len(counted)} filters are counted, consumers have {len(filters)}"
 
 
-def _index_faults(txn: ReadTxn, record: Record, ends: Ends) -> Iterator[str]:
-    if record.id >= ends.next_consumer:
-        yield "its id would be used again"
-    needed = needed_after(record, claims_of(txn, record.id))
-    if record.indexed > needed:
-        yield f"it needs what is above {needed}, the index says {record.indexed}"
-    yield from missing(txn, indexes(record))
-
-
-def consumer_faults(txn: ReadTxn, record: Record, subs: list[Subscription]) -> Iterator[str]:
-    """Report faults of a record and the rows of its consumer. Raises RecordDamaged, Damage."""
-    if not 0 <= record.next_packet_id <= 0xFFFF:
-        yield f"its next packet id is {record.next_packet_id}"
-    for packet_id, _ in rows_of(txn, Space.INBOUND, record.id):
-        if not 1 <= int.from_bytes(packet_id, "big") <= 0xFFFF:
-            yield "an inbound packet id cannot be"
-    durable = [sub for sub in subs if needs(sub)]
-    if record.durable != len(durable):
-        yield f"it has {len(durable)} durable subscriptions, {record.durable} are counted"
-    if durable and record.needed_from > min(sub.from_offset for sub in durable):
-        yield f"its subscriptions do not begin at {record.needed_from}"
+def consumer_faults(
+    txn: ReadTxn, record: Record, progress: Progress, subs: list[Subscription] | None
+) -> Iterator[str]:
+    """Report faults of a consumer. subs: None = they are sealed. Raises Damage."""
+    if progress.incarnation != record.incarnation:
+        yield "the journal has another incarnation"
+    if not all(1 <= packet_id <= 0xFFFF for packet_id in progress.inbound):
+        yield "an inbound packet id cannot be"
     keys = {key for key, _ in rows_of(txn, Space.SUBSCRIPTION, record.id)}
-    if keys != {filter_hash(sub.filter) for sub in subs}:
+    if subs is not None and keys != {subscription_key(txn, 0, sub.filter)[8:] for sub in subs}:
         yield "a subscription is stored under another filter"
-    yield from _deliveries(txn, record)
+    if len(keys) != record.subscriptions:
+        yield f"it has {len(keys)} subscriptions, {record.subscriptions} are counted"
+    yield from _deliveries(txn, record, list(progress.claims.values()))
 
 
-def _deliveries(txn: ReadTxn, record: Record) -> Iterator[str]:
-    claims = claims_of(txn, record.id)
+def _deliveries(txn: ReadTxn, record: Record, claims: list[Claim]) -> Iterator[str]:
     held = {
         int.from_bytes(number, "big"): is_sealed(raw) or whole(txn, raw)
         for number, raw in rows_of(txn, Space.HELD, record.id)
@@ -293,18 +301,18 @@ def _packet_ids(record: Record, claims: list[Claim]) -> Iterator[str]:
 # ------------------------------------------------------------------------- single messages
 
 
-def retained_fault(key: bytes, raw: bytes) -> str:
+def retained_fault(txn: ReadTxn, key: bytes, raw: bytes) -> str:
     """Return the fault of a retained message, "" = it has none."""
     try:
         message = decode_message(raw)
     except Damage:
         return "is damaged"
-    if key != key_of(message.topic):
+    if key != topic_key(txn, message.topic):
         return "is stored under another topic"
     return "" if message.payload else "is empty"
 
 
-def will_fault(incarnation: bytes, raw: bytes) -> str:
+def will_fault(_: ReadTxn, incarnation: bytes, raw: bytes) -> str:
     """Return the fault of a will, "" = it has none."""
     try:
         decode_will(incarnation, raw)
@@ -313,9 +321,10 @@ def will_fault(incarnation: bytes, raw: bytes) -> str:
     return ""
 
 
-SINGLE: Final = (
+SINGLE: Final[tuple[tuple[Space, str, Callable[[ReadTxn, bytes, bytes], str]], ...]] = (
     (Space.RETAINED, "retained message", retained_fault),
     (Space.WILL, "will", will_fault),
+    (Space.LOSS, "loss", lambda _, key, raw: losses.fault(key, raw)),
 )
 """Spaces with single messages: what one is called, and what finds its fault."""
 
@@ -323,5 +332,5 @@ SINGLE: Final = (
 def _messages(txn: ReadTxn) -> Iterator[str]:
     for space, name, fault_of in SINGLE:
         for row, (key, raw) in enumerate(txn.scan(space)):
-            if not is_sealed(raw) and (fault := fault_of(key, raw)):
+            if not is_sealed(raw) and (fault := fault_of(txn, key, raw)):
                 yield f"{name} {row} {fault}"

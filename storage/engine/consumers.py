@@ -5,192 +5,66 @@ Each reads a record, compares the incarnation, and changes rows.
 Rule 1. An operation raises refusals before its first change. So before that it also reads all rows
         that may be damaged (``tests/storage/engine/test_refusals.py``).
 Rule 2. ``_save`` keeps the rows that lead to a consumer in line with its record.
-Rule 3. A row in Space.POSITION is at or below what its consumer needs. A lower one only keeps
-        history longer. So only checkpoints, and changes that lower the position, write it.
+Rule 3. Only an active consumer changes (storage.engine.journal). It is active from Acquire to
+        Detach. Any other operation activates one that is at rest, for as long as it takes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
-from operator import itemgetter
-from typing import Final
 
 from storage.api import (
+    CLAIM_DELIVERIES_MAX,
+    HELD,
     INCARNATION_BYTES,
     UNCHANGED,
     UNCLAIMED,
-    UNRECORDED,
     Acquire,
     Acquired,
     Advance,
+    Assign,
     Bind,
-    Claim,
-    Consumer,
+    Cause,
     Detach,
     Discard,
     Expire,
     Expired,
-    Loss,
-    Snapshot,
+    LostBacklog,
     Subscribe,
     Subscription,
     Unsubscribe,
+    may_own,
     notice_s,
 )
-from storage.engine.held import held_by, hold, unhold
+from storage.engine import index, losses
+from storage.engine.activity import activate, go_back, rest
+from storage.engine.held import hold, unhold
 from storage.engine.history import History
-from storage.engine.marks import has_deleted, loss_after
-from storage.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged
-from storage.kv import U64, U64_U16, U64_U64, ReadTxn, Rows, Space, WriteTxn, get_u64, replace_rows
+from storage.engine.holdings import holder_of, queued
+from storage.engine.journal import Progress
+from storage.engine.records import (
+    bring_up_to_date,
+    find,
+    load,
+    progress_of,
+    read_snapshot,
+    records,
+    rows_of,
+    subscriptions_of,
+)
+from storage.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
+from storage.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 from storage.outbox import operations as outbox
 from storage.outbox.tables import Tables
-from storage.rows.blocks import Damage
-from storage.rows.filters import Filters
-from storage.rows.meta import Ends, read_ends
-from storage.rows.names import filter_hash, is_shared, key_of
+from storage.rows.names import subscription_key
 from storage.rows.records import (
-    NONE,
     Record,
-    decode_claim,
     decode_subscription,
-    encode_claim,
     encode_subscription,
     indexes,
-    lowest_unsettled,
-    sound,
 )
-
-OWN_ROWS: Final = (Space.SUBSCRIPTION, Space.CLAIM, Space.HELD, Space.INBOUND)
-"""Spaces with the rows of a consumer, beside its record."""
-
-_OFFSET: Final = itemgetter(0)
-"""Of a Delivery."""
-
-
-# ----------------------------------------------------------------------------------- reading
-
-
-def rows_of(txn: ReadTxn, space: Space, consumer_id: int) -> Iterator[tuple[bytes, bytes]]:
-    """Return the rows of a consumer in a space: (rest of the key, value)."""
-    for key, value in txn.scan(space, U64.pack(consumer_id), U64.pack(consumer_id + 1)):
-        yield key[8:], value
-
-
-def load(txn: ReadTxn, consumer_id: int) -> Record | None:
-    """Raises RecordDamaged."""
-    raw = txn.get(Space.CONSUMER, U64.pack(consumer_id))
-    return None if raw is None else Record.unpack(consumer_id, raw)
-
-
-def find(txn: ReadTxn, client_id: bytes) -> Record | None:
-    """Find the record of a client id, or None. Raises RecordDamaged."""
-    number = get_u64(txn, Space.CLIENT, key_of(client_id))
-    if number is None:
-        return None
-    record = load(txn, number)
-    if record is None or record.client_id != client_id:
-        raise RecordDamaged(number)
-    return record
-
-
-def owner(txn: ReadTxn, client_id: bytes) -> bytes | None:
-    """See storage.api.Store.owner. Raises RecordDamaged."""
-    record = find(txn, client_id)
-    return None if record is None else record.consumer.user
-
-
-def records(txn: ReadTxn, packed_ids: Iterable[bytes]) -> Iterator[Record]:
-    """Load consumers. Damaged ones are left out."""
-    numbers = (int.from_bytes(packed_id, "big") for packed_id in packed_ids)
-    return filter(None, sound(partial(load, txn), numbers))
-
-
-def page(txn: ReadTxn, after: bytes | None = None, limit: int = 1000) -> list[Consumer]:
-    """See storage.api.Store.consumers."""
-    start = b"" if after is None else key_of(after) + b"\x00"
-    packed_ids = (packed_id for _, packed_id in txn.scan(Space.CLIENT, start))
-    return [record.consumer for record in islice(records(txn, packed_ids), limit)]
-
-
-def claims_of(txn: ReadTxn, consumer_id: int, but: Container[int] = ()) -> list[Claim]:
-    """Read the claims of a consumer in their order. but: numbers to leave out."""
-    return [
-        decode_claim(consumer_id, number, raw)
-        for packed, raw in rows_of(txn, Space.CLAIM, consumer_id)
-        if (number := int.from_bytes(packed, "big")) not in but
-    ]
-
-
-def subscriptions_of(txn: ReadTxn, consumer_id: int) -> list[Subscription]:
-    """Read the subscriptions of a consumer, in the order of their filters."""
-    rows = rows_of(txn, Space.SUBSCRIPTION, consumer_id)
-    return sorted(decode_subscription(consumer_id, raw) for _, raw in rows)
-
-
-def read_snapshot(txn: ReadTxn, ends: Ends, record: Record) -> Snapshot:
-    """Read everything of a consumer."""
-    subscriptions = subscriptions_of(txn, record.id)
-    claims = claims_of(txn, record.id)
-    try:
-        held = held_by(txn, record.id)
-    except Damage:
-        raise RecordDamaged(record.id) from None
-    return Snapshot(
-        record.consumer,
-        tuple(subscriptions),
-        tuple(claims),
-        held,
-        frozenset(
-            int.from_bytes(packet_id, "big")
-            for packet_id, _ in rows_of(txn, Space.INBOUND, record.id)
-        ),
-        loss_of(txn, ends, record, subscriptions, claims),
-        _gone(txn, claims),
-    )
-
-
-def _gone(txn: ReadTxn, claims: list[Claim]) -> frozenset[int]:
-    """Return members that have claims and no record any more."""
-    members = {claim.member for claim in claims} - {0, UNRECORDED}
-    return frozenset(n for n in members if txn.get(Space.CONSUMER, U64.pack(n)) is None)
-
-
-def loss_of(
-    txn: ReadTxn, ends: Ends, record: Record, subscriptions: list[Subscription], claims: list[Claim]
-) -> Loss | None:
-    """Return the highest deleted entry that a consumer would have received."""
-    position = min(record.cursor, lowest_unsettled(claims) - 1)
-    if not has_deleted(txn, ends, position):
-        return None
-    wanted: Filters[int] = Filters()
-    for sub in subscriptions:
-        if needs(sub):
-            wanted[sub.filter] = sub.from_offset
-    if not wanted:
-        return None
-
-    def is_missed(topic: bytes, deleted: int) -> bool:
-        after = wanted.match(topic) if topic else wanted.values()
-        return any(deleted > from_offset for from_offset in after)
-
-    return loss_after(txn, ends, position, list(wanted), is_missed)
-
-
-def needs(sub: Subscription) -> bool:
-    """Return whether a subscription makes its consumer need history: a shared one does not."""
-    return sub.qos > 0 and not is_shared(sub.filter)
-
-
-def snapshot(txn: ReadTxn, client_id: bytes) -> Snapshot | None:
-    """See storage.api.Store.snapshot."""
-    record = find(txn, client_id)
-    return None if record is None else read_snapshot(txn, read_ends(txn), record)
-
-
-# ----------------------------------------------------------------------------------- writing
 
 
 def _owned(txn: ReadTxn, consumer_id: int, incarnation: bytes) -> Record:
@@ -204,25 +78,43 @@ def _owned(txn: ReadTxn, consumer_id: int, incarnation: bytes) -> Record:
 def _save(txn: WriteTxn, record: Record, before: Rows) -> None:
     """Write a record, and change the rows that lead to it. before: those that are there."""
     replace_rows(txn, before, indexes(record))
-    txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
+    _put(txn, record)
 
 
 @contextmanager
-def _changing(txn: WriteTxn, op: Subscribe | Unsubscribe | Bind | Detach) -> Iterator[Record]:
-    """Return the record that an operation changes, and save it afterwards. Raises Fenced,
-    RecordDamaged."""
+def _active(
+    txn: WriteTxn, history: History, op: Advance | Subscribe | Unsubscribe | Bind
+) -> Iterator[tuple[Record, Progress]]:
+    """Return the consumer that an operation changes (rule 3). Raises Fenced, RecordDamaged."""
     record = _owned(txn, op.consumer_id, op.incarnation)
-    claims, before = claims_of(txn, record.id), indexes(record)
-    yield record
-    record.indexed = needed_after(record, claims)
-    _save(txn, record, before)
+    progress = progress_of(txn, history.journal, record)
+    if record.id in history.journal.active:
+        yield record, progress
+        return
+    activate(txn, history, progress, subscriptions_of(txn, record.id))
+    try:
+        yield record, progress
+    except StoreRefusal:
+        _put_to_rest(txn, history, record, progress)
+        raise
+    _put_to_rest(txn, history, record, progress)
 
 
-def needed_after(record: Record, claims: Iterable[Claim]) -> int:
-    """Return the offset up to which a consumer needs no history, NONE = it needs nothing."""
-    unsettled = lowest_unsettled(claims)
-    before = NONE if unsettled == NONE else unsettled - 1
-    return min(before, max(record.cursor, record.needed_from)) if record.durable else before
+def _put_to_rest(txn: WriteTxn, history: History, record: Record, progress: Progress) -> None:
+    rest(txn, history, progress, subscriptions_of(txn, record.id))
+    bring_up_to_date(record, progress)
+    _put(txn, record)
+
+
+def _put(txn: WriteTxn, record: Record) -> None:
+    txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
+
+
+def _move(txn: WriteTxn, history: History, progress: Progress, cursor: int) -> None:
+    """Set the cursor of an active consumer. Raises RecordDamaged."""
+    if cursor < progress.position():
+        go_back(txn, history, subscriptions_of(txn, progress.id), cursor)
+    history.journal.move(progress, cursor)
 
 
 def acquire(txn: WriteTxn, history: History, op: Acquire) -> Acquired:
@@ -230,32 +122,46 @@ def acquire(txn: WriteTxn, history: History, op: Acquire) -> Acquired:
     record = find(txn, op.client_id)
     deadline_ms = record.deadline_ms if record is not None else None
     is_over = deadline_ms is not None and deadline_ms <= op.now_ms
-    if record is not None and not is_over and record.user not in (op.user, UNCLAIMED):
+    if record is not None and not is_over and not may_own(record.user, record.login, op.user):
         raise NotOwner(record.id)
     dropped: tuple[bytes, ...] = ()
     dropped_id = 0
+    lost = None
     if record is not None and (op.clean or is_over):
-        dropped, dropped_id = _delete(txn, record), record.id
+        why = Cause("expired", 0, "session-expired", op.now_ms) if op.why and is_over else op.why
+        dropped, lost = _delete(txn, history, record, why)
+        dropped_id = record.id
         record = None
     existed = record is not None
     before = {} if record is None else indexes(record)
     log = history.ends.log(history.identity)
     if record is None:
         if not op.create:
-            return Acquired(False, None, log, dropped, dropped_id)
+            return Acquired(False, None, log, dropped, dropped_id, lost)
         record = _new(history, op.client_id, op.now_ms)
         if op.reset or (is_over and not op.clean):
             record.next_packet_id = 0
     if record.detached_ms == 0:  # nobody knows what the last owner has sent
         record.qos0_after = history.ends.head
-    record.user = op.user
+    record.user, record.login = op.user, op.login
     record.incarnation = op.incarnation
     record.version = op.version
     record.detached_ms, record.expiry_s = 0, op.expiry_s
-    found = read_snapshot(txn, history.ends, record)
-    record.indexed = needed_after(record, found.claims)
+    progress = progress_of(txn, history.journal, record)
+    found = read_snapshot(txn, record, progress, history.accounts.get)
+    progress.incarnation = op.incarnation
+    if not activate(txn, history, progress, found.subscriptions):
+        found = read_snapshot(txn, record, progress, history.accounts.get)
     _save(txn, record, before)
-    return Acquired(existed, found, log, dropped, dropped_id)
+    return Acquired(existed, found, log, dropped, dropped_id, lost)
+
+
+def assign(txn: WriteTxn, _: History, op: Assign) -> bool:
+    record = find(txn, op.client_id)
+    if record is not None:
+        record.user, record.login = op.user, b""
+        _put(txn, record)
+    return record is not None
 
 
 def _new(history: History, client_id: bytes, now_ms: int) -> Record:
@@ -287,166 +193,205 @@ def _leave_notice(txn: WriteTxn, history: History, gone: Record, now_ms: int) ->
 
 
 def advance(txn: WriteTxn, history: History, op: Advance) -> None:
-    """The usual Advance, with a new claim and a settled one, writes 3 rows."""
-    number = op.consumer_id
-    record = _owned(txn, number, op.incarnation)
-    _must_hold(txn, record, op)
-    lowest = record.cursor if op.cursor is None else op.cursor
-    for claim in op.claims:
-        lowest = min(lowest, min(map(_OFFSET, claim.deliveries), default=NONE) - 1)
-    claims = None
-    if op.checkpoint or lowest < record.indexed:
-        changed = {*op.settled, *(claim.number for claim in op.claims)}
-        claims = [*claims_of(txn, number, changed), *op.claims]
-    subs = [
-        sub._replace(retained=due)
-        for topic_filter, due in op.retained
-        if (sub := _subscription(txn, record, topic_filter)) is not None
-    ]
-    _delete_claims(txn, record, op)
-    for claim in op.claims:
-        txn.put(Space.CLAIM, U64_U64.pack(number, claim.number), encode_claim(number, claim))
-        record.next_claim = max(record.next_claim, claim.number + 1)
-    _hold(txn, history, record, op)
-    for sub in subs:
-        _put_subscription(txn, record, sub)
-    for packet_id in op.received:
-        txn.put(Space.INBOUND, U64_U16.pack(number, packet_id), b"")
-    for packet_id in op.released:
-        txn.delete(Space.INBOUND, U64_U16.pack(number, packet_id))
-    if op.cursor is not None:
-        record.cursor = op.cursor
+    """The usual Advance reads and writes no row of its own."""
+    progress = history.journal.active.get(op.consumer_id)
+    if progress is None or op.held or op.unheld or op.retained or op.enqueue or op.dead:
+        _advance_with_rows(txn, history, op)
+    elif progress.incarnation != op.incarnation:
+        raise Fenced(op.consumer_id)
+    else:
+        _step(txn, history, progress, op)
+
+
+def _step(txn: WriteTxn, history: History, progress: Progress, op: Advance) -> None:
+    """Apply the part of an Advance that goes into the journal. Raises ClaimNotHeld."""
+    claims, settled, held = op.claims, op.settled, progress.claims
+    cursor = progress.cursor if op.cursor is None else op.cursor
+    may_go_back = cursor < progress.cursor
+    for number, deliveries, _ in claims:
+        assert len(deliveries) <= CLAIM_DELIVERIES_MAX, "a claim is too large"
+        if number < progress.next_claim and number not in held:
+            raise ClaimNotHeld(progress.id, number)
+        if deliveries and min(deliveries)[0] <= history.ends.judged:
+            may_go_back = may_go_back or min(deliveries)[0] <= progress.cursor
+    for number in settled:
+        if number not in held:
+            raise ClaimNotHeld(progress.id, number)
+    if may_go_back:
+        starts = (d.offset - 1 for claim in claims for d in claim.deliveries if not d.state & HELD)
+        if (lowest := min([cursor, *starts])) < progress.position():
+            go_back(txn, history, subscriptions_of(txn, progress.id), lowest)
+    progress.cursor = cursor
     if op.next_packet_id is not None:
-        record.next_packet_id = op.next_packet_id
-    if op.enqueue or op.dead:
-        outbox.add(Tables(txn, history.ends), op.enqueue, op.dead, record.client_id)
-    if claims is None:
-        txn.put(Space.CONSUMER, U64.pack(number), record.pack())
-        return
-    before = indexes(record)
-    record.indexed = needed_after(record, claims)
-    _save(txn, record, before)
+        progress.next_packet_id = op.next_packet_id
+    progress.change(claims, settled, op.received, op.released)
+    history.journal.steps.append(
+        (progress.id, cursor, progress.next_packet_id, claims, settled, op.received, op.released)
+    )
 
 
-def _must_hold(txn: ReadTxn, record: Record, op: Advance) -> None:
-    """Raise ClaimNotHeld unless every claim is there that is not new. ``_delete_claims`` looks for
-    the last one that is settled."""
-    old = [claim.number for claim in op.claims if claim.number < record.next_claim]
-    for number in (*old, *op.settled[:-1]):
-        if txn.get(Space.CLAIM, U64_U64.pack(record.id, number)) is None:
-            raise ClaimNotHeld(record.id, number)
+def _advance_with_rows(txn: WriteTxn, history: History, op: Advance) -> None:
+    with _active(txn, history, op) as (record, progress):
+        subs = [
+            sub._replace(retained=due)
+            for topic_filter, due in op.retained
+            if (sub := _subscription(txn, record, topic_filter)) is not None
+        ]
+        _step(txn, history, progress, op)
+        for number, message in op.held:
+            history.lends |= hold(txn, record.id, number, message)
+            record.next_held = max(record.next_held, number + 1)
+        if op.held:
+            _put(txn, record)
+        for number in op.unheld:
+            unhold(txn, record.id, number)
+        for sub in subs:
+            _put_subscription(txn, record, sub)
+        if op.enqueue or op.dead:
+            outbox.add(Tables(txn, history.ends), op.enqueue, op.dead, record.client_id)
 
 
-def _delete_claims(txn: WriteTxn, record: Record, op: Advance) -> None:
-    """Delete the settled claims. It is the first change, and begins with the last claim: so nothing
-    has changed when that one is missing (ClaimNotHeld)."""
-    for number in reversed(op.settled):
-        if not txn.delete(Space.CLAIM, U64_U64.pack(record.id, number)):
-            raise ClaimNotHeld(record.id, number)
-
-
-def _hold(txn: WriteTxn, history: History, record: Record, op: Advance) -> None:
-    for number, message in op.held:
-        hold(txn, history, record.id, number, message)
-        record.next_held = max(record.next_held, number + 1)
-    for number in op.unheld:
-        unhold(txn, record.id, number)
-
-
-def subscribe(txn: WriteTxn, _: History, op: Subscribe) -> None:
-    """The cost does not depend on other subscriptions."""
-    with _changing(txn, op) as record:
-        subs = {sub.filter: _subscription(txn, record, sub.filter) for sub in op.subscriptions}
+def subscribe(txn: WriteTxn, history: History, op: Subscribe) -> None:
+    """The cost does not depend on other subscriptions, unless the cursor moves."""
+    with _active(txn, history, op) as (record, progress):
+        had = {sub.filter: _subscription(txn, record, sub.filter) for sub in op.subscriptions}
+        wanted: dict[bytes, Subscription] = {}
         for sub in op.subscriptions:
-            before, wanted = subs[sub.filter], sub
-            if before is not None and before.qos > 0:
-                wanted = sub._replace(from_offset=min(before.from_offset, sub.from_offset))
-            subs[sub.filter] = wanted
-            _put_subscription(txn, record, wanted)
-            _count(txn, record, before, -1)
-            _count(txn, record, wanted, +1)
+            before = wanted.get(sub.filter, had[sub.filter])
+            wanted[sub.filter] = sub
+            if before is not None and before.qos > 0 and not op.exact:
+                wanted[sub.filter] = sub._replace(
+                    from_offset=min(before.from_offset, sub.from_offset)
+                )
+        position, moved = progress.position(), list(wanted.values())
+        if op.cursor is not None and op.cursor < position:
+            position = op.cursor
+            moved += [sub for sub in subscriptions_of(txn, record.id) if sub.filter not in wanted]
+        for sub in wanted.values():
+            _replace_subscription(txn, history, progress, had[sub.filter], sub)
+            if sub != had[sub.filter]:
+                _put_subscription(txn, record, sub)
+        _count_subscriptions(txn, record, list(had.values()).count(None))
+        go_back(txn, history, moved, position)
+        for account, sub in history.accounts.of(wanted.values()):
+            index.watch(txn, account)
+            account.join(progress, sub)
+        if op.cursor is not None:
+            history.journal.move(progress, op.cursor)
 
 
-def unsubscribe(txn: WriteTxn, _: History, op: Unsubscribe) -> tuple[bool, ...]:
+def _count_subscriptions(txn: WriteTxn, record: Record, change: int) -> None:
+    if change:
+        record.subscriptions += change
+        _put(txn, record)
+
+
+def _replace_subscription(
+    txn: WriteTxn, history: History, progress: Progress, old: Subscription | None, new: Subscription
+) -> None:
+    """Count a subscription that becomes durable, or ceases to be."""
+    was_durable = old is not None and old.qos > 0
+    if was_durable != (new.qos > 0):
+        change = -1 if was_durable else 1
+        history.accounts.count(txn, history.ends, new.filter, change).leave(progress)
+
+
+def unsubscribe(txn: WriteTxn, history: History, op: Unsubscribe) -> tuple[bool, ...]:
     was_there: list[bool] = []
-    with _changing(txn, op) as record:
+    with _active(txn, history, op) as (record, progress):
         subs = {unwanted: _subscription(txn, record, unwanted) for unwanted in op.filters}
         for unwanted in op.filters:
             before = subs.pop(unwanted, None)
             was_there.append(before is not None)
             if before is not None:
-                txn.delete(Space.SUBSCRIPTION, U64.pack(record.id) + filter_hash(unwanted))
-                _count(txn, record, before, -1)
+                _delete_subscription(txn, history, progress, before)
+        _count_subscriptions(txn, record, -sum(was_there))
     return tuple(was_there)
 
 
+def _delete_subscription(
+    txn: WriteTxn, history: History, progress: Progress, sub: Subscription
+) -> None:
+    txn.delete(Space.SUBSCRIPTION, subscription_key(txn, progress.id, sub.filter))
+    if sub.qos:
+        history.accounts.count(txn, history.ends, sub.filter, -1).leave(progress)
+
+
 def _put_subscription(txn: WriteTxn, record: Record, sub: Subscription) -> None:
-    key = U64.pack(record.id) + filter_hash(sub.filter)
+    key = subscription_key(txn, record.id, sub.filter)
     txn.put(Space.SUBSCRIPTION, key, encode_subscription(record.id, sub))
 
 
 def _subscription(txn: ReadTxn, record: Record, topic_filter: bytes) -> Subscription | None:
-    raw = txn.get(Space.SUBSCRIPTION, U64.pack(record.id) + filter_hash(topic_filter))
+    raw = txn.get(Space.SUBSCRIPTION, subscription_key(txn, record.id, topic_filter))
     return None if raw is None else decode_subscription(record.id, raw)
 
 
-def _count(txn: WriteTxn, record: Record, sub: Subscription | None, by: int) -> None:
-    """Count a durable filter up or down: in Space.FILTER, and in the record if the consumer needs
-    the matching entries."""
-    if sub is None or sub.qos == 0:
-        return
-    if needs(sub):
-        lowest = record.needed_from if record.durable else sub.from_offset
-        record.needed_from = min(lowest, sub.from_offset)
-        record.durable += by
-    key = key_of(sub.filter)
-    row = txn.get(Space.FILTER, key)
-    count = (0 if row is None else int.from_bytes(row[:8], "big")) + by
-    if count > 0:
-        txn.put(Space.FILTER, key, U64.pack(count) + sub.filter)
-    else:
-        txn.delete(Space.FILTER, key)
-
-
 def bind(txn: WriteTxn, history: History, op: Bind) -> None:
-    with _changing(txn, op) as record:
+    with _active(txn, history, op) as (record, progress):
+        _move(txn, history, progress, op.cursor)
         record.generation = history.identity.generation
+        _put(txn, record)
+
+
+def detach(txn: WriteTxn, history: History, op: Detach) -> None:
+    record = _owned(txn, op.consumer_id, op.incarnation)
+    progress, subs = progress_of(txn, history.journal, record), subscriptions_of(txn, record.id)
+    before = indexes(record)
+    if record.id not in history.journal.active:
+        activate(txn, history, progress, subs)
+    if op.cursor is not None:
+        _move(txn, history, progress, op.cursor)
         record.cursor = op.cursor
+    rest(txn, history, progress, subs)
+    record.detached_ms = op.now_ms
+    if op.qos0_after is not None:
+        record.qos0_after = op.qos0_after
+    if op.expiry_s != UNCHANGED:
+        record.expiry_s = op.expiry_s
+    _save(txn, record, before)
 
 
-def detach(txn: WriteTxn, _: History, op: Detach) -> None:
-    with _changing(txn, op) as record:
-        record.detached_ms = op.now_ms
-        if op.qos0_after is not None:
-            record.qos0_after = op.qos0_after
-        if op.expiry_s != UNCHANGED:
-            record.expiry_s = op.expiry_s
-
-
-def put_anew(txn: WriteTxn, record: Record) -> None:
-    """Write a record into a new database, and every row that leads to it (a repair). The other rows
-    of the consumer are there already."""
-    record.durable = 0
-    for sub in subscriptions_of(txn, record.id):
-        _count(txn, record, sub, +1)
-    record.indexed = needed_after(record, claims_of(txn, record.id))
+def restore(
+    txn: WriteTxn,
+    history: History,
+    record: Record,
+    progress: Progress,
+    subs: Sequence[Subscription],
+) -> None:
+    """Write a consumer into a database that is being built, before any block is indexed."""
+    record.subscriptions = len(subs)
+    for sub in subs:
+        _replace_subscription(txn, history, progress, None, sub)
+        _put_subscription(txn, record, sub)
+    rest(txn, history, progress, subs)
     _save(txn, record, {})
 
 
-def detach_all(txn: WriteTxn, head: int, now_ms: int) -> None:
+def rest_all(txn: WriteTxn, history: History) -> None:
+    """Move all active consumers to their rows, which empties the journal."""
+    for progress in list(history.journal.active.values()):
+        with suppress(RecordDamaged):  # it stays in the journal, and check reports it
+            if (record := load(txn, progress.id)) is not None:
+                _put_to_rest(txn, history, record, progress)
+
+
+def detach_all(txn: WriteTxn, history: History, now_ms: int) -> None:
     """Detach all consumers: their owners ended with the last process. Nobody knows which messages
     with QoS 0 they sent, up to the head."""
+    rest_all(txn, history)
     for record in records(txn, [packed_id for packed_id, _ in txn.scan(Space.ATTACHED)]):
         before = indexes(record)
-        record.detached_ms, record.qos0_after = now_ms, head
+        record.detached_ms, record.qos0_after = now_ms, history.ends.head
         _save(txn, record, before)
 
 
-def discard(txn: WriteTxn, history: History, op: Discard) -> None:
+def discard(txn: WriteTxn, history: History, op: Discard) -> LostBacklog | None:
     record = _owned(txn, op.consumer_id, op.incarnation)
-    _delete(txn, record)
+    _, lost = _delete(txn, history, record, op.why)
     if op.reset_ms:
         _leave_notice(txn, history, record, op.reset_ms)
+    return lost
 
 
 def expire(txn: WriteTxn, history: History, op: Expire) -> tuple[Expired, ...]:
@@ -455,30 +400,68 @@ def expire(txn: WriteTxn, history: History, op: Expire) -> tuple[Expired, ...]:
     for key, _value in list(over):
         try:
             record = load(txn, int.from_bytes(key[8:], "big"))
-            filters = None if record is None else _delete(txn, record)
+            deleted = None if record is None else _delete(txn, history, record, op.why)
         except RecordDamaged:
             record = None  # check() reports it; its row must not block the others
-        if record is None or filters is None:
+        if record is None or deleted is None:
             txn.delete(Space.EXPIRY, key)
         else:
+            filters, lost = deleted
             was_notice = not record.next_packet_id
-            gone.append(Expired(record.client_id, filters, record.id, was_notice))
+            gone.append(Expired(record.client_id, filters, record.id, was_notice, lost))
             if not was_notice:
                 _leave_notice(txn, history, record, op.now_ms)
     return tuple(gone)
 
 
-def _delete(txn: WriteTxn, record: Record) -> tuple[bytes, ...]:
-    """Delete a consumer with everything that only it holds. Returns its durable filters."""
-    subscriptions = subscriptions_of(txn, record.id)
-    for sub in subscriptions:
-        _count(txn, record, sub, -1)
-    packed_id = U64.pack(record.id)
+def _delete(
+    txn: WriteTxn, history: History, record: Record, why: Cause | None
+) -> tuple[tuple[bytes, ...], LostBacklog | None]:
+    """Delete a consumer with everything that only it holds. Returns its durable filters, and what
+    it has lost."""
+    subs = subscriptions_of(txn, record.id)
+    try:
+        progress = progress_of(txn, history.journal, record)
+    except RecordDamaged:
+        progress = _forget_damaged_claims(txn, record)
+    lost = None if why is None else _lose(txn, history, record, progress, subs, why)
+    activate(txn, history, progress, subs)
+    history.journal.end(progress)
+    for sub in subs:
+        _delete_subscription(txn, history, progress, sub)
     for number, _ in list(rows_of(txn, Space.HELD, record.id)):
         unhold(txn, record.id, int.from_bytes(number, "big"))
-    for space in OWN_ROWS:
-        for rest, _ in list(rows_of(txn, space, record.id)):
-            txn.delete(space, packed_id + rest)
     replace_rows(txn, indexes(record), {})
-    txn.delete(Space.CONSUMER, packed_id)
-    return tuple(sub.filter for sub in subscriptions if sub.qos > 0)
+    txn.delete(Space.CONSUMER, U64.pack(record.id))
+    return tuple(sub.filter for sub in subs if sub.qos > 0), lost
+
+
+def _forget_damaged_claims(txn: WriteTxn, record: Record) -> Progress:
+    """Delete the rows of a consumer at rest whose position is unknown. It looks at all."""
+    packed_id = U64.pack(record.id)
+    for space in (Space.CLAIM, Space.INBOUND):
+        for key, _ in list(rows_of(txn, space, record.id)):
+            txn.delete(space, packed_id + key)
+    for space in (Space.POSITION, Space.IN_FLIGHT):
+        for key in [key for key, _ in txn.scan(space) if key.endswith(packed_id)]:
+            txn.delete(space, key)
+    return Progress.of(record)
+
+
+def _lose(
+    txn: WriteTxn,
+    history: History,
+    record: Record,
+    progress: Progress,
+    subs: Sequence[Subscription],
+    why: Cause,
+) -> LostBacklog | None:
+    messages = queued(txn, history.ends, history.tail, progress, subs).messages
+    if not (messages or why.code):
+        return None
+    holder = holder_of(record, progress, subs)
+    after, filters = (holder.after, holder.filters) if holder else (progress.cursor, ())
+    cause = why.at_ms, why.kind, why.code, why.reason
+    return losses.add(
+        txn, LostBacklog(record.client_id, *cause, after, history.ends.head, messages, filters)
+    )

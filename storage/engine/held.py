@@ -15,26 +15,26 @@ from collections.abc import Iterator
 from typing import Final
 
 from storage.api import Entry
-from storage.engine.history import History
 from storage.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.rows.blocks import Damage, decode_message, encode_message, number_of
-from storage.rows.names import key_of
+from storage.rows.names import topic_key
 from storage.sealing.cipher import is_sealed
 
 LENT_BYTES_MIN: Final = 1024
 """Smaller payloads are copied: that costs less than the rows in Space.LENT."""
 
 
-def hold(txn: WriteTxn, history: History, consumer_id: int, number: int, message: Entry) -> None:
-    """Hold a message for a consumer. Its offset is the number of the retained message, 0 = none."""
+def hold(txn: WriteTxn, consumer_id: int, number: int, message: Entry) -> bool:
+    """Hold a message for a consumer. Its offset is the number of the retained message, 0 = none.
+    Returns whether its payload is lent."""
     key = U64_U64.pack(consumer_id, number)
     retained = message.offset
     if len(message.payload) < LENT_BYTES_MIN or not (retained and _is_stored(txn, message)):
         txn.put(Space.HELD, key, encode_message(message))
-        return
-    history.lends = True
+        return False
     txn.put(Space.LENT, U64.pack(retained) + key, b"")
     txn.put(Space.HELD, key, encode_message(message._replace(payload=b""), retained))
+    return True
 
 
 def unhold(txn: WriteTxn, consumer_id: int, number: int) -> None:
@@ -63,7 +63,7 @@ def whole(txn: ReadTxn, raw: bytes) -> Entry:
         return message
     kept = txn.get(Space.LENT, U64.pack(message.offset))
     if kept is None:
-        kept = txn.get(Space.RETAINED, key_of(message.topic))
+        kept = txn.get(Space.RETAINED, topic_key(txn, message.topic))
     lender = decode_message(kept or b"")
     if lender.offset != message.offset:
         raise Damage
@@ -85,7 +85,7 @@ def _is_stored(txn: ReadTxn, message: Entry) -> bool:
     """Return whether the retained message is still there: it may have been replaced just now."""
     if any(_borrowers(txn, message.offset)):
         return True
-    raw = txn.get(Space.RETAINED, key_of(message.topic))
+    raw = txn.get(Space.RETAINED, topic_key(txn, message.topic))
     return raw is not None and number_of(raw) == message.offset
 
 

@@ -1,57 +1,125 @@
-"""Reads of what retention needs and leaves: positions and marks (storage.engine.retention)."""
+"""Marks: the last deleted offset of each topic, for readers whose position is not stored.
+
+Subscribers have their accounts (storage.engine.accounts). Marks answer for any other filter and
+position. They are written all the time and seldom read, so many share a row:
+
+    key    the highest offset in the row u64
+    value  topic -> offset, in MessagePack; checksum
+
+A topic may be in several rows, which are merged now and then. A client can invent a topic for each
+message, so a merge keeps ``marks_max`` marks at most. The lower ones become ``Ends.coarse``, one
+mark for all topics. A damaged row counts for all topics, too.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Mapping
+from operator import itemgetter
+from typing import Final, TypeAlias
 
-from storage.api import Loss
-from storage.kv import U64, ReadTxn, Space, get_u64
+import msgspec
+
+from storage.api import Loss, Missed
+from storage.kv import U64, ReadTxn, Space, WriteTxn
+from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.meta import Ends
-from storage.rows.names import exact_topics, topic_id
+from storage.rows.sieve import Sieve
+
+Marks: TypeAlias = dict[bytes, int]
+
+ROW_MARKS: Final = 4096
+"""Marks in a row after a merge."""
+OPEN_BYTES: Final = 4096
+"""The last row takes more marks while it is smaller than this."""
+MARK_BYTES: Final = 64
+"""Long topics count as one mark for so many bytes."""
+
+_decode: Final = msgspec.msgpack.Decoder(Marks).decode
 
 
-def low_water(txn: ReadTxn, ends: Ends) -> int:
-    """Return the offset up to which no consumer needs history."""
-    for key, _ in txn.scan(Space.POSITION):
-        return min(int.from_bytes(key[:8], "big"), ends.head)
-    return ends.head
+def unpack(key: bytes, raw: bytes) -> Marks:
+    """Decode a row. A damaged one has the topic b""."""
+    highest = int.from_bytes(key, "big")
+    return _decode(raw[:-CRC_BYTES]) if is_sound(raw, highest) else {b"": highest}
 
 
-def has_deleted(txn: ReadTxn, ends: Ends, after: int) -> bool:
-    """Return whether any entry above ``after`` was deleted."""
-    marks = txn.scan(Space.MARK_ORDER, U64.pack(after + 1))
-    return ends.coarse > after or next(marks, None) is not None
+def weight(marks: Marks) -> int:
+    """Return how many marks a row counts for in ``Ends.marks``."""
+    return max(len(marks), sum(map(len, marks)) // MARK_BYTES)
+
+
+def merge_into(marks: Marks, others: Mapping[bytes, int]) -> None:
+    """Raise marks."""
+    for topic, offset in others.items():
+        if marks.get(topic, 0) < offset:
+            marks[topic] = offset
+
+
+def add(txn: WriteTxn, ends: Ends, marks: Marks) -> None:
+    """Store marks. The dictionary is changed."""
+    if marks:
+        last = next(txn.scan(Space.MARK, reverse=True), None)
+        if last is not None and len(last[1]) < OPEN_BYTES:
+            _absorb(txn, ends, marks, last[0])
+        _put(txn, ends, marks)
+
+
+def _absorb(txn: WriteTxn, ends: Ends, marks: Marks, key: bytes) -> None:
+    """Move the marks of a row, if it exists, into ``marks``."""
+    if (raw := txn.get(Space.MARK, key)) is not None:
+        found = unpack(key, raw)
+        txn.delete(Space.MARK, key)
+        ends.marks = max(ends.marks - weight(found), 0)
+        ends.coarse = max(ends.coarse, found.pop(b"", 0))
+        merge_into(marks, found)
+
+
+def _put(txn: WriteTxn, ends: Ends, marks: Marks) -> None:
+    highest = max(marks.values())
+    _absorb(txn, ends, marks, U64.pack(highest))
+    txn.put(Space.MARK, U64.pack(highest), with_crc(msgspec.msgpack.encode(marks), highest))
+    ends.marks += weight(marks)
+
+
+def fold(txn: WriteTxn, ends: Ends, marks_max: int) -> None:
+    """Merge the rows if their marks have about doubled, and keep the highest ``marks_max``."""
+    slack = marks_max - marks_max % ROW_MARKS
+    if ends.marks <= min(marks_max + slack, 2 * ends.marks_merged + 4 * ROW_MARKS):
+        return
+    marks: Marks = {}
+    for key in [key for key, _ in txn.scan(Space.MARK)]:
+        _absorb(txn, ends, marks, key)
+    ordered = sorted(marks.items(), key=itemgetter(1))
+    ends.marks = 0
+    while ordered and ends.marks < marks_max:
+        count = min(ROW_MARKS, marks_max - ends.marks)
+        _put(txn, ends, dict(ordered[-count:]))
+        del ordered[-count:]
+    if ordered:
+        ends.coarse = max(ends.coarse, ordered[-1][1])
+    ends.marks_merged = ends.marks
+
+
+def losses(txn: ReadTxn) -> Iterator[Loss]:
+    """Yield all marks."""
+    for key, raw in txn.scan(Space.MARK):
+        yield from map(Loss._make, unpack(key, raw).items())
 
 
 def loss_after(
-    txn: ReadTxn,
-    ends: Ends,
-    after: int,
-    filters: Sequence[bytes],
-    is_missed: Callable[[bytes, int], bool],
+    txn: ReadTxn, coarse: int, after: int, sieve: Sieve, is_missed: Missed
 ) -> Loss | None:
-    """Return the highest deleted entry above ``after`` that a reader would have received.
-
-    is_missed: see storage.api.Missed. filters: those of the reader, empty = not known.
-    """
-    if not has_deleted(txn, ends, after):
-        return None
+    """Return the highest deleted entry above ``after`` that a reader would have received."""
     found = None
-    if ends.coarse > after and is_missed(b"", ends.coarse):
-        found = Loss(b"", ends.coarse)
-        after = ends.coarse
-    if (topics := exact_topics(filters)) is not None:
-        lost = [_mark(txn, topic) for topic in topics]
-        missed = [loss for loss in lost if loss.pruned_through > after and is_missed(*loss)]
-        return max(missed, key=lambda loss: loss.pruned_through, default=found)
-    for key, _ in txn.scan(Space.MARK_ORDER, U64.pack(after + 1), reverse=True):
-        loss = Loss(txn.get(Space.TOPIC_NAME, key[8:]) or b"", int.from_bytes(key[:8], "big"))
-        if is_missed(*loss):
-            return loss
+    if coarse > after and is_missed(b"", coarse):
+        found, after = Loss(b"", coarse), coarse
+    for key, raw in txn.scan(Space.MARK, U64.pack(after + 1), reverse=True):
+        highest = int.from_bytes(key, "big")
+        if highest <= after:
+            break
+        if sieve.excludes(raw) and is_sound(raw, highest):
+            continue
+        for topic, offset in reversed(unpack(key, raw).items()):
+            if offset > after and is_missed(topic, offset):
+                found, after = Loss(topic, offset), offset
     return found
-
-
-def _mark(txn: ReadTxn, topic: bytes) -> Loss:
-    number = topic_id(txn, topic)
-    mark = None if number is None else get_u64(txn, Space.MARK, U64.pack(number))
-    return Loss(topic, mark or 0)

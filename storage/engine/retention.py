@@ -1,236 +1,266 @@
-"""Retention: history is deleted, and the store knows afterwards what was deleted.
+"""Prune: compacts the history, so that its size follows what is still needed.
 
-*Prune* deletes whole blocks from the old end. Entries up to the *floor* are deleted, also if their
-block is still there. The *mark* of a topic is its last deleted offset; messages that had expired
-leave none. A client can invent a topic for each message, so there are ``marks_max`` marks at most.
-Above that the lowest marks become one *coarse* floor for all topics, and topics without a mark and
-entries are forgotten.
+A block passes two frontiers. At ``Ends.indexed`` it gets index rows for the accounts that need it.
+At ``Ends.cleaned``, when it is old enough, it loses the entries that nobody needs. Most blocks pass
+both at once and are deleted whole. A block that survives is cleaned again only when a subscriber
+has moved past it, so messages for offline sessions cost nothing while they wait.
 
-*Erase* deletes entries in the middle, if no consumer needs them and the history is too large. A
-gravestone takes the place of each.
-
-Rule 1. Marks, floor and coarse floor only rise, in the transaction that deletes. A mark or a coarse
-        floor above the floor is of an erased entry.
-Rule 2. A consumer above all three has lost nothing.
+Rule 1. Only the limits of the operation delete an entry that is needed (storage.engine.accounts).
+Rule 2. One operation does a bounded amount of work, which depends on the rows alone.
 """
 
 from __future__ import annotations
 
-from itertools import islice
+from bisect import bisect_right
+from collections import Counter
+from itertools import islice, takewhile
+from typing import Final
 
-from storage.api import Entry, Erase, Prune, Pruned
-from storage.engine.history import History, first_block
-from storage.engine.index import UNKNOWN, forget, resize, topics_of
-from storage.engine.marks import low_water
-from storage.kv import U64, Space, WriteTxn
-from storage.rows.blocks import GRAVESTONE, ONE_MESSAGE, Block, Damage, encode_block, encode_gone
-from storage.rows.meta import Ends
-from storage.rows.names import key_of
+from storage.api import Prune, Pruned
+from storage.engine import index, marks
+from storage.engine.accounts import Account
+from storage.engine.history import History
+from storage.engine.index import Chore, Share
+from storage.engine.removal import Matches, Removal
+from storage.engine.spans import Span, span_at, spans_after
+from storage.kv import U64, Space, WriteTxn, get_u64
+from storage.rows.blocks import ONE_MESSAGE, Block
 
-# ------------------------------------------------------------------------------------ pruning
+WORK_BYTES_MAX: Final = 4 << 20
+"""Blocks that one operation looks at."""
+RELEASE_MAX: Final = 256
+"""Blocks that one operation schedules. It releases as many rows, or ``topics_max``."""
+YOUNG_ENTRIES_MAX: Final = 32_768
+YOUNG_BLOCKS_MAX: Final = 256
+YOUNG_BYTES_MAX: Final = 4 << 20
+"""How far behind the head a block may still be young. This bounds the tail that readers search."""
+RIPE_PART: Final = 4
+"""A block is rewritten at once when one part in so many is released. Of the others, an operation
+rewrites one: 500 sessions that return one by one do not rewrite their block 500 times."""
 
 
 def prune(txn: WriteTxn, history: History, op: Prune) -> Pruned:
+    """See storage.api.Prune."""
     pruning = _Pruning(txn, history, op)
-    more = pruning.run()
-    pruning.mark_topics()
-    _fold(txn, history, op.marks_max)
-    return Pruned(history.ends.floor, pruning.blocks, more)
+    has_more_to_release = pruning.release()
+    more = pruning.force() or pruning.revisit() or pruning.sweep()
+    pruning.removal.close()
+    marks.fold(txn, history.ends, op.marks_max)
+    return Pruned(history.ends.floor, pruning.removal.blocks, more or has_more_to_release)
 
 
 class _Pruning:
-    """One Prune. lost: topic id -> its last deleted offset, 0 = all its messages had expired.
-    last_first: first offset of the last deleted block."""
+    """One Prune. Each of its four steps returns whether it has left work undone."""
 
     def __init__(self, txn: WriteTxn, history: History, op: Prune) -> None:
         self._txn = txn
-        self._history = history
+        self._accounts = history.accounts
         self._ends = history.ends
         self._op = op
-        self._lost: dict[int, int] = {}
-        self._last_first = 0
-        self._touched = 0
-        self.blocks = 0
+        self._upto = self._ends.head if op.upto is None else op.upto
+        self._topics = self._bytes = 0
+        self.removal = Removal(txn, history, op.now_ms)
 
-    def run(self) -> bool:
-        """Delete blocks. Returns whether the next call deletes more."""
-        ends = self._ends
-        through = min(self._op.through, ends.head)
-        unneeded = low_water(self._txn, ends)
-        if max(through, unneeded) > ends.indexed or self._op.older_than_ms or self._is_too_large():
-            self._history.tail.index(self._txn, ends)
-        while (row := next(self._txn.scan(Space.HISTORY), None)) is not None:
-            key, raw = row
-            block = _Old(self._txn, self._history, key, raw, self._op.now_ms)
-            is_old = block.stored_ms < self._op.before_ms
-            is_too_old = block.stored_ms < self._op.older_than_ms
-            is_forced = block.last <= through or is_too_old or self._is_too_large()
-            if not is_forced and not (block.last <= unneeded and is_old):
-                if through > ends.floor:
-                    self._note(block.last_of_topics(through))
-                    ends.gone -= block.gone(ends.floor) - block.gone(through)
-                    ends.floor = through
-                return False
-            if self.blocks == self._op.blocks_max or self._touched > self._op.topics_max:
+    @property
+    def _is_spent(self) -> bool:
+        op = self._op
+        return (
+            self.removal.blocks >= op.blocks_max
+            or self._topics > op.topics_max
+            or self._bytes > WORK_BYTES_MAX
+        )
+
+    @property
+    def _is_pressed(self) -> bool:
+        op, ends = self._op, self._ends
+        return 0 < op.fit_bytes < ends.bytes or 0 < op.fit_messages < ends.messages
+
+    def _match(self, block: Block) -> Matches:
+        matches = self._accounts.in_block(block)
+        self._topics += max(len(block.positions()), len(matches))
+        self._bytes += block.raw_bytes
+        return matches
+
+    # --------------------------------------------------------------------------------- limits
+
+    def force(self) -> bool:
+        """Delete the oldest entries, needed or not, while a limit says so."""
+        op, removal = self._op, self.removal
+        if not (op.through or op.older_than_ms or op.bytes_max or op.messages_max):
+            return False
+        for span in spans_after(self._txn, self._ends, 0):
+            block = span.block
+            count = self._forced(span)
+            if not count:
+                break
+            if self._is_spent:
                 return True
-            lost = block.last_of_topics(block.last)
-            self._note(lost)
-            self._touched += len(lost)
-            if not lost:  # nobody knows the topics of these entries
-                ends.coarse = max(ends.coarse, block.last)
-            self._last_first = block.first
-            ends.gone -= block.gone(ends.floor)
-            self._txn.delete(Space.HISTORY, key)
-            self.blocks += 1
-            ends.blocks -= 1
-            ends.bytes -= len(raw)
-            ends.floor = max(ends.floor, block.last)
+            if block is None:
+                removal.drop_damaged(span)
+                continue
+            matches = self._match(block)
+            removal.mark(block, range(count), matches, removal.needed(block, matches))
+            removal.keep_only(span, range(count, block.count), matches)
+            if count < block.count:
+                break
         return False
 
-    def _note(self, lost: dict[int, int]) -> None:
-        for number, offset in lost.items():
-            self._lost[number] = max(self._lost.get(number, 0), offset)
+    def _forced(self, span: Span) -> int:
+        """Return how many entries of the oldest block the limits delete."""
+        op, ends, block = self._op, self._ends, span.block
+        offsets, stored_ms = (block.offsets, block.stored_ms) if block else ([span.first], 0)
+        if stored_ms < op.older_than_ms or 0 < op.bytes_max < ends.bytes:
+            return len(offsets)
+        surplus = ends.messages - op.messages_max if op.messages_max else 0
+        return max(bisect_right(offsets, op.through), min(surplus, len(offsets)))
 
-    def _is_too_large(self) -> bool:
-        return 0 < self._op.bytes_max < self._ends.bytes
+    # ------------------------------------------------------------------- blocks that survived
 
-    def mark_topics(self) -> None:
-        """Raise the marks of the topics that lost entries, and delete their rows of the index."""
-        forget(self._txn, (UNKNOWN, *self._lost), self._last_first)
-        for number, offset in self._lost.items():
-            packed_id = U64.pack(number)
-            if offset:
-                raise_mark(self._txn, self._ends, packed_id, offset)
+    def release(self) -> bool:
+        """Delete the index rows that subscribers have passed, and schedule their blocks."""
+        txn, ends = self._txn, self._ends
+        released: Counter[int] = Counter()
+        rows_left = max(self._op.topics_max, RELEASE_MAX)
+        while (number := Chore.RELEASE.next(txn, ends.released)) and (
+            limit := min(rows_left, RELEASE_MAX - len(released))
+        ):
+            account = self._accounts.by_id.get(number) or Account(number, b"")
+            passed = self._passed(account, limit)
+            for share in passed:
+                index.delete(txn, account, share.last)
+                released[share.last] += share.size
+            if len(passed) == limit:
+                break
+            rows_left -= len(passed) + 1
+            if not (account.active and index.is_indexed(txn, account)):
+                txn.delete(Space.CHORE, Chore.RELEASE.key(number))
+            ends.released = number
+        if not number:
+            ends.released = 0
+        for last, size in released.items():
+            if ends.floor < last <= ends.cleaned:
+                self._schedule(last, size)
+        return bool(number)
+
+    def _passed(self, account: Account, limit: int) -> list[Share]:
+        resting = account.slowest_at_rest(self._txn)  # often it spares a look at all active ones
+
+        def is_passed(share: Share) -> bool:
+            return share.highest <= resting and share.highest <= self.removal.slowest(account)
+
+        return list(islice(takewhile(is_passed, index.shares(self._txn, account.id)), limit))
+
+    def _schedule(self, last: int, size: int) -> None:
+        txn, key = self._txn, Chore.UNRIPE.key(last)
+        size += get_u64(txn, Space.CHORE, key) or 0
+        messages, size_bytes = divmod(size * RIPE_PART, ONE_MESSAGE)
+        block = span_at(txn, self._ends, last).block
+        if block is not None and messages < block.count and size_bytes < block.raw_bytes:
+            txn.put(Space.CHORE, key, U64.pack(size))
+        else:
+            txn.delete(Space.CHORE, key)
+            txn.put(Space.CHORE, Chore.RIPE.key(last), b"")
+
+    def revisit(self) -> bool:
+        """Clean the scheduled blocks again."""
+        txn, ends = self._txn, self._ends
+        for chore in (Chore.RIPE, Chore.UNRIPE):
+            while last := chore.next(txn):
+                if self._is_spent:
+                    return True
+                self._clean_again(chore, last)
+                if chore is Chore.UNRIPE and not self._is_pressed:
+                    break
+        if not self._is_spent:
+            ends.revisited = Chore.PINNED.next(txn, ends.revisited) or Chore.PINNED.next(txn)
+            if ends.revisited:
+                work = (
+                    self._topics,
+                    self._bytes,
+                )  # it may stay pinned, and must not starve the sweep
+                self._clean_again(Chore.PINNED, ends.revisited)
+                self._topics, self._bytes = work
+        return False
+
+    def _clean_again(self, chore: Chore, last: int) -> None:
+        ends = self._ends
+        self._txn.delete(Space.CHORE, chore.key(last))
+        self._topics += 1
+        if ends.floor < last <= ends.cleaned:
+            span = span_at(self._txn, ends, last)
+            if self._is_old(span) and last <= self._upto:
+                self._visit(span, cleans=True)
             else:
-                _forget_if_empty(self._txn, self._history, packed_id)
+                ends.cleaned = span.first - 1
 
+    # ------------------------------------------------------------------------- the frontiers
 
-def raise_mark(txn: WriteTxn, ends: Ends, packed_id: bytes, offset: int) -> None:
-    """Raise the mark of a topic."""
-    before = txn.get(Space.MARK, packed_id)
-    if before is None:
-        ends.marks += 1
-    elif int.from_bytes(before, "big") >= offset:
-        return  # the mark is of a later entry, which was erased
-    else:
-        txn.delete(Space.MARK_ORDER, before + packed_id)
-    txn.put(Space.MARK, packed_id, U64.pack(offset))
-    txn.put(Space.MARK_ORDER, U64.pack(offset) + packed_id, b"")
+    def sweep(self) -> bool:
+        """Clean the blocks that have become old enough, then index the newer ones."""
+        ends = self._ends
+        for cleans in (True, False):
+            for span in spans_after(self._txn, ends, ends.cleaned if cleans else ends.indexed):
+                if span.last > self._upto or (cleans and not self._is_old(span)):
+                    break
+                if self._is_spent:
+                    return True
+                if not self._visit(span, cleans=cleans):
+                    return False
+                ends.indexed = max(ends.indexed, span.last)
+                ends.judged = max(ends.judged, span.last)
+                if cleans:
+                    ends.cleaned = span.last
+        return False
 
+    def _is_old(self, span: Span) -> bool:
+        block = span.block
+        return (
+            block is None
+            or not block.count
+            or block.stored_ms < self._op.before_ms
+            or self._is_pressed
+        )
 
-class _Old:
-    """The oldest block, damaged or not."""
+    def _is_young(self, block: Block) -> bool:
+        behind = self._ends.head - block.last
+        blocks_max = min(YOUNG_BLOCKS_MAX, YOUNG_BYTES_MAX // block.raw_bytes)
+        return (
+            0 < self._op.young_ms <= block.stored_ms
+            and behind <= min(YOUNG_ENTRIES_MAX, blocks_max * block.count)
+            and not self._is_pressed
+        )
 
-    def __init__(
-        self, txn: WriteTxn, history: History, key: bytes, raw: bytes, now_ms: int
-    ) -> None:
-        self._txn = txn
-        self._history = history
-        self._now_ms = now_ms
-        self.first = int.from_bytes(key, "big")
-        self._block: Block | None = None
-        try:
-            self._block = block = Block(self.first, raw)
-        except Damage:
-            following = next(txn.scan(Space.HISTORY, U64.pack(self.first + 1)), None)
-            self.last = int.from_bytes(following[0], "big") - 1 if following else history.ends.head
-            self.stored_ms = 0
-        else:
-            self.last = block.last
-            self.stored_ms = block.stored_ms
+    def _visit(self, span: Span, *, cleans: bool) -> bool:
+        """Index a block of the tail, and clean it. False: it is young and needed, so it waits."""
+        removal, block = self.removal, span.block
+        if block is None:
+            self._visit_damaged(span)
+            return True
+        matches = self._match(block)
+        needed = removal.needed(block, matches)
+        if needed and span.last > self._ends.indexed:
+            if self._is_young(block):
+                return False
+            for account in needed:
+                index.put(self._txn, account, Share.of(block, matches[account]))
+        kept: set[int] = set().union(*needed.values())
+        if not cleans or len(kept) == block.count:
+            return True
+        if pinned := removal.in_flight(block) - kept:
+            self._txn.put(Space.CHORE, Chore.PINNED.key(span.last), b"")
+            kept |= pinned
+        if len(kept) < block.count:
+            everything = range(block.count)
+            going = [at for at in everything if at not in kept] if kept else everything
+            removal.mark(block, going, matches, {})
+            removal.keep_only(span, kept, matches)
+        return True
 
-    def gone(self, after: int) -> int:
-        """Return how many gravestones are above an offset, 0 for a damaged block."""
-        return 0 if self._block is None else self._block.gone(after)
-
-    def last_of_topics(self, through: int) -> dict[int, int]:
-        """Return topic id -> its last offset up to ``through`` that had not expired, 0 = none.
-
-        If the block is damaged, the index knows the topics (slow), and each counts as if it had the
-        last entry.
-        """
-        if self._block is None:
-            last = min(through, self.last)
-            return {number: last for number, _ in topics_of(self._txn, self.first) if number}
-        last_of = self._block.last_of_topics(through, self._now_ms)
-        id_for, ends = self._history.tail.id_for, self._history.ends
-        return {id_for(self._txn, topic, ends): offset for topic, offset in last_of.items()}
-
-
-# -------------------------------------------------------------------------------- the middle
-
-
-def erase(txn: WriteTxn, history: History, op: Erase) -> int:
-    """Each block is written again, with gravestones."""
-    ends = history.ends
-    offsets = [offset for offset in op.offsets if ends.floor < offset <= ends.head]
-    if offsets and offsets[-1] > ends.indexed:
-        history.tail.index(txn, ends)
-    by_block: dict[int, set[int]] = {}
-    for offset in offsets:
-        by_block.setdefault(first_block(txn, offset), set()).add(offset)
-    return sum(
-        _erase_in(txn, history, first, some, is_marked=op.is_marked)
-        for first, some in by_block.items()
-    )
-
-
-def _erase_in(
-    txn: WriteTxn, history: History, first: int, offsets: set[int], *, is_marked: bool
-) -> int:
-    """Erase entries of a block, unless it is damaged. Returns how many."""
-    ends, tail = history.ends, history.tail
-    try:
-        block = Block(first, txn.get(Space.HISTORY, U64.pack(first)) or b"")
-        entries = [block.entry(position) for position in range(block.count)]
-    except Damage:
-        return 0
-    lost: dict[bytes, int] = {}
-    for position, entry in enumerate(entries):
-        if entry.offset in offsets and entry.topic != GRAVESTONE:
-            lost[entry.topic] = entry.offset if entry.qos else lost.get(entry.topic, 0)
-            entries[position] = Entry(entry.offset, GRAVESTONE, b"", 0)
-    if not lost:
-        return 0
-    raw, _, sizes = encode_block(entries, 0, block.stored_ms)
-    if len(sizes) == 1 and GRAVESTONE in sizes:
-        raw = encode_gone(first, block.count, block.stored_ms)
-    txn.put(Space.HISTORY, U64.pack(first), raw)
-    erased = sizes[GRAVESTONE] // ONE_MESSAGE - block.gone()
-    ends.gone += erased
-    ends.bytes += len(raw) - block.raw_bytes
-    resize(txn, tail.id_for(txn, GRAVESTONE, ends), first, sizes[GRAVESTONE])
-    for topic, offset in lost.items():
-        packed_id = U64.pack(tail.id_for(txn, topic, ends))
-        resize(txn, int.from_bytes(packed_id, "big"), first, sizes.get(topic))
-        if is_marked and offset:
-            raise_mark(txn, ends, packed_id, offset)
-        else:
-            _forget_if_empty(txn, history, packed_id)
-    return erased
-
-
-def _fold(txn: WriteTxn, history: History, marks_max: int) -> None:
-    """Replace the lowest marks by the coarse floor, and forget topics that have nothing left."""
-    ends = history.ends
-    excess = max(0, ends.marks - marks_max)
-    for key, _ in list(islice(txn.scan(Space.MARK_ORDER), excess)):
-        packed_id = key[8:]
-        txn.delete(Space.MARK_ORDER, key)
-        txn.delete(Space.MARK, packed_id)
-        ends.marks -= 1
-        ends.coarse = max(ends.coarse, int.from_bytes(key[:8], "big"))
-        _forget_if_empty(txn, history, packed_id)
-
-
-def _forget_if_empty(txn: WriteTxn, history: History, packed_id: bytes) -> None:
-    """Forget a topic that has neither entries nor a mark."""
-    following = U64.pack(int.from_bytes(packed_id, "big") + 1)
-    if txn.get(Space.MARK, packed_id) is None and (
-        next(txn.scan(Space.TOPIC_INDEX, packed_id, following), None) is None
-    ):
-        name = txn.get(Space.TOPIC_NAME, packed_id)
-        assert name is not None, "a topic has a name"
-        txn.delete(Space.TOPIC, key_of(name))
-        txn.delete(Space.TOPIC_NAME, packed_id)
-        history.tail.forget(name)
+    def _visit_damaged(self, span: Span) -> None:
+        """A damaged block stays while somebody may need it, who is told when it reads."""
+        self._topics += len(self._accounts.by_id)
+        owners = self.removal.owners_of_damaged(span)
+        for account, share in owners:
+            index.put(self._txn, account, share)
+        if not owners:
+            self.removal.drop_damaged(span)

@@ -13,7 +13,7 @@ from storage.api import LogState
 from storage.disk.identity import Sidecar, changed
 from storage.engine.check import check
 from storage.errors import StoreCorrupt, StoreFull
-from storage.kv import MESSAGE_SPACES, Database, ReadTxn, Space, WriteTxn
+from storage.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
 from storage.maintenance.files import (
     Kind,
     database_file,
@@ -120,6 +120,10 @@ def _content(txn: ReadTxn) -> str:
     """Return a digest of all rows except those about the copy itself, such as its keys."""
     digest = blake2b(digest_size=8)
     for space in Space:
+        if space in TOPIC_SPACES:  # each copy may blind their keys, and so order them, differently
+            hashes = (blake2b(key[: TOPIC_SPACES[space]] + raw) for key, raw in txn.scan(space))
+            digest.update(b"%x" % sum(int.from_bytes(one.digest(), "big") for one in hashes))
+            continue
         for row in txn.scan(space) if space is not Space.META else ():
             for part in row:
                 digest.update(len(part).to_bytes(4, "big") + part)

@@ -1,13 +1,12 @@
 """``check --repair``: a sound database out of what is left of a damaged one.
 
-Nothing is mended in place. Every sound row is copied into a new file, byte by byte. The engine's
-own functions derive the rows that lead to these (indexes, counts, orders). The new file is checked
-before it takes the place of the damaged one, which is kept, with a report (REPORT).
+Nothing is mended in place. Every sound row goes into a new file (storage.maintenance.builder),
+which is checked before it takes the place of the damaged one. That is kept, with a report (REPORT).
 
 history     It begins above the last damaged block, as if the rest had been pruned: a consumer that
             had not received all of that is answered 410, wherever its position is kept.
 consumers   If any row of a consumer is damaged, the consumer is left out, and its client receives
-            Session Present = 0.
+            Session Present = 0. If the journal is damaged, so are all that were connected.
 messages    Retained messages, wills, messages of the outbox and audit records that are damaged are
             left out.
 identity,   If they are damaged there is a new generation, so every position is answered 409. No
@@ -18,26 +17,26 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
-from storage.api import BLOCK_ENTRIES_MAX, Prune
+from storage.api import BLOCK_ENTRIES_MAX, Loss, Snapshot
 from storage.disk.identity import Sidecar, mint, new_identity
 from storage.disk.ownership import open_own
+from storage.engine import marks
+from storage.engine.accounts import Account, read_account
 from storage.engine.check import SINGLE, check, consumer_faults, entry_faults
-from storage.engine.consumers import OWN_ROWS, put_anew, read_snapshot, rows_of, subscriptions_of
-from storage.engine.held import held_by
-from storage.engine.history import History
-from storage.engine.retention import prune, raise_mark
+from storage.engine.journal import Journal
+from storage.engine.records import OWN_ROWS, progress_of, read_snapshot, subscriptions_of
 from storage.errors import StoreCorrupt, StoreUnusable
-from storage.kv import U64, Database, ReadTxn, Space, WriteTxn
+from storage.kv import U64, Database, ReadTxn, Space
+from storage.maintenance.builder import Builder
 from storage.maintenance.files import (
     Kind,
-    batches,
     database_file,
     kind_in,
     must_not_be_a_backup,
@@ -51,23 +50,15 @@ from storage.maintenance.inspect import Inspection, inspect_locked, read_sidecar
 from storage.maintenance.salvage import Salvage
 from storage.outbox.check import message_faults
 from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Queue, Row, decode_audit
-from storage.outbox.tables import Tables
-from storage.rows.blocks import Block, Damage, encode_message
+from storage.rows.blocks import Block, Damage
 from storage.rows.checksum import is_sound
 from storage.rows.meta import Ends, Identity, MetaDamaged, read_ends, read_identity
-from storage.rows.names import KEPT_BYTES, key_of
+from storage.rows.names import KEPT_BYTES
 from storage.rows.records import Record
 from storage.sealing.database import key_rows
 from storage.sealing.keys import Keyring
 
 REPORT: Final = "repair.json"
-
-PRUNED_BLOCKS: Final = 1000
-"""Deleted in one transaction."""
-
-Rows: TypeAlias = list[tuple[Space, bytes, bytes]]
-Piece: TypeAlias = tuple[Rows, Callable[[WriteTxn], object] | None]
-"""Rows that are copied together, and the function that writes the rows that lead to them."""
 
 
 @dataclass(slots=True)
@@ -158,51 +149,37 @@ class _Rebuild:
         self.report = report
         self.old = source.read(read_ends)
         self.head = sidecar.head if sidecar else 0
-        self.history = History(report.identity, replace(self.old or Ends(), marks=0, blocks=0))
+        self.builder = Builder(target, report.identity, self.old or Ends())
 
     def run(self) -> None:
         """Take all steps."""
-        self.target.write(self.report.identity.write)
-        self._write(self._consumers())
-        self._write_history()
-        self._write(self._messages())
-        self._write(self._outbox())
+        self._consumers()
+        self._messages()
+        self._outbox()
+        self._history()
         self.target.read(self._name_resets)
         for space in sorted(self.source.unread):
             self.report.left_out.append(f"rows of kind {space.name.lower()} that cannot be read")
 
-    def _write(self, pieces: Iterable[Piece]) -> None:
-        """Copy pieces in bounded transactions. In between, the generator may change the ends."""
-        for batch in batches(pieces, lambda piece: sum(len(value) for _, _, value in piece[0])):
-            self.history.change(self.target, partial(self._copy, batch))
-
-    def _copy(self, batch: list[Piece], txn: WriteTxn) -> None:
-        for rows, derive in batch:
-            for row in rows:
-                txn.put(*row)
-            if derive is not None:
-                derive(txn)
-        self.history.ends.write(txn)
-
     # ------------------------------------------------------------------------------ consumers
 
-    def _consumers(self) -> Iterator[Piece]:
+    def _consumers(self) -> None:
         incomplete = self._incomplete()
         is_mixed = not self.source.mixed.isdisjoint(OWN_ROWS)
         if self.source.read(lambda txn: txn.is_in_order()) is False:
             is_mixed = True
             self.report.left_out.append("small rows of any kind, since a page was overwritten")
+        journal = self.source.read(partial(_journal, self.old))
         for key, raw in self.source.all(Space.CONSUMER):
             number = int.from_bytes(key, "big")
-            found = self.source.read(partial(_consumer, number, raw))
+            found = self.source.read(partial(_consumer, journal, number, raw))
             if found is None or is_mixed or number in incomplete:
                 self.report.left_out.append(f"consumer {number} is damaged")
                 continue
-            record, rows = found
-            ends = self.history.ends
-            ends.next_consumer = max(ends.next_consumer, number + 1)
-            self.head = max(self.head, record.cursor)
-            yield rows, partial(put_anew, record=record)
+            self.head = max(self.head, found.consumer.cursor)
+            self.builder.consumer(
+                found.consumer, found.subscriptions, found.claims, found.held, found.inbound
+            )
 
     def _incomplete(self) -> set[int]:
         """Consumers that lack a row, because a bit of the consumer's number in its key is flipped.
@@ -227,16 +204,17 @@ class _Rebuild:
                 resets[_text(key)] = "what is stored for it is damaged"
         for packed_id, raw in txn.scan(Space.CONSUMER):
             record = Record.unpack(int.from_bytes(packed_id, "big"), raw)
-            if loss := read_snapshot(txn, self.history.ends, record).loss:
+            progress = progress_of(txn, Journal(), record)
+            if loss := read_snapshot(txn, record, progress, partial(read_account, txn)).loss:
                 reason = f"messages that it had not received are gone, up to {loss.pruned_through}"
                 resets[_text(record.client_id)] = reason
 
     # -------------------------------------------------------------------------------- history
 
-    def _write_history(self) -> None:
+    def _history(self) -> None:
         """Copy the blocks above the last one whose topics are unknown. Then prune through the last
         damaged entry, so that the marks of the topics say what is gone."""
-        ends = self.history.ends
+        ends = self.builder.ends
         floor = ends.floor
         after = self.head = self._head()
         damaged = 0
@@ -247,17 +225,16 @@ class _Rebuild:
             after = block.first - 1
             if not damaged and any(entry_faults(block)):
                 damaged = block.last
-        ends.head, ends.indexed, ends.bytes, ends.gone = after, 0, 0, 0
-        if after > floor:
-            ends.floor = ends.coarse = after
-        self._write(self._marks())
-        self._write(self._blocks(after))
-        op = Prune(damaged, before_ms=0, blocks_max=PRUNED_BLOCKS)
-        while self.history.ends.floor < damaged:
-            self._write([([], lambda txn: prune(txn, self.history, op))])
-        self.report.head = self.history.ends.head
-        if self.history.ends.floor > floor:
-            self.report.lost_through = self.history.ends.floor
+        ends.head = ends.judged = self.report.head = self.head
+        unknown = after if after > floor else 0
+        ends.floor = max(floor, after)
+        self.builder.lose(b"", unknown)
+        self._marks()
+        for key, raw in self.source.rows(Space.HISTORY, U64.pack(after + 1)):
+            if block := _block(key, raw):
+                self.builder.encoded_block(block.first, raw)
+        self.builder.finish(through=damaged, known=self._known_losses(unknown))
+        self.report.lost_through = max(unknown, damaged)
 
     def _head(self) -> int:
         """Return the head. If it is damaged, the highest offset that may have been used."""
@@ -268,66 +245,60 @@ class _Rebuild:
             return max(self.head, block.last if block else first + BLOCK_ENTRIES_MAX - 1)
         return self.head
 
-    def _marks(self) -> Iterator[Piece]:
-        """Raise the marks of what was pruned before. A damaged one may have been of any topic, so
-        the coarse floor rises then: to the floor, or to the head if entries above were erased."""
-        ends = self.history.ends
-        marks = self.source.read(_marks)
-        if marks is None:
-            is_pruned_only = self.old is not None and not self.old.gone
-            ends.coarse = max(ends.coarse, ends.floor if is_pruned_only else self.head)
-        for topic, offset in marks or ():
-            yield [], partial(self._mark, topic=topic, offset=offset)
+    def _marks(self) -> None:
+        """Copy the marks. One that is missing may have been of any topic and offset."""
+        count = 0
+        for key, raw in self.source.all(Space.MARK):
+            found = marks.unpack(key, raw)
+            count += marks.weight(found)
+            for topic, offset in found.items():
+                self.builder.lose(topic, min(offset, self.head))
+        if self.old is not None and count != self.old.marks:
+            has_holes = self.old.messages < self.old.head - self.old.floor
+            self.builder.lose(b"", self.old.judged if has_holes else self.old.floor)
 
-    def _mark(self, txn: WriteTxn, topic: bytes, offset: int) -> None:
-        ends = self.history.ends
-        raise_mark(txn, ends, U64.pack(self.history.tail.id_for(txn, topic, ends)), offset)
-
-    def _blocks(self, after: int) -> Iterator[Piece]:
-        for key, raw in self.source.rows(Space.HISTORY, U64.pack(after + 1)):
-            if block := _block(key, raw):
-                yield [(Space.HISTORY, key, raw)], partial(self.history.take_up, block=block)
+    def _known_losses(self, unknown: int) -> dict[bytes, Loss]:
+        """Return what the sound accounts have lost. unknown: any entry up to here may be lost."""
+        found: dict[bytes, Loss] = {}
+        for _, raw in self.source.all(Space.FILTER):
+            with suppress(MetaDamaged):  # the marks answer for it
+                account = Account.unpack(raw)
+                is_higher = account.lost.pruned_through >= unknown
+                found[account.filter] = account.lost if is_higher else Loss(b"", unknown)
+        return found
 
     # ------------------------------------------------------------------------ single messages
 
-    def _messages(self) -> Iterator[Piece]:
+    def _messages(self) -> None:
         for space, _, fault_of in SINGLE:
             for key, raw in self.source.all(space):
-                if fault := fault_of(key, raw):
+                if fault := self.source.read(partial(_fault, fault_of, key, raw)):
                     name = _text(key) if space is Space.RETAINED else key.hex()
                     self.report.left_out.append(f"{space.name.lower()} {name!r} {fault}")
                 else:
-                    yield [(space, key, raw)], None
+                    self.builder.row(space, key, raw)
 
-    def _outbox(self) -> Iterator[Piece]:
+    def _outbox(self) -> None:
         """Copy messages and audit records. The next numbers are above all of them."""
         queues = self._queues()
         for key, raw in self.source.all(Space.OUTBOX):
-            ends, number = self.history.ends, int.from_bytes(key, "big")
+            ends, number = self.builder.ends, int.from_bytes(key, "big")
             ends.next_message = max(ends.next_message, number + 1)
             found = self.source.read(partial(_message, number, raw))
             if found is None or found[0].queue not in queues:
                 self.report.left_out.append(f"message {number} of the outbox is damaged")
                 continue
-            row, rows = found
+            row, body = found
             ends.next_claim = max(ends.next_claim, row.claim + 1)
             ends.next_queue = max(ends.next_queue, row.queue + 1)
-            yield rows, partial(self._put_message, row=row, queue=queues[row.queue])
+            self.builder.message(row, queues[row.queue], body)
         for key, raw in self.source.all(Space.AUDIT):
-            ends, number = self.history.ends, int.from_bytes(key, "big")
+            ends, number = self.builder.ends, int.from_bytes(key, "big")
             ends.next_audit = max(ends.next_audit, number + 1)
             if decode_audit(number, raw) is None:
                 self.report.left_out.append(f"audit record {number} is damaged")
             else:
-                yield [(Space.AUDIT, key, raw)], None
-        yield [], None  # the numbers are written with the last piece
-
-    def _put_message(self, txn: WriteTxn, row: Row, queue: bytes) -> None:
-        tables = Tables(txn, self.history.ends)
-        if txn.get(Space.OUTBOX_QUEUE, FIGURES_PREFIX + U64.pack(row.queue)) is None:
-            tables.make(row.queue, queue)
-        tables.put(row, None)
-        tables.close()
+                self.builder.row(Space.AUDIT, key, raw)
 
     def _queues(self) -> dict[int, bytes]:
         """Number -> name of each queue. It is stored twice, with the figures and by itself."""
@@ -353,44 +324,36 @@ def _block(key: bytes, raw: bytes) -> Block | None:
     return None
 
 
-def _marks(txn: ReadTxn) -> list[tuple[bytes, int]]:
-    """Return the last deleted offset of each topic that has a mark.
-
-    Marks have no checksum, but everything is stored twice. Raises ValueError if it does not agree.
-    """
-    found: list[tuple[bytes, int]] = []
-    for packed_id, mark in txn.scan(Space.MARK):
-        topic = txn.get(Space.TOPIC_NAME, packed_id) or b""
-        is_in_order = txn.get(Space.MARK_ORDER, mark + packed_id) is not None
-        if not is_in_order or txn.get(Space.TOPIC, key_of(topic)) != packed_id:
-            raise ValueError("a mark is damaged")
-        found.append((topic, int.from_bytes(mark, "big")))
-    if len(found) != sum(1 for _ in txn.scan(Space.MARK_ORDER)):
-        raise ValueError("a mark is missing")
-    return found
+def _fault(
+    fault_of: Callable[[ReadTxn, bytes, bytes], str], key: bytes, raw: bytes, txn: ReadTxn
+) -> str:
+    return fault_of(txn, key, raw)
 
 
-def _consumer(number: int, raw: bytes, txn: ReadTxn) -> tuple[Record, Rows] | None:
-    """Read a record and the rows of its consumer, None = they do not fit together.
+def _journal(ends: Ends | None, txn: ReadTxn) -> Journal:
+    """Replay the journal; without the ends, all rows that it has. Raises MetaDamaged."""
+    if ends is None:
+        numbers = [int.from_bytes(key, "big") for key, _ in txn.scan(Space.JOURNAL)]
+        ends = Ends(journal_first=min(numbers, default=1), journal_next=max(numbers, default=0) + 1)
+    return Journal().follow(txn, ends)
+
+
+def _consumer(journal: Journal | None, number: int, raw: bytes, txn: ReadTxn) -> Snapshot | None:
+    """Read a consumer, None = its rows do not fit together. journal: None = it is damaged.
 
     Raises RecordDamaged, Damage.
     """
     record = Record.unpack(number, raw)
-    if any(consumer_faults(txn, record, subscriptions_of(txn, number))):
+    if journal is None and not record.detached_ms:
         return None
-    packed_id = U64.pack(number)
-    rows = [
-        (space, packed_id + key, value)
-        for space in set(OWN_ROWS) - {Space.HELD}
-        for key, value in rows_of(txn, space, number)
-    ]
-    for held, message in held_by(txn, number).items():  # with its payload, wherever that is
-        rows.append((Space.HELD, packed_id + U64.pack(held), encode_message(message)))
-    return record, rows
+    progress = progress_of(txn, journal or Journal(), record)
+    if any(consumer_faults(txn, record, progress, subscriptions_of(txn, number))):
+        return None
+    return read_snapshot(txn, record, progress, partial(Account, 0))
 
 
-def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[Row, Rows] | None:
-    """Read a message of the outbox and the row of its body, None = they do not fit together.
+def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[Row, bytes | None] | None:
+    """Read a message of the outbox and its body, None = they do not fit together.
 
     Raises MessageDamaged.
     """
@@ -398,4 +361,4 @@ def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[Row, Rows] | None:
     if any(message_faults(txn, row)):
         return None
     body = txn.get(Space.OUTBOX_BODY, U64.pack(number)) if row.has_body else None
-    return row, [] if body is None else [(Space.OUTBOX_BODY, U64.pack(number), body)]
+    return row, body

@@ -3,11 +3,11 @@
 A block has the entries of one commit, at most BLOCK_ENTRIES_MAX and about BLOCK_BYTES_MAX. Its key
 is its first offset. All numbers are big-endian.
 
-    +0   u8   flags: 1 = all entries are gravestones; then there is neither a name nor a table
-    +1   u16  entries, 1..512
+    +0   u8   flags: 2 = sparse: entries were deleted
+    +1   u16  entries, 1..512; a sparse block may have none
     +3   u64  stored_ms
     +11  u32  names_bytes
-    +15  u32  crc: CRC-32 of bytes 0..14, the names and the table, begun with the first offset
+    +15  u32  crc: CRC-32 of bytes 0..14 and all up to the bodies, begun with the first offset
     +19  names, one after the other: u16 length, bytes. Topics and origins, each once.
     ...  table, one row of 13 bytes for each entry:
          +0   u32  body_bytes
@@ -15,6 +15,8 @@ is its first offset. All numbers are big-endian.
          +8   u8   bits: 0-1 QoS, 2-3 Entry.flags, 4 has expires_ms, 5 has properties
          +9   u16  topic: number of the name
          +11  u16  origin: number of the name, 0xffff = none
+    ...  if it is sparse: u64 how many offsets it covers, then for each entry u16 its distance from
+         the first offset
     ...  bodies, one after the other:
          u64 expires_ms if bit 4; u32 length and properties if bit 5; payload
 
@@ -26,18 +28,17 @@ moved to another offset is damaged, too. The crc of a body is checked when its e
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
-from functools import lru_cache
-from itertools import accumulate, islice
-from struct import Struct
+import sys
+from collections.abc import Iterable, Sequence
+from functools import cached_property, lru_cache
+from itertools import accumulate
+from struct import Struct, pack, unpack_from
 from struct import error as StructError  # noqa: N812 - it is a class
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from storage.api import BLOCK_BYTES_MAX, BLOCK_ENTRIES_MAX, Entry
-
-_Row: TypeAlias = tuple[int, int, int, int, int]
+from storage.rows.sieve import text_of
 
 _HEAD: Final = Struct(">BHQI")
 _ROW: Final = Struct(">IIBHH")
@@ -46,18 +47,13 @@ _U32: Final = Struct(">I")
 _U64: Final = Struct(">Q")
 _NAMES_AT: Final = _HEAD.size + _U32.size
 
-_ALL_GONE: Final = 1
+_SPARSE: Final = 2
 _NONE: Final = 0xFFFF
 _QOS: Final = 0x03
 _FLAGS: Final = 0x0C
 _HAS_EXPIRY: Final = 0x10
 _HAS_PROPERTIES: Final = 0x20
 _MASK: Final = 0xFFFFFFFF
-
-
-GRAVESTONE: Final = b"$\x00gone"
-"""Topic of the entry that takes the place of an erased one (storage.engine.retention). No filter
-matches it, because it begins with $ and has a NUL [MQTT-4.7.2-1, MQTT-4.7.3-2]."""
 
 
 ONE_MESSAGE: Final = 1 << 48
@@ -79,11 +75,10 @@ def _rows(count: int) -> Struct:
 
 
 class Encoded(NamedTuple):
-    """An encoded block. taken: how many entries it has. sizes: topic -> size."""
+    """An encoded block. taken: how many entries it has."""
 
     raw: bytes
     taken: int
-    sizes: dict[bytes, int]
 
 
 def _body(entry: Entry) -> tuple[bytes, int]:
@@ -100,19 +95,30 @@ def _body(entry: Entry) -> tuple[bytes, int]:
 
 
 def encode_block(entries: Sequence[Entry], start: int, stored_ms: int) -> Encoded:
-    """Encode entries from ``start`` on, as many as a block takes, at least one.
+    """Encode entries from ``start`` on, as many as a block takes, at least one."""
+    names, table, bodies = _columns(entries[start : start + BLOCK_ENTRIES_MAX], BLOCK_BYTES_MAX)
+    return Encoded(_joined(entries[start].offset, stored_ms, names, table, bodies), len(bodies))
+
+
+def encode_sparse(first: int, last: int, entries: Sequence[Entry], stored_ms: int) -> bytes:
+    """Encode a block that covers the offsets from ``first`` to ``last``, and has these entries."""
+    assert not entries or last - first < BLOCK_ENTRIES_MAX, "the entries are of one block"
+    offsets = _packed_offsets(first, last, [entry.offset for entry in entries])
+    return _joined(first, stored_ms, *_columns(entries, sys.maxsize), offsets)
+
+
+def _columns(entries: Iterable[Entry], room: int) -> tuple[Iterable[bytes], list[int], list[bytes]]:
+    """Return the names, table and bodies of as many entries as fit in ``room``, at least one.
 
     Every append calls it. Names are not looked up again while they are those of the entry before.
     """
-    first = entries[start].offset
     names: dict[bytes, int] = {}
     table: list[int] = []
     bodies: list[bytes] = []
     last_topic = last_origin = None
     topic = 0
     origin = _NONE
-    room = BLOCK_BYTES_MAX
-    for entry in islice(entries, start, start + BLOCK_ENTRIES_MAX):
+    for entry in entries:
         _, name, body, qos, flags, client, expires_ms, properties = entry
         bits = qos | flags
         if expires_ms or properties:
@@ -127,55 +133,37 @@ def encode_block(entries: Sequence[Entry], start: int, stored_ms: int) -> Encode
             last_topic, last_origin = name, client
         table += (size, crc32(body), bits, topic, origin)
         bodies.append(body)
-    count = len(bodies)
+    return names, table, bodies
+
+
+def _packed_offsets(first: int, last: int, offsets: Sequence[int]) -> bytes:
+    """Return the part that only a sparse block has."""
+    if len(offsets) == last - first + 1:
+        return b""
+    return pack(f">Q{len(offsets)}H", last - first + 1, *[offset - first for offset in offsets])
+
+
+def _joined(
+    first: int,
+    stored_ms: int,
+    names: Iterable[bytes],
+    table: list[int],
+    bodies: list[bytes],
+    offsets: bytes = b"",
+) -> bytes:
     packed_names = b"".join([_U16.pack(len(name)) + name for name in names])
-    packed_table = _rows(count).pack(*table)
-    head = _HEAD.pack(0, count, stored_ms, len(packed_names))
-    crc = crc32(packed_table, crc32(packed_names, crc32(head, first & _MASK)))
-    raw = b"".join((head, _U32.pack(crc), packed_names, packed_table, *bodies))
-    return Encoded(raw, count, _sizes(list(names), table[3::5], table[::5]))
-
-
-def encode_gone(first: int, count: int, stored_ms: int) -> bytes:
-    """Encode a block of gravestones: 19 bytes, however many messages it had."""
-    head = _HEAD.pack(_ALL_GONE, count, stored_ms, 0)
-    return head + _U32.pack(crc32(head, first & _MASK))
-
-
-def _sizes(names: Sequence[bytes], topics: Sequence[int], sizes: Sequence[int]) -> dict[bytes, int]:
-    """Return topic -> size. topics, sizes: columns of the table.
-
-    Every append calls it, so it has no loop if all entries have one topic or one length.
-    """
-    row = ONE_MESSAGE + _ROW.size
-    if len(set(topics)) == 1:
-        return {names[topics[0]]: len(topics) * row + sum(sizes)}
-    if len(set(sizes)) == 1:
-        each = row + sizes[0]
-        return {names[topic]: count * each for topic, count in Counter(topics).items()}
-    found = dict.fromkeys(topics, 0)
-    for topic, size in zip(topics, sizes, strict=True):
-        found[topic] += row + size
-    return {names[topic]: size for topic, size in found.items()}
+    head = _HEAD.pack(_SPARSE if offsets else 0, len(bodies), stored_ms, len(packed_names))
+    middle = packed_names + _rows(len(bodies)).pack(*table) + offsets
+    crc = crc32(middle, crc32(head, first & _MASK))
+    return b"".join((head, _U32.pack(crc), middle, *bodies))
 
 
 class Block:
     """A block as it was read. It decodes and checks its entries one by one.
 
-    Raises Damage if anything but a body is damaged.
+    An entry's *position* is its number in the block. first, last: the offsets that the block
+    covers. offsets: of its entries. Raises Damage if anything but a body is damaged.
     """
-
-    __slots__ = (
-        "_bodies_at",
-        "_ends",
-        "_positions",
-        "_raw",
-        "_rows",
-        "count",
-        "first",
-        "names",
-        "stored_ms",
-    )
 
     def __init__(self, first: int, raw: bytes) -> None:
         try:
@@ -184,99 +172,119 @@ class Block:
         except StructError:
             raise Damage from None
         table_at = _NAMES_AT + names_bytes
-        bodies_at = table_at + (0 if flags & _ALL_GONE else count * _ROW.size)
+        offsets_at = table_at + count * _ROW.size
+        bodies_at = offsets_at + (_U64.size + count * _U16.size if flags & _SPARSE else 0)
         begun = crc32(raw[: _HEAD.size], first & _MASK)
         if bodies_at > len(raw) or crc32(raw[_NAMES_AT:bodies_at], begun) != crc:
             raise Damage
         self.first = first
         self.count: int = count
         self.stored_ms: int = stored_ms
-        names = raw[_NAMES_AT:table_at]
-        self.names = [GRAVESTONE] if flags & _ALL_GONE else _split(names)
+        self.packed_names = raw[_NAMES_AT:table_at]
+        self.offsets: Sequence[int] = range(first, first + count)
+        self.last: int = first + count - 1
+        if flags & _SPARSE:
+            covered, *distances = unpack_from(f">Q{count}H", raw, offsets_at)
+            self.offsets = [first + distance for distance in distances]
+            self.last = first + covered - 1
         self._raw = raw
+        self._table_at: int = table_at
         self._bodies_at: int = bodies_at
-        self._rows: list[_Row] = []
-        self._ends: list[int] = []
-        self._positions: dict[bytes, list[int]] = {}
+        self._positions: dict[bytes, list[int]] | None = None
 
-    @property
-    def last(self) -> int:
-        """Offset of the last entry."""
-        return self.first + self.count - 1
+    @cached_property
+    def names(self) -> list[bytes]:
+        """Its topics and origins."""
+        return _split(self.packed_names)
 
-    def rows(self) -> list[_Row]:
-        """Return the table: (body_bytes, crc, bits, topic, origin) of each entry."""
-        if not self._rows:
-            if self._raw[0] & _ALL_GONE:
-                self._rows = [(0, 0, 0, 0, _NONE)] * self.count
-            else:
-                table = self._raw[self._bodies_at - self.count * _ROW.size : self._bodies_at]
-                self._rows = list(_ROW.iter_unpack(table))
-            sizes = (row[0] for row in self._rows)
-            self._ends = list(accumulate(sizes, initial=self._bodies_at))
-        return self._rows
+    @cached_property
+    def text(self) -> bytes:
+        """Its names, for a Sieve."""
+        return text_of(self.names)
+
+    @cached_property
+    def topics(self) -> list[bytes]:
+        """The topic of each entry."""
+        return list(map(self.names.__getitem__, self._table[3::5]))
+
+    @cached_property
+    def _table(self) -> tuple[int, ...]:
+        """Five numbers for each entry: body_bytes, crc, bits, topic, origin."""
+        return _rows(self.count).unpack_from(self._raw, self._table_at)
+
+    @cached_property
+    def _starts(self) -> list[int]:
+        return list(accumulate(self._table[::5], initial=self._bodies_at))
+
+    @cached_property
+    def _is_all_promised(self) -> bool:
+        return all(bits & _QOS and not bits & _HAS_EXPIRY for bits in set(self._table[2::5]))
 
     def positions(self) -> dict[bytes, list[int]]:
         """Return topic -> positions of its entries, in order."""
-        if not self._positions:
-            found: dict[int, list[int]] = {}
-            for position, row in enumerate(self.rows()):
-                found.setdefault(row[3], []).append(position)
-            names = self.names
-            self._positions = {names[n]: at for n, at in found.items()}
+        if self._positions is None:
+            found: dict[bytes, list[int]] = {}
+            topics = self.topics
+            if topics and topics.count(topics[0]) == self.count:
+                found[topics[0]] = list(range(self.count))
+            else:
+                for position, topic in enumerate(topics):
+                    found.setdefault(topic, []).append(position)
+            self._positions = found
         return self._positions
 
     def entry(self, position: int) -> Entry:
         """Decode an entry. Raises Damage with its offset."""
-        size, crc, bits, topic, origin = self.rows()[position]
-        offset = self.first + position
-        at = self._ends[position]
+        size, crc, bits, topic, origin = self._table[5 * position : 5 * position + 5]
+        offset = self.offsets[position]
+        at = self._starts[position]
         body = self._raw[at : at + size]
         if crc32(body) != crc or len(body) != size:
             raise Damage(offset)
         try:
-            name = self.names[topic]
-            client = b"" if origin == _NONE else self.names[origin]
-            if bits <= _QOS | _FLAGS:
-                return Entry(offset, name, body, bits & _QOS, bits & _FLAGS, client)
-            entry = Entry(offset, name, b"", bits & _QOS, bits & _FLAGS, client)
-            return _unpack(body, bits, entry)
+            names = self.names
+            client = b"" if origin == _NONE else names[origin]
+            fields = offset, names[topic], body, bits & _QOS, bits & _FLAGS, client, 0, b""
+            entry: Entry = tuple.__new__(Entry, fields)
+            return entry if bits <= _QOS | _FLAGS else _unpack(body, bits, entry)
         except (IndexError, StructError):  # a stranger wrote it
             raise Damage(offset) from None
 
-    def is_promised(self, position: int) -> bool:
-        """Return whether an entry has QoS >= 1."""
-        return self.rows()[position][2] & _QOS > 0
+    def is_promised(self, position: int, now_ms: int = 0) -> bool:
+        """Return whether an entry has QoS >= 1, and has not expired at ``now_ms``."""
+        bits = self._table[5 * position + 2]
+        return bits & _QOS > 0 and not (bits & _HAS_EXPIRY and self._is_over(position, now_ms))
 
-    def sizes(self, after: int = 0) -> dict[bytes, int]:
-        """Return topic -> size of its entries above an offset."""
-        rows = self.rows()[max(after + 1 - self.first, 0) :]
-        if not rows:
-            return {}
-        return _sizes(self.names, [row[3] for row in rows], [row[0] for row in rows])
+    def size(self, positions: Sequence[int]) -> int:
+        """Return the size of some entries."""
+        table = self._table
+        is_all = len(positions) == self.count
+        bodies = table[::5] if is_all else [table[5 * position] for position in positions]
+        return len(positions) * (ONE_MESSAGE + _ROW.size) + sum(bodies)
 
-    def gone(self, after: int = 0) -> int:
-        """Return how many entries above an offset are gravestones."""
-        if GRAVESTONE not in self.names:
-            return 0
-        number = self.names.index(GRAVESTONE)
-        return sum(row[3] == number for row in self.rows()[max(after + 1 - self.first, 0) :])
+    def last_promised(self, positions: Sequence[int], now_ms: int = 0) -> dict[bytes, int]:
+        """Return topic -> the last offset of those of these entries that are promised."""
+        topics, offsets = self.topics, self.offsets
+        if not self._is_all_promised:
+            positions = [position for position in positions if self.is_promised(position, now_ms)]
+        if len(positions) == self.count:
+            return dict(zip(topics, offsets, strict=True))
+        return {topics[position]: offsets[position] for position in positions}
 
-    def last_of_topics(self, through: int, now_ms: int = 0) -> dict[bytes, int]:
-        """Return topic -> the last offset up to ``through`` of an entry with QoS >= 1 that has not
-        expired at ``now_ms``. 0 = the topic has no such entry."""
-        rows = self.rows()[: max(0, through + 1 - self.first)]
-        if all(row[2] & _QOS and not row[2] & (_HAS_EXPIRY if now_ms else 0) for row in rows):
-            return {self.names[row[3]]: offset for offset, row in enumerate(rows, start=self.first)}
-        found: dict[bytes, int] = {}
-        for position, row in enumerate(rows):
-            topic = self.names[row[3]]
-            is_over = now_ms and row[2] & _HAS_EXPIRY and self._is_over(position, now_ms)
-            if is_over or not row[2] & _QOS:
-                found.setdefault(topic, 0)
-            else:
-                found[topic] = self.first + position
-        return found
+    def keeping(self, positions: Sequence[int]) -> bytes:
+        """Encode it with these entries only. A damaged body stays damaged."""
+        names: dict[bytes, int] = {}
+        table: list[int] = []
+        for position in positions:
+            size, crc, bits, topic, origin = self._table[5 * position : 5 * position + 5]
+            topic = names.setdefault(self.names[topic], len(names))
+            if origin != _NONE:
+                origin = names.setdefault(self.names[origin], len(names))
+            table += (size, crc, bits, topic, origin)
+        starts = self._starts
+        bodies = [self._raw[starts[position] : starts[position + 1]] for position in positions]
+        offsets = _packed_offsets(self.first, self.last, [self.offsets[at] for at in positions])
+        return _joined(self.first, self.stored_ms, names, table, bodies, offsets)
 
     def _is_over(self, position: int, now_ms: int) -> bool:
         try:
@@ -323,10 +331,8 @@ def encode_message(message: Entry, number: int = 0, *, note: bytes = b"") -> byt
     number: of a retained message. It stands where a block has its time.
     note: about the message. It is a second entry, if the block has room.
     """
-    entries = [message._replace(offset=0)]
-    if note:
-        entries.append(Entry(1, b"", note, 0))
-    return encode_block(entries, 0, number).raw
+    entries = (message, Entry(1, b"", note, 0)) if note else (message,)
+    return _joined(0, number, *_columns(entries, BLOCK_BYTES_MAX))
 
 
 def decode_note(raw: bytes) -> bytes:

@@ -21,8 +21,8 @@ from storage.errors import StoreOfOtherVersion
 from storage.kv import ReadTxn, Space, WriteTxn
 from storage.rows.checksum import checked, with_crc
 
-FORMAT: Final = 12
-"""The version of all layouts. A database with another number is refused."""
+FORMAT: Final = 13
+"""The version of all layouts. storage.upgrade migrates older ones."""
 
 _FORMAT_KEY: Final = b"format"
 _IDENTITY_KEY: Final = b"identity"
@@ -31,7 +31,7 @@ _APPLIED_KEY: Final = b"applied"
 _FORMAT: Final = Struct(">I")
 _IDENTITY: Final = Struct(">16s16sQ")
 _APPLIED: Final = Struct(">Q16s")
-_ENDS: Final = Struct(">16Q")
+_ENDS: Final = Struct(">24Q")
 
 
 class MetaDamaged(Exception):
@@ -76,32 +76,48 @@ class Identity:
 class Ends:
     """Numbers that a commit may change.
 
-    head: the last offset. floor, coarse: see storage.engine.retention.
-    indexed: the index by topic knows every block up to this offset.
-    next_...: the next ids of topics and consumers; in the outbox, those of messages, claims, queues
-        and audit records. marks, blocks: how many rows there are.
-    bytes: size of all blocks. seen_ms: the latest time of a batch, to about SEEN_MS.
-    bytes_max: see Opened, 0 = not known yet. gone: gravestones above the floor.
+    head: the last offset. floor: every entry up to here is deleted.
+    coarse, marks, marks_merged: see storage.engine.marks; the last is the count after a merge.
+    seen_ms: the latest time of a batch, to about SEEN_MS. bytes_max: see Opened, 0 = not known yet.
+    next_...: the next ids of consumers and accounts; in the outbox, those of messages, claims,
+        queues and audit records.
+    blocks, bytes, messages: of the history. journal_...: see storage.engine.journal.
+    indexed, cleaned: see storage.engine.retention. judged: retention has never touched a later
+        entry. released, revisited: where it continues the chores RELEASE and PINNED.
     """
 
     head: int = 0
     floor: int = 0
     coarse: int = 0
-    indexed: int = 0
-    next_topic: int = 1
-    next_consumer: int = 1
-    marks: int = 0
-    blocks: int = 0
-    bytes: int = 0
     seen_ms: int = 0
     bytes_max: int = 0
-    gone: int = 0
+    next_consumer: int = 1
     next_message: int = 1
     next_claim: int = 1
     next_queue: int = 1
     next_audit: int = 1
+    next_account: int = 1
+    blocks: int = 0
+    bytes: int = 0
+    messages: int = 0
+    marks: int = 0
+    marks_merged: int = 0
+    indexed: int = 0
+    cleaned: int = 0
+    judged: int = 0
+    released: int = 0
+    revisited: int = 0
+    journal_first: int = 1
+    journal_next: int = 1
+    journal_room: int = 0
 
-    def take(self, kind: Literal["topic", "consumer", "message", "claim", "queue", "audit"]) -> int:
+    def primary(self) -> Ends:
+        """Return the numbers that a rebuilt database cannot derive: those up to next_audit."""
+        return Ends(*self.values()[:10])
+
+    def take(
+        self, kind: Literal["account", "consumer", "message", "claim", "queue", "audit"]
+    ) -> int:
         """Return the next id of a kind, and count on. No id is used again."""
         number: int = getattr(self, f"next_{kind}")
         setattr(self, f"next_{kind}", number + 1)
@@ -118,9 +134,8 @@ class Ends:
 
     def log(self, identity: Identity) -> LogState:
         """Return the state of the history."""
-        messages = self.head - self.floor - self.gone
         whose = identity.db_id, identity.generation, identity.boot
-        return LogState(*whose, self.head, self.floor, self.bytes, messages)
+        return LogState(*whose, self.head, self.floor, self.bytes, self.messages)
 
 
 _VALUES: Final = attrgetter(*(field.name for field in fields(Ends)))

@@ -6,11 +6,10 @@ the whole name.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, TypeVar
 
-from storage.kv import U64, ReadTxn, Space, get_u64
+from storage.kv import U64, ReadTxn, blinded
 
 KEPT_BYTES: Final = 400
 """Names up to this length are their own key. The key of a longer one begins with so many bytes of
@@ -30,17 +29,19 @@ def key_of(name: bytes) -> bytes:
     return name or _EMPTY
 
 
+def topic_key(txn: ReadTxn, topic: bytes) -> bytes:
+    """Return the key of a topic or a filter."""
+    return blinded(txn, key_of(topic))
+
+
 def filter_hash(topic_filter: bytes) -> bytes:
-    """Return the key of a subscription: 16 bytes, so that the row is small."""
+    """Return 16 bytes that stand for a name in a key, so that the row is small."""
     return blake2b(topic_filter, digest_size=16).digest()
 
 
-def topic_id(txn: ReadTxn, topic: bytes) -> int | None:
-    """Return the id of a topic, or None."""
-    found = get_u64(txn, Space.TOPIC, key_of(topic))
-    if found is not None and len(topic) > KEPT_BYTES:
-        return found if txn.get(Space.TOPIC_NAME, U64.pack(found)) == topic else None
-    return found
+def subscription_key(txn: ReadTxn, consumer_id: int, topic_filter: bytes) -> bytes:
+    """Return the key of a subscription."""
+    return U64.pack(consumer_id) + blinded(txn, filter_hash(topic_filter))
 
 
 def is_shared(topic_filter: bytes) -> bool:
@@ -53,32 +54,6 @@ def unshared(topic_filter: bytes) -> bytes:
     if topic_filter.startswith(b"$share/"):
         return topic_filter.split(b"/", 2)[-1]
     return topic_filter
-
-
-def literal_prefix(topic_filter: bytes) -> tuple[bytes, bool]:
-    """Return the beginning of all matching topics, and whether that is the whole filter.
-
-    >>> literal_prefix(b"a/b/#")
-    (b'a/b', False)
-    >>> literal_prefix(b"a/+/c")
-    (b'a/', False)
-    """
-    plain = unshared(topic_filter)
-    for at, byte in enumerate(plain):
-        if byte == 0x2B:  # +
-            return plain[:at], False
-        if byte == 0x23:  # # matches its parent too [MQTT-4.7.1-2]
-            return plain[: max(at - 1, 0)], False
-    return plain, True
-
-
-def exact_topics(filters: Sequence[bytes]) -> set[bytes] | None:
-    """Return all topics that filters without wildcards match, None = they have some, or there are
-    no filters."""
-    literals = [literal_prefix(topic_filter) for topic_filter in filters]
-    if literals and all(is_exact for _, is_exact in literals):
-        return {topic for topic, _ in literals}
-    return None
 
 
 class NameCache(dict[K, V]):

@@ -1,13 +1,14 @@
 """The rows of consumers and wills, as bytes. All numbers are big-endian.
 
-    CONSUMER      16s generation, u64 expiry_s, u16 user_bytes, 16s incarnation, u64 cursor,
-                  u64 next_claim, u64 next_held, u16 next_packet_id, u64 detached_ms,
-                  u64 created_ms, u8 version, u64 qos0_after, u64 indexed, u64 needed_from,
-                  u64 durable, user, client id
+    CONSUMER      16s generation, u64 expiry_s, u16 user_bytes, u16 login_bytes, 16s incarnation,
+                  u64 cursor, u64 next_claim, u64 next_held, u16 next_packet_id, u64 detached_ms,
+                  u64 created_ms, u8 version, u64 qos0_after, u32 subscriptions, user, login,
+                  client id
     CLAIM         u64 member; for each delivery u64 offset, u16 packet id, u8 qos, u8 state,
                   u8 attempts
     SUBSCRIPTION  u8 qos, u8 options, u32 identifier, u64 from_offset, u64 behind (NONE = no
-                  retained message is due), u64 through, u16 topic_bytes, topic (after), filter
+                  retained message is due), u64 through, u64 denied_ms, u64 subscribed_at (or NONE),
+                  u16 topic_bytes, topic (after), filter
     WILL          u32 delay_s, u64 due_ms, u64 number, u16 client_bytes, u16 user_bytes, client id,
                   user, message (storage.rows.blocks)
 
@@ -28,7 +29,6 @@ from zlib import crc32
 
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
-    HELD,
     Claim,
     Consumer,
     Delivery,
@@ -48,10 +48,10 @@ T = TypeVar("T")
 NONE: Final = 0xFFFF_FFFF_FFFF_FFFF
 """Stands for None in a u64."""
 
-_CONSUMER: Final = Struct(">16sQH16sQQQHQQBQQQQ")
+_CONSUMER: Final = Struct(">16sQHH16sQQQHQQBQI")
 _MEMBER: Final = Struct(">Q")
 _DELIVERY: Final = Struct(">QHBBB")
-_SUBSCRIPTION: Final = Struct(">BBIQQQH")
+_SUBSCRIPTION: Final = Struct(">BBIQQQQQH")
 _WILL: Final = Struct(">IQQHH")
 
 
@@ -69,9 +69,8 @@ def _opened(
 class Record:
     """A consumer as the writer changes it; ``consumer`` is what others see of it.
 
-    indexed: its row in Space.POSITION, NONE = it has none.
-    needed_from: lowest from_offset of its durable subscriptions, or lower.
-    durable: how many durable subscriptions it has.
+    While it is active, the journal has its cursor, next_claim and next_packet_id.
+    subscriptions: how many it has, so that a repair notices a missing row.
     """
 
     id: int
@@ -88,9 +87,8 @@ class Record:
     created_ms: int = 0
     version: int = 4
     qos0_after: int = 0
-    indexed: int = NONE
-    needed_from: int = 0
-    durable: int = 0
+    subscriptions: int = 0
+    login: bytes = b""
 
     @property
     def consumer(self) -> Consumer:
@@ -108,15 +106,18 @@ class Record:
         """Return the row."""
         generation = bytes.fromhex(self.generation)
         expiry_s = NONE if self.expiry_s is None else self.expiry_s
-        packed = _CONSUMER.pack(generation, expiry_s, len(self.user), *_NUMBERS(self))
-        return with_crc(packed + self.user + self.client_id, self.id)
+        packed = _CONSUMER.pack(
+            generation, expiry_s, len(self.user), len(self.login), *_NUMBERS(self)
+        )
+        return with_crc(packed + self.user + self.login + self.client_id, self.id)
 
     @classmethod
     def unpack(cls, consumer_id: int, raw: bytes) -> Record:
         """Raises RecordDamaged."""
         head, names = _opened(_CONSUMER, raw, consumer_id, consumer_id)
-        generation, expiry_s, user_bytes, *numbers = head
-        user, client_id = names[:user_bytes], names[user_bytes:]
+        generation, expiry_s, user_bytes, login_bytes, *numbers = head
+        user, client_id = names[:user_bytes], names[user_bytes + login_bytes :]
+        numbers.append(names[user_bytes : user_bytes + login_bytes])
         expires = None if expiry_s == NONE else expiry_s
         return cls(consumer_id, client_id, user, generation.hex(), expires, *numbers)
 
@@ -125,8 +126,6 @@ def indexes(record: Record) -> Rows:
     """Return the rows that lead to a consumer."""
     packed_id = U64.pack(record.id)
     found: Rows = {(Space.CLIENT, key_of(record.client_id)): packed_id}
-    if record.indexed != NONE:
-        found[Space.POSITION, U64.pack(record.indexed) + packed_id] = b""
     if (deadline_ms := record.deadline_ms) is not None:
         found[Space.EXPIRY, U64.pack(deadline_ms) + packed_id] = b""
     if record.detached_ms == 0:
@@ -134,8 +133,8 @@ def indexes(record: Record) -> Rows:
     return found
 
 
-_SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)[:-1]))
-_NUMBERS: Final = attrgetter(*(field.name for field in fields(Record)[5:]))
+_SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)))
+_NUMBERS: Final = attrgetter(*(field.name for field in fields(Record)[5:-1]))
 """Fields that are stored as they are, in the order of the row."""
 
 
@@ -168,33 +167,31 @@ def decode_claim(consumer_id: int, number: int, raw: bytes) -> Claim:
     return Claim(number, tuple(map(Delivery._make, _DELIVERY.iter_unpack(packed))), member)
 
 
-def lowest_unsettled(claims: Iterable[Claim]) -> int:
-    """Lowest offset of the deliveries from the history, NONE = there are none."""
-    return min(
-        (
-            delivery.offset
-            for claim in claims
-            for delivery in claim.deliveries
-            if not delivery.state & HELD
-        ),
-        default=NONE,
-    )
-
-
 def encode_subscription(consumer_id: int, sub: Subscription) -> bytes:
     """Return the row of a subscription."""
     behind, through, after = sub.retained or (NONE, 0, b"")
-    numbers = sub.qos, sub.options, sub.identifier, sub.from_offset, behind, through, len(after)
-    return with_crc(_SUBSCRIPTION.pack(*numbers) + after + sub.filter, consumer_id)
+    subscribed_at = NONE if sub.subscribed_at is None else sub.subscribed_at
+    numbers = sub.qos, sub.options, sub.identifier, sub.from_offset, behind, through
+    packed = _SUBSCRIPTION.pack(*numbers, sub.denied_ms, subscribed_at, len(after))
+    return with_crc(packed + after + sub.filter, consumer_id)
 
 
 def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
     """Raises RecordDamaged."""
     head, names = _opened(_SUBSCRIPTION, raw, consumer_id, consumer_id)
-    qos, options, identifier, from_offset, behind, through, topic_bytes = head
+    qos, options, identifier, from_offset, behind, through, denied_ms, at, topic_bytes = head
     after, topic_filter = names[:topic_bytes], names[topic_bytes:]
     due = None if behind == NONE else RetainedDue(behind, through, after)
-    return Subscription(topic_filter, qos, from_offset, options, identifier, due)
+    return Subscription(
+        topic_filter,
+        qos,
+        from_offset,
+        options,
+        identifier,
+        due,
+        denied_ms,
+        None if at == NONE else at,
+    )
 
 
 def encode_will(will: Will) -> bytes:

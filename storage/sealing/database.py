@@ -5,7 +5,9 @@ messages (storage.kv.MESSAGE_SPACES) when they are written, and opens them when 
 Engine and backends do not know of it. A block of history is one row, so a commit costs one
 encryption, however many messages are in it. Live deliveries come from memory.
 
-Names are not sealed: client ids, topics and filters stand in clear where rows are found by them.
+With ``seal_topics`` the rows of storage.kv.TOPIC_SPACES are sealed, too, and the topic in their
+keys is replaced by its BLAKE2b hash under the *topic key*, 32 random bytes of this database.
+Turning that on converts these rows in one transaction, and cannot be undone.
 
 The associated data are an id of the database, space and key of the row. So a row that was moved to
 another place or database does not open. An older value of the same row does.
@@ -14,7 +16,7 @@ META has a row for each key that something may be sealed with:
 
     b"key/" + id   16s  id that sealed rows are bound to: that of the database when it got its first
                         key. The id of a new copy (storage.log) changes after that
-                   ...  sealed: u8 1 = there may be rows that are not sealed
+                   ...  sealed: u8 1 = there may be rows that are not sealed; the topic key, if any
                    u32  CRC-32
 
 Rule 1. A database with such rows is opened only with all these keys, and they must be right.
@@ -27,15 +29,18 @@ Rule 3. Rows that are not sealed are read only while a key row says that there a
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
 from typing import Final, TypeVar
 from zlib import crc32
 
 from cryptography.exceptions import InvalidTag
 
 from storage.errors import SealKeyMissing, SealKeyWrong
-from storage.kv import MESSAGE_SPACES, Database, ReadTxn, Space, WriteTxn
+from storage.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.meta import MetaDamaged, read_identity
 from storage.sealing.cipher import OVERHEAD_BYTES, Xaes, is_sealed, number_in
@@ -51,6 +56,7 @@ LOGGED_MAX: Final = 10_000
 _KEY_ROW: Final = b"key/"
 _KEY_ROWS_END: Final = b"key0"
 _ID_BYTES: Final = 16
+_TOPIC_KEY_BYTES: Final = 32
 
 
 class Seals:
@@ -58,15 +64,24 @@ class Seals:
 
     bound_id: of the database, that rows are bound to. ciphers: number -> key, of every key that
     something may be sealed with. has_plain: some messages may not be sealed.
+    topic_key: b"" = topics are not sealed.
     """
 
     def __init__(
-        self, bound_id: bytes, ciphers: Mapping[int, Xaes], current: Xaes, *, has_plain: bool
+        self,
+        bound_id: bytes,
+        ciphers: Mapping[int, Xaes],
+        current: Xaes,
+        *,
+        has_plain: bool,
+        topic_key: bytes = b"",
     ) -> None:
         self._bound_id = bound_id
         self._ciphers = ciphers
         self.current = current
         self.has_plain = has_plain
+        self.topic_key = topic_key
+        self.spaces = MESSAGE_SPACES.union(TOPIC_SPACES) if topic_key else MESSAGE_SPACES
         self.rekeyed: tuple[Space, bytes] | None = None
         """The last row that storage.sealing.rekey has looked at."""
         self._logged: set[tuple[Space, bytes]] = set()
@@ -76,6 +91,22 @@ class Seals:
         """Of every key that something may be sealed with; the current one first."""
         others = sorted(c.id for c in self._ciphers.values() if c is not self.current)
         return [self.current.id, *others]
+
+    def blind(self, key: bytes) -> bytes:
+        """See storage.kv.blinded."""
+        return blake2b(key, key=self.topic_key, digest_size=24).digest() if self.topic_key else key
+
+    def seal_topics(self, txn: WriteTxn) -> None:
+        """Convert the rows that were written without the topic key, and store that."""
+        for space, at in TOPIC_SPACES.items():
+            for key in [key for key, _ in txn.scan(space)]:
+                value = txn.get(space, key) or b""
+                if space in MESSAGE_SPACES:
+                    value = self.open(space, key, value)
+                txn.delete(space, key)
+                blinded = key[:at] + self.blind(key[at:])
+                txn.put(space, blinded, self.seal(space, blinded, value))
+        self.write_key(txn)
 
     def seal(self, space: Space, key: bytes, value: bytes) -> bytes:
         """Seal a value for the row of this key."""
@@ -114,7 +145,7 @@ class Seals:
     def write_key(self, txn: WriteTxn) -> None:
         """Put the row of the current key. txn: of the database that is wrapped."""
         key = _KEY_ROW + self.current.id.encode("ascii")
-        row = self._bound_id + self.seal(Space.META, key, bytes((self.has_plain,)))
+        row = self._bound_id + self.seal(Space.META, key, bytes((self.has_plain,)) + self.topic_key)
         txn.put(Space.META, key, with_crc(row, crc32(key)))
 
     def forget_others(self, txn: WriteTxn) -> Seals:
@@ -122,7 +153,9 @@ class Seals:
         for key, _ in key_rows(txn):
             txn.delete(Space.META, key)
         ciphers = {self.current.number: self.current}
-        done = Seals(self._bound_id, ciphers, self.current, has_plain=False)
+        done = Seals(
+            self._bound_id, ciphers, self.current, has_plain=False, topic_key=self.topic_key
+        )
         done.write_key(txn)
         return done
 
@@ -156,12 +189,13 @@ def unlock(
     path: str,
     is_new: bool = False,
     is_readonly: bool = False,
+    seal_topics: bool = False,
 ) -> Seals | None:
     """Find the keys of a database; None = it is not sealed, and no keys were given.
 
     If the current key is new to the database, new rows are sealed with it from now on.
     is_readonly: the database stays as it is. is_new: there is nothing in it yet. path: of the data
-    directory, for errors.
+    directory, for errors. seal_topics: seal them from now on.
     Raises SealKeyMissing, SealKeyWrong, MetaDamaged; then nothing was changed.
     """
     rows = database.read(key_rows)
@@ -176,18 +210,24 @@ def unlock(
     bound_id = rows[0][1][:_ID_BYTES] if rows else _id_of(database)
     ciphers: dict[int, Xaes] = {}
     has_plain = not (rows or is_new)
+    topic_key = b""
     for key, raw in rows:
-        cipher, some_plain = _known(key, raw, keyring, path)
+        cipher, state = _known(key, raw, keyring, path)
         ciphers[cipher.number] = cipher
-        has_plain |= some_plain
+        has_plain |= state[0] != 0
+        topic_key = topic_key or state[1:]
     current = next((c for c in ciphers.values() if c.id == keyring.current.id), None)
     if current is None and is_readonly:
         current = ciphers[max(ciphers)]
-    if current is not None:
-        return Seals(bound_id, ciphers, current, has_plain=has_plain)
-    current = Xaes(keyring.current, max(ciphers, default=0) + 1)
-    seals = Seals(bound_id, {**ciphers, current.number: current}, current, has_plain=has_plain)
-    database.write(seals.write_key)
+    change = None
+    if current is None:
+        current, change = Xaes(keyring.current, max(ciphers, default=0) + 1), Seals.write_key
+        ciphers[current.number] = current
+    if seal_topics and not (topic_key or is_readonly):
+        topic_key, change = os.urandom(_TOPIC_KEY_BYTES), Seals.seal_topics
+    seals = Seals(bound_id, ciphers, current, has_plain=has_plain, topic_key=topic_key)
+    if change is not None:
+        database.write(partial(change, seals))
     return seals
 
 
@@ -195,8 +235,8 @@ def _id_of(database: Database) -> bytes:
     return bytes.fromhex(database.read(read_identity).db_id)
 
 
-def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, bool]:
-    """Return the cipher behind a key row, and whether there may be rows that are not sealed.
+def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, bytes]:
+    """Return the cipher behind a key row, and what is sealed in it.
 
     Raises SealKeyMissing, SealKeyWrong, MetaDamaged.
     """
@@ -213,7 +253,7 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
     bound_id, sealed = raw[:_ID_BYTES], raw[_ID_BYTES:-CRC_BYTES]
     cipher = Xaes(known, number_in(sealed))
     try:
-        return cipher, cipher.open(sealed, _bound(bound_id, Space.META, key)) != b"\x00"
+        return cipher, cipher.open(sealed, _bound(bound_id, Space.META, key))
     except InvalidTag:
         reason = "the database was sealed with another key of this id"
         raise SealKeyWrong(path, reason, key_id) from None
@@ -225,20 +265,21 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
 class SealedTxn:
     """storage.kv.WriteTxn over one of a backend."""
 
-    __slots__ = ("_seals", "_txn")
+    __slots__ = ("_seals", "_txn", "blind")
 
     def __init__(self, txn: WriteTxn, seals: Seals) -> None:
         self._txn = txn
+        self.blind = seals.blind
         self._seals = seals
 
     def get(self, space: Space, key: bytes) -> bytes | None:
         value = self._txn.get(space, key)
-        if value is None or space not in MESSAGE_SPACES:
+        if value is None or space not in self._seals.spaces:
             return value
         return self._seals.open(space, key, value)
 
     def put(self, space: Space, key: bytes, value: bytes) -> None:
-        if space in MESSAGE_SPACES:
+        if space in self._seals.spaces:
             value = self._seals.seal(space, key, value)
         self._txn.put(space, key, value)
 
@@ -250,7 +291,7 @@ class SealedTxn:
     ) -> Iterator[tuple[bytes, bytes]]:
         rows = self._txn.scan(space, start, stop, reverse=reverse)
         seals = self._seals
-        if space not in MESSAGE_SPACES:
+        if space not in seals.spaces:
             return rows
         return ((key, seals.open(space, key, value)) for key, value in rows)
 

@@ -13,30 +13,33 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from storage.kv import MESSAGE_SPACES, Database, Space, WriteTxn
+from storage.kv import Database, Space, WriteTxn
+from storage.rows.meta import read_ends
 from storage.sealing.database import Seals
 
 STEP_BYTES: Final = 1 << 20
 STEP_ROWS: Final = 500
 """Looked at in one step: a commit beside it waits for some milliseconds."""
 
-_ORDER: Final = tuple(space for space in Space if space in MESSAGE_SPACES)
-
 
 class Resealing(NamedTuple):
     """The result of one step. looked_at, written, unreadable: rows. key_ids: the keys that are
-    needed now, the current one first. is_done: it was the last step."""
+    needed now, the current one first. is_done: it was the last step.
+    space: the kind of rows that it was at. through: about how far through these, 0 to 1."""
 
     looked_at: int
     written: int
     unreadable: int
     key_ids: list[str]
     is_done: bool
+    space: str = ""
+    through: float = 1.0
 
 
 def reseal(database: Database, seals: Seals) -> tuple[Resealing, Seals]:
     """Do one step. Returns the keys from now on, too. database: the one that is wrapped."""
-    space, last = seals.rekeyed or (_ORDER[0], b"")
+    order = sorted(seals.spaces)
+    space, last = seals.rekeyed or (order[0], b"")
 
     def work(txn: WriteTxn) -> tuple[list[bytes], int, int, Seals | None]:
         keys: list[bytes] = []
@@ -55,13 +58,23 @@ def reseal(database: Database, seals: Seals) -> tuple[Resealing, Seals]:
                 unreadable += 1
             else:
                 txn.put(space, key, seals.seal(space, key, value))
-        done = None if keys or space is not _ORDER[-1] else seals.forget_others(txn)
+        done = None if keys or space is not order[-1] else seals.forget_others(txn)
         return keys, len(old) - unreadable, unreadable, done
 
     keys, written, unreadable, done = database.write(work)
     if keys:
         seals.rekeyed = space, keys[-1]
     elif done is None:
-        seals.rekeyed = _ORDER[_ORDER.index(space) + 1], b""
+        seals.rekeyed = order[order.index(space) + 1], b""
     now = done or seals
-    return Resealing(len(keys), written, unreadable, now.key_ids, done is not None), now
+    through = _through(database, space, keys[-1]) if keys else 1.0
+    return Resealing(
+        len(keys), written, unreadable, now.key_ids, done is not None, space.name.lower(), through
+    ), now
+
+
+def _through(database: Database, space: Space, key: bytes) -> float:
+    if space is not Space.HISTORY:  # only its keys tell, and it is nearly all there is
+        return 0.5
+    ends = database.read(read_ends)
+    return max(int.from_bytes(key, "big") - ends.floor, 0) / max(ends.head - ends.floor, 1)

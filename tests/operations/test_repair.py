@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from storage.api import Advance, Claim, Delivery, Erase, Retain
+from storage.api import Advance, Claim, Delivery, Erase, Prune, Retain
 from storage.api.outbox import ClaimNext, Enqueue
 from storage.disk.trees import PREFIXES
 from storage.errors import EntryGone, StoreCorrupt, StoreUnusable
@@ -158,8 +158,8 @@ CASES = {
     "all names of clients": Case(empty(Space.CLIENT)),
     "all positions": Case(empty(Space.POSITION)),
     "all counts of filters": Case(empty(Space.FILTER)),
-    "the index by topic": Case(empty(Space.TOPIC_INDEX)),
-    "all topics by name": Case(empty(Space.TOPIC)),
+    "the index by filter": Case(empty(Space.FILTER_INDEX)),
+    "all offsets in flight": Case(empty(Space.IN_FLIGHT)),
     "an id of nobody": Case(put(Space.ATTACHED, U64.pack(99), b"")),
     "a claim of nobody": Case(put(Space.CLAIM, U64_U64.pack(99, 1), b"\x01")),
 }
@@ -180,6 +180,10 @@ async def test_a_repair_keeps_what_is_sound_and_names_everybody_who_lost_somethi
 ) -> None:
     case = CASES[name]
     before = await populate(files)
+    store = files.store()
+    await store.open()
+    await store.do(Prune(0, 0, 1000, upto=64))  # indexes the older blocks
+    await store.stop()
     case.damage(files)
     assert inspect(files.data).violations
 
@@ -270,10 +274,13 @@ async def test_a_repair_keeps_the_marks_of_what_was_pruned_or_takes_every_topic_
     _, done, _ = repair(files.data, keep_in=files.path / "damaged")
     assert done is not None
     assert done.lost_through == 0
-    assert reset(done) == (BELOW if is_mark_damaged else BEHIND)
-    after = (await files.dump()).consumers
-    if not is_mark_damaged:
-        assert after == before
+    assert reset(done) == BEHIND
+    assert (await files.dump()).consumers == before
+    await store.open()
+    assert (await store.read(0, matching(b"other"))).loss == (
+        (b"", 20) if is_mark_damaged else None
+    )
+    await store.stop()
 
 
 async def test_pruning_goes_on_over_what_a_repair_left(files: Files) -> None:

@@ -33,7 +33,7 @@ def test_a_census_says_what_counting_one_by_one_would(seed: int) -> None:
         )
         for number in range(8)
     ]
-    census = Census(200, ())
+    census = Census(200)
     for holder in holders:
         census.add_holder(holder)
     for topic in TOPICS:

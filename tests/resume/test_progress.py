@@ -69,7 +69,9 @@ async def test_a_quiet_session_keeps_up_by_the_timer(backend: Backend) -> None:
             await busy.quiet()
             broker.clock.advance(ms=1)
             await prune(broker)
-            assert (await broker.store.log()).floor == 20 * round_  # quiet holds them
+            assert (await broker.store.log()).floor == (await broker.store.log()).head, (
+                "a quiet session pins nothing"
+            )
             broker.hub._checkpoint()
             await prune(broker)
             assert (await broker.store.log()).floor == 20 * (round_ + 1)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker_ext import retention
+from broker_ext import compaction
 from broker_ext.wire import Puback, Publish
 from storage.api import Prune
 from tests.broker.mqtt import Broker, Client, running
@@ -241,7 +241,7 @@ async def test_caps_pass_retain_for(backend: Backend) -> None:
 async def test_pruning_goes_by_small_commits_beside_traffic(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retention, "PRUNE_BLOCKS_MAX", 4)
+    monkeypatch.setattr(compaction, "PRUNE_BLOCKS_MAX", 4)
     async with running(backend, max_messages=1, on_history_pruned="skip") as broker:
         await broker.sleeper(b"c", b"a")
         publisher = await publish(broker, *[100] * 40)

@@ -102,18 +102,23 @@ class OnDisk:
         kind: Literal["lmdb", "sqlite"],
         path: Path,
         keyring: Keyring | None = None,
+        *,
+        seal_topics: bool = False,
     ) -> None:
+        self.seal_topics = seal_topics
         self._kind: Literal["lmdb", "sqlite"] = kind
         self._path = path / (kind if keyring is None else f"{kind}-sealed")
         self.keyring = keyring
 
     def start(self) -> Store:
-        return open_store(
+        store = open_store(
             self._kind,
             self._path,
             durability="os",
             keyring=self.keyring,
         )
+        store.seal_topics = self.seal_topics
+        return store
 
     def back_up(self) -> None:
         copytree(self._path, self._path.with_suffix(".backup"))
@@ -133,7 +138,7 @@ KEYRING: Final = Keyring([Key("test-1", b"1" * 32)])
 
 SEALED: Final[dict[str, Callable[[Path], Backend]]] = {
     "lmdb, sealed": partial(OnDisk, "lmdb", keyring=KEYRING),
-    "sqlite, sealed": partial(OnDisk, "sqlite", keyring=KEYRING),
+    "sqlite, sealed": partial(OnDisk, "sqlite", keyring=KEYRING, seal_topics=True),
 }
 
 
@@ -367,7 +372,7 @@ class Database:
             filters=counts(opened),
             wills=await self.wills(opened),
             consumers=snapshots,
-            retained=retained,
+            retained=sorted(retained, key=lambda entry: entry.topic),
             history=await self.history(),
             figures=await self.store.outbox.backlog(),
             messages=await self.messages(),

@@ -40,8 +40,10 @@ from storage.api import (
     Acquire,
     Acquired,
     Advance,
+    Assign,
     Batch,
     Bind,
+    Cause,
     Claim,
     Consumer,
     DelayWill,
@@ -57,7 +59,6 @@ from storage.api import (
     Op,
     Outcome,
     Prune,
-    Pruned,
     Retain,
     RetainedDue,
     Snapshot,
@@ -67,7 +68,6 @@ from storage.api import (
     Unsubscribe,
     Will,
 )
-from storage.rows.blocks import GRAVESTONE
 from tests.storage.harness import (
     BACKENDS,
     NOW_MS,
@@ -80,7 +80,7 @@ from tests.storage.harness import (
     message,
     scratch,
 )
-from tests.storage.model.memory import MemoryStore
+from tests.storage.model.memory import _needing, _position, _start
 
 OTHERS: Final = {name: make for name, make in BACKENDS.items() if name != "memory"} | {
     name: SEALED[name] for name in ("lmdb, sealed", "sqlite, sealed")
@@ -102,6 +102,7 @@ FILTERS: Final = (
     b"nobody/+",
     b"$share/team/a/#",
 )
+WHY: Final = Cause("forgotten", 0, "by the test", NOW_MS)
 INCARNATIONS: Final = tuple(bytes([n]) * 16 for n in range(1, 9))
 
 entries = st.builds(
@@ -123,6 +124,8 @@ subscriptions = st.builds(
     st.sampled_from([0, 1, 268_435_455]),
     st.none()
     | st.builds(RetainedDue, st.integers(0, 12), st.just(9), st.sampled_from([b"", b"a"])),
+    st.sampled_from([0, 0, 0, NOW_MS]),
+    st.sampled_from([None, 3]),
 )
 packet_ids = st.sampled_from([1, 2, 3, 255, 256, 65_535])
 
@@ -205,6 +208,8 @@ class Machine(RuleBasedStateMachine):
         create=st.sampled_from([True, True, True, False]),
         expiry_s=st.sampled_from([None, 0, 1, 5, 4_294_967_295]),
         version=st.sampled_from([3, 4, 5]),
+        login=st.sampled_from([b"", b"ann", b"bob"]),
+        why=st.sampled_from([None, WHY, WHY._replace(code=410)]),
     )
     def acquire(self, client_id: bytes, incarnation: bytes, user: bytes, **rest: Any) -> None:
         self.add(Acquire(client_id, incarnation, user, self.now_ms, **rest))
@@ -213,7 +218,9 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data(), wanted=st.lists(subscriptions, max_size=4))
     def subscribe(self, data: st.DataObject, wanted: list[Subscription]) -> None:
         snapshot, incarnation = self.someone(data)
-        self.add(Subscribe(snapshot.consumer.id, incarnation, tuple(wanted)))
+        exact = data.draw(st.booleans(), "exact")
+        cursor = data.draw(st.none() | st.integers(0, self.appended), "cursor")
+        self.add(Subscribe(snapshot.consumer.id, incarnation, tuple(wanted), exact, cursor))
 
     @precondition(lambda self: self.known)
     @rule(data=st.data(), unwanted=st.lists(st.sampled_from(FILTERS), max_size=4))
@@ -374,6 +381,7 @@ class Machine(RuleBasedStateMachine):
                 self.now_ms,
                 expiry_s=expiry_s,
                 qos0_after=qos0_after,
+                cursor=data.draw(st.none() | st.integers(0, self.appended), "cursor"),
             )
         )
 
@@ -382,11 +390,15 @@ class Machine(RuleBasedStateMachine):
     def discard(self, data: st.DataObject) -> None:
         snapshot, incarnation = self.someone(data)
         reset_ms = data.draw(st.sampled_from([0, self.now_ms]), "reset_ms")
-        self.add(Discard(snapshot.consumer.id, incarnation, reset_ms))
+        self.add(Discard(snapshot.consumer.id, incarnation, reset_ms, WHY))
+
+    @rule(client_id=st.sampled_from(CLIENTS), user=st.sampled_from(USERS))
+    def assign(self, client_id, user):
+        self.add(Assign(client_id, user))
 
     @rule(limit=st.integers(1, 3))
     def expire(self, limit: int) -> None:
-        self.add(Expire(self.now_ms, limit))
+        self.add(Expire(self.now_ms, limit, WHY))
 
     @rule(entry=entries)
     def retain(self, entry: Entry) -> None:
@@ -441,15 +453,12 @@ class Machine(RuleBasedStateMachine):
         self.compare()
 
     @rule(
-        through=st.sampled_from([1, 0, 2, 3, 5, 8, 12, 20, 1000]),
+        through=st.sampled_from([0, 0, 0, 0, 1, 2, 3, 5, 8, 12, 1000]),
         age_ms=st.sampled_from([-1, 0, 1000, 5000]),
         blocks_max=st.sampled_from([1, 2, 100]),
-        marks_max=st.sampled_from([0, 1, 3, 100]),
         forced_age_ms=st.sampled_from([None, None, -1, 5000]),
     )
-    def prune(
-        self, through: int, age_ms: int, blocks_max: int, marks_max: int, forced_age_ms: int | None
-    ) -> None:
+    def prune(self, through: int, age_ms: int, blocks_max: int, forced_age_ms: int | None) -> None:
         """The backends prune alike, within what the model allows, and the model follows."""
         self.submit()
         older_than_ms = 0 if forced_age_ms is None else self.now_ms - forced_age_ms
@@ -457,37 +466,18 @@ class Machine(RuleBasedStateMachine):
             through,
             self.now_ms - age_ms,
             blocks_max,
-            marks_max,
-            older_than_ms,
+            older_than_ms=older_than_ms,
             now_ms=self.now_ms,
         )
-        floor = self.run(self.model.store.log()).floor
-        allowed = self.allowed(op)
-        pruned = {name: self.run(db.do(op)) for name, db in self.others.items()}
-        assert len(set(pruned.values())) <= 1
-        for outcome in pruned.values():
-            assert isinstance(outcome, Pruned)
-            assert floor <= outcome.floor <= allowed
-            assert outcome.blocks <= blocks_max
-            assert outcome.more or outcome.floor >= min(op.through, self.appended)
-            floor = outcome.floor
-        if not pruned:
-            floor = allowed
-        follow = Prune(floor, 0, 1 << 30, marks_max, now_ms=self.now_ms)
-        assert self.run(self.model.do(follow)).floor == floor
+        allowed = set(self.model.store._prunable(op))
+        (outcome,) = {self.run(database.do(op)) for database in self.others.values()}
+        assert outcome.blocks <= blocks_max
+        assert outcome.more or outcome.floor >= min(op.through, self.appended)
+        gone = set(self.run(self.model.history())) - set(self.run(self.others["lmdb"].history()))
+        assert gone <= allowed
+        for entry in gone:
+            self.run(self.model.do(Erase([entry.offset], is_marked=not entry.expires_ms)))
         self.compare()
-
-    def allowed(self, op: Prune) -> int:
-        """How far the model would prune, had it no bound."""
-        store = self.model.store
-        assert isinstance(store, MemoryStore)
-        floor = max(store._tables.ends.floor, min(op.through, self.appended))
-        while (stored := store._tables.history.get(floor + 1)) is not None:
-            is_needed = floor + 1 > store._needed_after() or stored.stored_ms >= op.before_ms
-            if is_needed and stored.stored_ms >= op.older_than_ms:
-                break
-            floor += 1
-        return floor
 
     @rule(offsets=st.sets(st.integers(1, 20), min_size=1), is_marked=st.booleans())
     def erase(self, offsets: set[int], is_marked: bool) -> None:
@@ -566,9 +556,26 @@ async def _state(database: Database) -> tuple[tuple[int, ...], list[Snapshot], l
     ids = sorted(consumer.client_id for consumer in consumers)
     snapshots = [_anonymous(await database.snapshot(client_id)) for client_id in ids]
     history = await database.history()
-    there = [entry for entry in history if entry.topic != GRAVESTONE]
-    assert await database.store.fetch([entry.offset for entry in there]) == there
-    return _ends(await database.store.log()), snapshots, sorted(retained), history
+    assert await database.store.fetch([entry.offset for entry in history]) == history
+    queues = [await _queue(database, snapshot) for snapshot in snapshots]
+    rest = history, queues, await database.store.holders(), await database.store.losses()
+    return _ends(await database.store.log()), snapshots, sorted(retained), rest
+
+
+async def _queue(database, snapshot):
+    """What each subscription reads through the index, and how much is counted for all."""
+    found = []
+    for sub in _needing(snapshot):
+        chunk = await database.store.read(
+            _start(sub, _position(snapshot)),
+            matching(sub.filter),
+            filters=[sub.filter],
+            entries_max=1,
+            bytes_max=1,
+            subscribed=True,
+        )
+        found.append((chunk.entries, chunk.loss))
+    return found, (await database.store.backlog(snapshot.consumer.client_id)).messages
 
 
 def _ends(log: LogState) -> tuple[int, int, int]:
@@ -590,6 +597,7 @@ def _told(outcome: Outcome) -> object:
             _ends(outcome.log),
             sorted(outcome.dropped),
             outcome.dropped_id,
+            outcome.lost,
         )
     if isinstance(outcome, tuple) and outcome and isinstance(outcome[0], Expired):
         return [(gone.client_id, sorted(gone.filters), gone.consumer_id) for gone in outcome]
@@ -598,11 +606,12 @@ def _told(outcome: Outcome) -> object:
 
 SMALL: Final = {
     "storage.rows.blocks.BLOCK_ENTRIES_MAX": 2,
-    "storage.engine.history.SLICE_BYTES_MAX": 200,
-    "storage.engine.history.TAIL_BLOCKS_MAX": 3,
-    "storage.engine.index.TAIL_BLOCKS_MAX": 3,
-    "storage.engine.index.TOPICS_CACHED_MAX": 3,
-    "storage.engine.index._ROWS_MAX": 2,
+    "storage.engine.reading.SLICE_BYTES_MAX": 200,
+    "storage.engine.spans.TAIL_BLOCKS_MAX": 3,
+    "storage.engine.journal.ROOM_BYTES_MIN": 1000,
+    "storage.engine.retention.RELEASE_MAX": 2,
+    "storage.engine.marks.ROW_MARKS": 1,
+    "storage.engine.marks.OPEN_BYTES": 10,
     "storage.disk.lmdb.MAP_BYTES": 1 << 17,
 }
 """Limits of the engine, so small that a history of some ten entries goes beyond each of them."""

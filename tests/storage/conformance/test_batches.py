@@ -182,7 +182,8 @@ async def test_an_exception_in_the_middle_leaves_nothing(db: Database) -> None:
     # and not because none of it can be done
     outcomes = await db.write(*everything, entries=[message(b"new")._replace(offset=3)])
     assert not [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-    assert [entry.offset for entry in await db.history()] == [2, 3]
+    assert [entry.offset for entry in await db.history()] == [2], "nobody needs the new one"
+    assert (await db.store.log()).head == 3
     assert entries[1] in await db.history()
 
 

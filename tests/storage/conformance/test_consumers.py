@@ -177,8 +177,15 @@ async def test_acquire_by_another_user_is_refused_and_changes_nothing(
     assert await db.dump() == before
 
 
-async def test_an_anonymous_record_is_not_for_a_user_with_a_name(db: Database) -> None:
-    consumer = (await db.acquire(user=b"")).consumer
+async def test_an_anonymous_record_goes_to_the_user_that_it_named(db: Database) -> None:
+    await db.do(Acquire(b"dev", A, b"", NOW_MS, login=b"bob"))
+    await db.reopen()
+    assert (await db.acquire(user=b"bob")).consumer.user == b"bob"
+    assert await db.do(Acquire(b"dev", B, b"", NOW_MS, login=b"bob")) == NotOwner(1)
+
+
+async def test_an_anonymous_record_is_not_for_another_user_than_it_named(db: Database) -> None:
+    consumer = (await db.do(Acquire(b"dev", A, b"", NOW_MS, login=b"bob"))).snapshot.consumer
     assert await db.do(Acquire(b"dev", B, b"ann", NOW_MS)) == NotOwner(consumer.id)
     assert (await db.snapshot()).consumer.incarnation == A
 

@@ -6,7 +6,7 @@ import pytest
 
 from storage.api import Advance, Claim, Delivery, Erase, Holder, Loss
 from storage.errors import EntryGone
-from storage.rows.blocks import GRAVESTONE, ONE_MESSAGE
+from storage.rows.blocks import ONE_MESSAGE
 from tests.storage.harness import A, Database, matching, message
 
 
@@ -20,7 +20,7 @@ async def amounts(db: Database, limit: int = 1000) -> dict[bytes, dict[int, tupl
     after = b""
     while True:
         page, after = await db.store.sizes(after, limit)
-        for topic, blocks in page:
+        for topic, blocks, _ in page:
             sizes = {first: divmod(size, ONE_MESSAGE) for first, size in blocks}
             found.setdefault(topic, {}).update(sizes)
         if not after:
@@ -32,6 +32,7 @@ async def amounts(db: Database, limit: int = 1000) -> dict[bytes, dict[int, tupl
 
 @pytest.mark.parametrize("limit", [1, 2, 1000])
 async def test_sizes_are_told_by_topic_and_block(db: Database, limit: int) -> None:
+    await db.subscriber(b"dev", b"a", b"b")
     await db.append_each(message(b"a", bytes(10)), message(b"b"), message(b"a", bytes(20)))
     expected = {b"a": {1: (1, 23), 3: (1, 33)}, b"b": {2: (1, 14)}}
     assert await amounts(db, limit) == expected
@@ -44,7 +45,7 @@ async def test_sizes_are_told_by_topic_and_block(db: Database, limit: int) -> No
     assert await amounts(db, limit) == expected
 
 
-async def test_holders_are_told_the_lowest_position_first(db: Database) -> None:
+async def test_holders_are_told_in_the_order_of_their_ids(db: Database) -> None:
     slow = await db.subscriber(b"slow", b"a", b"b/#")
     await db.subscriber(b"nothing", b"a", qos=0)
     fast = await db.subscriber(b"fast", b"a")
@@ -68,7 +69,7 @@ async def test_holders_are_told_the_lowest_position_first(db: Database) -> None:
 # ----------------------------------------------------------------------------------- erasing
 
 
-async def test_what_is_erased_is_gone_and_offsets_have_no_gap(db: Database) -> None:
+async def test_what_is_erased_is_gone_and_the_others_keep_their_offsets(db: Database) -> None:
     topics = (b"a", b"b", b"a", b"b", b"a")
     await db.append(*(message(topic, b"%d" % n) for n, topic in enumerate(topics, 1)))
     before = await db.store.log()
@@ -82,7 +83,6 @@ async def test_what_is_erased_is_gone_and_offsets_have_no_gap(db: Database) -> N
     with pytest.raises(EntryGone):
         await db.store.fetch([2])
     assert (await db.store.fetch([4]))[0].payload == b"4"
-    assert await payloads(db, GRAVESTONE.replace(b"\x00", b"")) == []
     await db.append(message(b"a", b"6"))
     assert await payloads(db, b"a") == [b"1", b"5", b"6"]
 

@@ -223,7 +223,7 @@ async def test_what_was_stored_at_or_after_a_time_is_kept(db: Database) -> None:
     assert [entry.offset for entry in await db.history()] == [4, 5]
 
 
-async def test_history_is_pruned_from_the_old_end_only(db: Database) -> None:
+async def test_a_clock_that_went_back_deletes_nothing_early(db: Database) -> None:
     for stored_ms in (NOW_MS + 9, NOW_MS, NOW_MS):
         await db.append(message(), stored_ms=stored_ms)
     assert (await db.prune(before_ms=NOW_MS + 5)).floor == 0
@@ -569,10 +569,9 @@ async def test_marks_beyond_the_maximum_fold_into_the_coarse_floor(db: Database)
     assert await loss(db, b"nothing") is None
     await db.prune(marks_max=3)  # t/1, t/2 and t/3 are forgotten
     late = await db.subscriber(b"late", b"never/published", b"t/1")
-    for name in (b"dev", b"nothing"):
-        found = await loss(db, name)
-        assert found is not None, "the store cannot tell any more, so it says lost"
-        assert found.pruned_through == (4 if name == b"dev" else 3)
+    assert await loss(db, b"nothing") is None, "a subscriber has its account"
+    chunk = await db.read(0, matching(b"never/published"))
+    assert chunk.loss == Loss(b"", 3), "the store cannot tell any more, so it says lost"
     assert await loss(db, b"late") is None
     assert late.cursor == 6
     assert (await loss(db, b"dev")) == Loss(b"t/4", 4)
@@ -601,7 +600,7 @@ async def test_the_lowest_marks_fold_first(db: Database) -> None:
 
 
 async def test_a_topic_whose_mark_was_folded_keeps_its_entries(db: Database) -> None:
-    await db.subscriber(b"dev", b"quiet")
+    await db.subscriber(b"dev", b"t/+")
     await db.append_each(*(message(b"t/%d" % n) for n in range(1, 4)))
     left = await db.append(*(message(b"t/%d" % n) for n in range(1, 4)))
     await db.prune(through=3, marks_max=0)

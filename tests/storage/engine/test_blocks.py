@@ -8,13 +8,12 @@ import pytest
 
 from storage.api import BLOCK_BYTES_MAX, BLOCK_ENTRIES_MAX, RETAINED, Entry
 from storage.rows.blocks import (
-    GRAVESTONE,
     Block,
     Damage,
     decode_message,
     encode_block,
-    encode_gone,
     encode_message,
+    encode_sparse,
 )
 
 ENTRIES = [
@@ -46,8 +45,8 @@ def test_a_block_gives_back_what_was_put_in() -> None:
     block = Block(FIRST, RAW)
     assert read(RAW) == ENTRIES
     assert (block.first, block.last, block.stored_ms) == (1001, 1006, 1_700_000_000_000)
-    assert block.sizes().keys() == {entry.topic for entry in ENTRIES}
-    assert block.last_of_topics(1004) == {b"a/b": 1002, b"publisher": 1003, b"c": 1004}
+    assert block.positions().keys() == {entry.topic for entry in ENTRIES}
+    assert block.last_promised(range(5)) == {b"a/b": 1002, b"publisher": 1003, b"c": 1004}
 
 
 def test_a_block_ends_at_its_limits_and_has_one_entry_at_least() -> None:
@@ -61,26 +60,34 @@ def test_a_block_ends_at_its_limits_and_has_one_entry_at_least() -> None:
     assert encode_block(huge, 0, 0).taken == 1
 
 
-def test_a_block_of_gravestones_is_small() -> None:
-    raw = encode_gone(7, 512, 5)
-    assert len(raw) == 19
+def test_an_empty_block_is_small_however_many_offsets_it_covers() -> None:
+    raw = encode_sparse(7, 10**12, (), 5)
+    assert len(raw) == 27
     block = Block(7, raw)
-    assert (block.last, block.stored_ms) == (518, 5)
-    assert (block.gone(), block.gone(8)) == (512, 510)
-    assert block.entry(511) == Entry(518, GRAVESTONE, b"", 0)
-    assert block.sizes().keys() == {GRAVESTONE}
+    assert (block.last, block.count, block.stored_ms, block.positions()) == (10**12, 0, 5, {})
     with pytest.raises(Damage):
         Block(8, raw)
 
 
+def test_a_thinned_block_keeps_offsets_and_drops_the_names_of_the_rest() -> None:
+    raw = Block(FIRST, RAW).keeping([1, 3])
+    assert read(raw) == [ENTRIES[1], ENTRIES[3]]
+    assert raw == encode_sparse(1001, 1006, read(raw), 1_700_000_000_000)
+    assert b"publisher" not in raw
+    assert read(Block(FIRST, raw).keeping([1])) == [ENTRIES[3]]
+
+
+def test_thinning_does_not_make_a_damaged_body_sound() -> None:
+    assert read(Block(FIRST, SMALL[:-1] + b"?").keeping([0, 3])) == [ENTRIES[0], None]
+
+
 def test_the_topics_of_a_block_are_those_of_its_entries_without_origins() -> None:
-    assert set(encode_block(ENTRIES[:2], 0, 0).sizes) == {b"a/b"}
-    assert set(encode_block(ENTRIES, 0, 0).sizes) == {entry.topic for entry in ENTRIES}
+    assert set(Block(FIRST, encode_block(ENTRIES[:2], 0, 0).raw).positions()) == {b"a/b"}
 
 
 @pytest.mark.parametrize("bit", range(8))
 def test_a_flipped_bit_damages_one_entry_or_the_block(bit: int) -> None:
-    bodies_at = len(SMALL) - sum(row[0] for row in Block(FIRST, SMALL).rows())
+    bodies_at = SMALL.index(b"one")
     for at in range(len(SMALL)):
         spoiled = bytearray(SMALL)
         spoiled[at] ^= 1 << bit

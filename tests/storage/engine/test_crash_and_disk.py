@@ -231,7 +231,8 @@ async def test_at_the_maximum_of_the_map_the_store_is_full_until_history_is_prun
     with pytest.raises(StoreFull):
         await db.append(message(payload=payload))
     assert await db.store.log() == before
-    await db.write(Prune(appended // 2, 0, 1000))
+    while (await db.do(Prune(appended // 2, 0, 1000))).more:
+        pass
     for _ in range(10):
         await db.append(message(payload=payload))
     assert (await db.store.log()).head == appended + 10

@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from storage.api import Advance, Claim, Delivery, Entry
-from storage.disk.store import DurableStore
-from storage.engine import history
-from storage.engine.index import TAIL_BLOCKS_MAX, Matches
+from storage.api import Advance, Claim, Delivery, Entry, Prune
+from storage.engine import reading
 from storage.errors import EntryDamaged
 from storage.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.blocks import Block, Damage
-from storage.rows.meta import read_ends
 from tests.storage.engine.raw import Files
 from tests.storage.harness import A, Database, matching, message
 
-BLOCKS = TAIL_BLOCKS_MAX * 10
+BLOCKS = 640
+TAIL = 20
 
 
 class Counting:
     """A ReadTxn that counts blocks of history and steps in all spaces."""
-
-    hides_names = False
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
@@ -47,7 +43,10 @@ async def filled(files: Files) -> Database:
     """Blocks of ten entries: nine of busy topics, and one in a hundred of them of a rare one."""
     db = files.database()
     await db.open()
+    await db.subscriber(b"dev", b"rare/1", b"rare/+", b"rare/#", b"busy/#", b"#")
     for block in range(BLOCKS):
+        if block == BLOCKS - TAIL:
+            await db.prune(topics_max=10**6)
         busy = [message(b"busy/%d" % (n % 3), b"%d" % block) for n in range(9)]
         rare = [message(b"rare/1", b"%d" % block)] if block % 100 == 7 else []
         await db.append(*busy, *rare)
@@ -60,8 +59,14 @@ def cost(files: Files, after: int, *filters: bytes) -> tuple[list[Entry], Counti
     def work(txn: WriteTxn) -> tuple[list[Entry], Counting]:
         counting = Counting(txn)
         accept = matching(*filters)
-        chunk = history.read(
-            counting, after, accept, filters=filters, entries_max=10**6, bytes_max=10**9
+        chunk = reading.read(
+            counting,
+            after,
+            accept,
+            filters=filters,
+            entries_max=10**6,
+            bytes_max=10**9,
+            subscribed=True,
         )
         assert chunk.through == chunk.head
         return [entry for entry, _ in chunk.entries], counting
@@ -77,7 +82,7 @@ async def test_a_rare_topic_costs_its_own_blocks_and_the_tail(
     await db.stop()
     entries, counting = cost(files, 0, topic_filter)
     assert [int(entry.payload) for entry in entries] == list(range(7, BLOCKS, 100))
-    assert counting.blocks <= len(entries) + TAIL_BLOCKS_MAX + 3
+    assert counting.blocks <= len(entries) + TAIL
     assert counting.steps < BLOCKS / 3
 
 
@@ -99,67 +104,45 @@ async def test_a_reader_of_everything_scans(files: Files) -> None:
     assert len(entries) == BLOCKS * 9 + len(range(7, BLOCKS, 100))
 
 
-async def test_the_plan_by_topic_begins_and_ends_anywhere(files: Files) -> None:
+async def test_a_read_by_index_begins_and_ends_anywhere(files: Files) -> None:
     db = await filled(files)
     entries = [entry for entry in await db.history() if entry.topic == b"rare/1"]
-    accept = matching(b"rare/1")
     for after in (0, entries[0].offset - 1, entries[0].offset, entries[2].offset + 1):
         expected = [entry for entry in entries if entry.offset > after]
-        assert await db.read_all(after, accept, filters=[b"rare/1"]) == expected
-        assert await db.read_all(after, accept, filters=[b"rare/1"], entries_max=1) == expected
-    await db.reopen()
-    assert await db.read_all(0, accept, filters=[b"rare/1", b"none"]) == entries
+        for most in (1, 100):
+            assert (
+                await as_subscriber(db, after, b"rare/1", b"rare/+", most=most) == expected[:most]
+            )
+    assert await as_subscriber(db, 0, b"rare/1", b"no account") == entries
     await db.stop()
 
 
-async def test_what_matches_is_remembered_and_new_topics_are_found(files: Files) -> None:
-    db = await filled(files)
-    matches = Matches()
-
-    async def looked(look_max: int = 1000) -> tuple[list[int] | None, int]:
-        """Ids that match rare/+, and what it took."""
-
-        def work(txn: ReadTxn) -> tuple[list[int] | None, int]:
-            counting = Counting(txn)
-            next_topic = read_ends(txn).next_topic
-            ids = matches.of(counting, next_topic, [b"rare/+"], matching(b"rare/+"), look_max)
-            return (None if ids is None else list(ids)), counting.steps
-
-        return await cast("DurableStore", db.store)._read(work)
-
-    first, steps = await looked()
-    assert first is not None
-    assert len(first) == 1
-    assert steps >= 1
-    assert await looked() == (first, 0)
-    for n in range(TAIL_BLOCKS_MAX + 1):
-        await db.append(message(b"rare/%d" % (n % 5)), message(b"other/%d" % n))
-    second, _ = await looked()
-    assert second is not None
-    assert second[:1] == first
-    assert len(second) == 5
-    assert await looked() == (second, 0)
-    matches = Matches()
-    assert await looked(look_max=2) == (None, 3)
-    assert await looked(look_max=3) == (None, 0), "it is not tried again for little more"
-    assert (await looked(look_max=10))[0] is not None
-    await db.stop()
+async def as_subscriber(db, after, *filters, most=1000):
+    chunk = await db.store.read(
+        after,
+        matching(*filters),
+        filters=filters,
+        entries_max=most,
+        bytes_max=10**9,
+        subscribed=True,
+    )
+    return [entry for entry, _ in chunk.entries]
 
 
 async def test_a_batch_that_fails_after_it_indexed_the_tail_leaves_the_tail(files: Files) -> None:
     db = files.database()
     await db.open()
-    consumer = await db.subscriber(b"dev", b"t/#")
+    consumer = await db.subscriber(b"dev", b"t/3")
     too_many = Claim(1, tuple(Delivery(n, n, 1) for n in range(1, 300)))
     poison = Advance(consumer.id, A, claims=[too_many])
-    for n in range(TAIL_BLOCKS_MAX * 2 + 3):
+    for n in range(TAIL * 2 + 3):
         offset = (await db.store.log()).head + 1
         entry = message(b"t/%d" % (n % 5))._replace(offset=offset)
         with pytest.raises(AssertionError):
-            await db.write(poison, entries=[entry])
+            await db.write(Prune(0, 0, 100), poison, entries=[entry])
         await db.write(entries=[entry])
-    read = await db.read_all(0, matching(b"t/3"), filters=[b"t/3"])
-    assert [entry.offset for entry in read] == list(range(4, TAIL_BLOCKS_MAX * 2 + 4, 5))
+    read = await as_subscriber(db, 0, b"t/3")
+    assert [entry.offset for entry in read] == list(range(4, TAIL * 2 + 4, 5))
     await db.stop()
 
 
@@ -170,9 +153,11 @@ async def two_topics(files: Files) -> None:
     """Blocks 1-3, 4-6 of a, b, a each, in a database whose index is up to date but for block 7."""
     db = files.database()
     await db.open()
+    for topic in (b"a", b"b", b"c", b"none"):
+        await db.subscriber(topic, topic)
     for _ in range(2):
         await db.append(message(b"a", b"aa"), message(b"b", b"bb"), message(b"a", b"cc"))
-    await db.prune(through=0, blocks_max=0)
+    await db.prune()
     await db.append(message(b"c", b"dd"))
     await db.store.close()
 
@@ -180,7 +165,7 @@ async def two_topics(files: Files) -> None:
 async def damaged(db: Database, *topics: bytes) -> int:
     """Where a read of topics is refused; 0 = it is not."""
     try:
-        await db.read_all(0, matching(*topics), filters=topics)
+        await as_subscriber(db, 0, *topics)
     except EntryDamaged as error:
         return error.offset
     return 0
@@ -243,8 +228,8 @@ async def test_a_damaged_block_that_is_not_indexed_yet_may_be_anybodys(files: Fi
     await db.open()
     for topic in (b"a", b"c", b"none"):
         assert await damaged(db, topic) == 7
-    await db.prune(blocks_max=0)  # indexes it, under no topic
-    for _ in range(TAIL_BLOCKS_MAX + 2):
+    await db.prune()  # indexes it, under every filter
+    for _ in range(TAIL + 2):
         await db.append(message(b"d"))
     assert await damaged(db, b"none") == 7
     pruned = await db.prune(through=7)
@@ -284,7 +269,7 @@ async def test_a_block_under_another_offset_is_damaged(files: Files) -> None:
     await db.store.close()
 
 
-async def test_a_prune_of_a_damaged_block_marks_the_topics_that_the_index_knows(
+async def test_a_prune_of_a_damaged_block_is_a_loss_to_the_filters_that_the_index_knows(
     files: Files,
 ) -> None:
     await two_topics(files)
@@ -292,11 +277,9 @@ async def test_a_prune_of_a_damaged_block_marks_the_topics_that_the_index_knows(
     db = files.database()
     await db.open()
     assert (await db.prune(through=3)).floor == 3
-    for topic in (b"a", b"b"):
-        chunk = await db.read(0, matching(topic))
-        assert chunk.loss is not None
-        assert chunk.loss.topic == topic
-    assert (await db.read(0, matching(b"c"))).loss is None
+    for topic, loss in ((b"a", (b"", 3)), (b"b", (b"", 2)), (b"c", None)):
+        assert (await db.snapshot(topic)).loss == loss
+    assert (await db.read(0, matching(b"a"))).loss == (b"", 3)
     await db.stop()
 
 

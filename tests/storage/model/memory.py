@@ -93,7 +93,7 @@ from storage.errors import (
     StoreRefusal,
     StoreUnavailable,
 )
-from storage.rows.blocks import GRAVESTONE, ONE_MESSAGE
+from storage.rows.blocks import ONE_MESSAGE
 from tests.storage.model.outbox import OutboxModel, OutboxTables
 
 ROW_BYTES = 13
@@ -125,14 +125,16 @@ class _Ends:
 class _Tables:
     """The database. Values are replaced, never changed.
 
-    history: offset -> entry, gapless from floor + 1 to head.
+    history: offset -> entry, of those that are not deleted.
     marks: topic -> pruned_through, the last offset of that topic that was deleted.
+    deleted: the same, but never forgotten. Subscribers are judged by it.
     consumers: client id -> everything that is stored for it (its loss is computed when asked).
     names: consumer id -> client id. wills: by incarnation.
     """
 
     history: dict[int, _Stored] = field(default_factory=dict)
     marks: dict[bytes, int] = field(default_factory=dict)
+    deleted: dict[bytes, int] = field(default_factory=dict)
     consumers: dict[bytes, Snapshot] = field(default_factory=dict)
     names: dict[int, bytes] = field(default_factory=dict)
     retained: dict[bytes, Entry] = field(default_factory=dict)
@@ -342,7 +344,7 @@ class MemoryStore:
             min([_position(snapshot), *_needs(snapshot)]),
             self._tables.ends.head,
             messages,
-            tuple((sub.filter, sub.from_offset) for sub in _needing(snapshot)),
+            _filters(snapshot),
         )
         self._record_loss(RecordLoss(lost))
         return lost
@@ -527,43 +529,55 @@ class MemoryStore:
 
     @_apply.register
     def _prune(self, op: Prune) -> Pruned:
-        tables = self._tables
-        needed_after = self._needed_after()
-        floor = tables.ends.floor
-        blocks = payload_bytes = 0
-        more = False
-        stored_bytes = self._log().bytes
-        while (stored := tables.history.get(floor + 1)) is not None:
-            is_too_old = stored.stored_ms < op.older_than_ms
-            is_too_large = 0 < op.bytes_max < stored_bytes - payload_bytes
-            is_forced = floor + 1 <= op.through or is_too_old or is_too_large
-            is_needed = floor + 1 > needed_after
-            if not is_forced and (is_needed or stored.stored_ms >= op.before_ms):
-                break
+        blocks, more = 0, False
+        for entry in self._prunable(op):
             if blocks == op.blocks_max or blocks > op.topics_max:
                 more = True
                 break
-            floor += 1
             blocks += 1
-            payload_bytes += len(stored.entry.payload)
-            if stored.entry.qos and not 0 < stored.entry.expires_ms <= op.now_ms:
-                self._put(tables.marks, stored.entry.topic, floor)
-            self._put(tables.history, floor, None)
-        tables.ends = replace(tables.ends, floor=floor)
+            self._remove(entry, is_marked=not 0 < entry.expires_ms <= op.now_ms)
         self._fold_marks(op.marks_max)
-        return Pruned(floor, blocks, more)
+        return Pruned(self._tables.ends.floor, blocks, more)
+
+    def _prunable(self, op):
+        """All that a Prune without bounds deletes."""
+        log = self._log()
+        size, messages = log.bytes, log.messages
+        is_forced = True
+        for offset, stored in sorted(self._tables.history.items()):
+            is_forced = is_forced and (
+                offset <= op.through
+                or stored.stored_ms < op.older_than_ms
+                or 0 < op.bytes_max < size
+                or 0 < op.messages_max < messages
+            )
+            if not is_forced:
+                is_pressed = 0 < op.fit_bytes < size or 0 < op.fit_messages < messages
+                is_old = stored.stored_ms < op.before_ms or is_pressed
+                if not is_old or (op.upto is not None and offset > op.upto):
+                    return
+                if self._is_needed(stored.entry):
+                    continue
+            size -= len(stored.entry.payload)
+            messages -= 1
+            yield stored.entry
+
+    def _remove(self, entry, *, is_marked):
+        tables = self._tables
+        for marks in (tables.marks, tables.deleted) if is_marked and entry.qos else ():
+            self._put(marks, entry.topic, max(entry.offset, marks.get(entry.topic, 0)))
+        self._put(tables.history, entry.offset, None)
+        floor = tables.ends.floor
+        while floor < tables.ends.head and floor + 1 not in tables.history:
+            floor += 1
+        tables.ends = replace(tables.ends, floor=floor)
 
     @_apply.register
     def _erase(self, op: Erase) -> int:
         history = self._tables.history
-        there = [n for n in op.offsets if n in history and history[n].entry.topic != GRAVESTONE]
-        for offset in there:
-            stored = history[offset]
-            if op.is_marked and stored.entry.qos:
-                mark = max(offset, self._tables.marks.get(stored.entry.topic, 0))
-                self._put(self._tables.marks, stored.entry.topic, mark)
-            gone = Entry(offset, GRAVESTONE, b"", 0)
-            self._put(history, offset, _Stored(gone, stored.stored_ms))
+        there = [history[offset].entry for offset in op.offsets if offset in history]
+        for entry in there:
+            self._remove(entry, is_marked=op.is_marked)
         return len(there)
 
     @_apply.register
@@ -641,25 +655,21 @@ class MemoryStore:
             for name in _durable_filters(snapshot)
         )
 
-    def _needed_after(self) -> int:
-        """Every consumer has, or does not want, what is at or below this offset."""
-        return min(
-            (
-                position
-                for snapshot in self._tables.consumers.values()
-                for position in _needs(snapshot)
-            ),
-            default=self._tables.ends.head,
+    def _is_needed(self, entry):
+        return any(
+            entry.offset - 1 in _before_unsettled(snapshot)
+            or _wants(snapshot, _position(snapshot), entry)
+            for snapshot in self._tables.consumers.values()
         )
 
     def _loss(self, snapshot: Snapshot) -> Loss | None:
         position = _position(snapshot)
         lost = [
             Loss(topic, pruned_through)
-            for topic, pruned_through in self._marks()
+            for topic, pruned_through in self._tables.deleted.items()
             for sub in _needing(snapshot)
             if pruned_through > _start(sub, position)
-            if topic == b"" or _matches(sub.filter, topic)
+            if _matches(sub.filter, topic)
         ]
         return max(lost, key=lambda loss: loss.pruned_through, default=None)
 
@@ -683,14 +693,16 @@ class MemoryStore:
         entries_max: int,
         bytes_max: int,
         missed: Missed | None = None,
-        subscribed: bool = False,  # noqa: ARG002
+        subscribed: bool = False,
     ) -> Chunk:
         """Scan from ``after`` on; entry bytes are counted as topic and payload."""
         self._must_be_open()
         ends = self._tables.ends
         lost = [
             Loss(topic, pruned_through)
-            for topic, pruned_through in self._marks()
+            for topic, pruned_through in (
+                self._tables.deleted.items() if subscribed else self._marks()
+            )
             if pruned_through > after
             and (
                 missed(topic, pruned_through)
@@ -703,6 +715,8 @@ class MemoryStore:
         taken: list[tuple[Entry, int]] = []
         taken_bytes = 0
         for offset in range(max(after, ends.floor) + 1, ends.head + 1):
+            if offset not in self._tables.history:
+                continue
             entry = self._tables.history[offset].entry
             if entry.topic not in accepted:
                 accepted[entry.topic] = accept(entry.topic)
@@ -720,7 +734,7 @@ class MemoryStore:
         self._must_be_open()
         for offset in offsets:
             stored = self._tables.history.get(offset)
-            if stored is None or stored.entry.topic == GRAVESTONE:
+            if stored is None:
                 raise EntryGone(offset)
         return [self._tables.history[offset].entry for offset in offsets]
 
@@ -736,26 +750,29 @@ class MemoryStore:
     async def stored_ms(self, offset: int) -> int:
         """When the entry at an offset was stored, 0 = it is not there."""
         self._must_be_open()
-        stored = self._tables.history.get(offset)
-        return 0 if stored is None else stored.stored_ms
+        history = self._tables.history
+        before = max((n for n in history if n <= offset <= self._tables.ends.head), default=0)
+        return history[before].stored_ms if before else 0
 
     async def holders(self, after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
-        """Consumers that need history, the lowest position first."""
+        """Consumers that need history, in the order of their ids."""
         self._must_be_open()
         found = [
             Holder(
                 min(needs),
                 snapshot.consumer.id,
                 snapshot.consumer.client_id,
-                min([snapshot.consumer.cursor, *_before_unsettled(snapshot)]),
-                tuple((sub.filter, sub.from_offset) for sub in _needing(snapshot)),
+                min([_position(snapshot), *needs]),
+                _filters(snapshot),
                 tuple(position + 1 for position in _before_unsettled(snapshot)),
                 _deadline_ms(snapshot.consumer) or 0,
             )
             for snapshot in self._tables.consumers.values()
             if (needs := _needs(snapshot))
         ]
-        return sorted(holder for holder in found if holder[:2] > after)[:limit]
+        return sorted((h for h in found if h.consumer_id > after[1]), key=lambda h: h.consumer_id)[
+            :limit
+        ]
 
     async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
         """How much there is of each topic: each entry is a block."""
@@ -823,7 +840,7 @@ class MemoryStore:
     def _log(self) -> LogState:
         ends = self._tables.ends
         stored_bytes = sum(len(s.entry.payload) for s in self._tables.history.values())
-        messages = sum(s.entry.topic != GRAVESTONE for s in self._tables.history.values())
+        messages = len(self._tables.history)
         return LogState(
             self._db_id,
             self._generation,
@@ -840,8 +857,8 @@ class MemoryStore:
         tables = self._tables
         ends = tables.ends
         wrong: list[str] = []
-        if sorted(tables.history) != list(range(ends.floor + 1, ends.head + 1)):
-            wrong.append(f"history is not gapless from {ends.floor + 1} to {ends.head}")
+        if not all(ends.floor < offset <= ends.head for offset in tables.history):
+            wrong.append(f"history is not within {ends.floor + 1} to {ends.head}")
         wrong += [
             f"the entry at {offset} says it is {stored.entry.offset}"
             for offset, stored in tables.history.items()
@@ -952,6 +969,13 @@ def _position(snapshot):
 
 def _start(sub, position):
     return sub.from_offset if sub.denied_ms else max(position, sub.from_offset)
+
+
+def _filters(snapshot):
+    """Beside a denied subscription that is behind, the others name where they really are."""
+    position, subs = _position(snapshot), _needing(snapshot)
+    is_behind = any(_start(sub, position) < position for sub in subs)
+    return tuple((s.filter, _start(s, position) if is_behind else s.from_offset) for s in subs)
 
 
 def _wants(snapshot, position, entry):

@@ -1,0 +1,199 @@
+"""The journal: one row a commit holds the progress of all attached consumers.
+
+A consumer is either *active* or *at rest*. The cursor, claims and inbound packet ids of an active
+one are in the journal and in the writer's memory (``Progress``); those of one at rest are in its
+rows. ``storage.engine.consumers`` moves them between the two.
+
+    key    number u64, from ``Ends.journal_first`` up to ``Ends.journal_next``, without gaps
+    value  the steps of one batch in MessagePack, each an array (``Step``); checksum
+
+Rule 1. Replaying the rows gives the state in memory, in the same order. So a replica that restarts
+        writes the same rows as one that does not.
+Rule 2. The journal is bounded. When it has used its room, one row with the state of all active
+        consumers replaces it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from storage.api import HELD, Claim
+from storage.kv import U64, ReadTxn, Space, WriteTxn
+from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
+from storage.rows.meta import Ends, MetaDamaged
+from storage.rows.records import Record
+
+ROOM_BYTES_MIN: Final = 256 << 10
+ROOM_FACTOR: Final = 4
+"""The journal may grow by this many times its first row, and by ROOM_BYTES_MIN in any case."""
+ROW_BYTES: Final = 256
+"""What a row counts for besides its value, so that small rows do not pile up."""
+
+
+class Step(NamedTuple):
+    """A change of one consumer, with the fields of ``Advance``. Defaults may be left out.
+
+    cursor: None = the consumer comes to rest. incarnation, next_claim: only in the step that
+    activates it, which holds its whole state.
+    """
+
+    consumer_id: int
+    cursor: int | None = None
+    next_packet_id: int = 0
+    claims: Sequence[Claim] = ()
+    settled: Sequence[int] = ()
+    received: Sequence[int] = ()
+    released: Sequence[int] = ()
+    incarnation: bytes = b""
+    next_claim: int = 0
+
+
+_encode: Final = partial(msgspec.msgpack.encode, enc_hook=list)
+_decode: Final = msgspec.msgpack.Decoder(list[Step]).decode
+
+
+@dataclass(slots=True, eq=False)
+class Progress:
+    """The part of a consumer that changes with every delivery. inbound: an ordered set."""
+
+    id: int
+    incarnation: bytes
+    cursor: int
+    next_claim: int
+    next_packet_id: int
+    claims: dict[int, Claim] = field(default_factory=dict)
+    inbound: dict[int, None] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, record: Record) -> Progress:
+        """Return the progress in a record, without claims and inbound packet ids."""
+        return cls(
+            record.id, record.incarnation, record.cursor, record.next_claim, record.next_packet_id
+        )
+
+    def in_flight(self) -> list[int]:
+        """Return the offsets of its unsettled deliveries from the history."""
+        return [
+            offset
+            for claim in self.claims.values()
+            for offset, _, _, state, _ in claim.deliveries
+            if not state & HELD
+        ]
+
+    def position(self) -> int:
+        """Return the offset up to which everything is settled."""
+        offsets = self.in_flight() if self.claims else None
+        return min(self.cursor, min(offsets) - 1) if offsets else self.cursor
+
+    def change(
+        self,
+        claims: Sequence[Claim],
+        settled: Sequence[int],
+        received: Sequence[int],
+        released: Sequence[int],
+    ) -> None:
+        """Apply these fields of a step."""
+        for number in settled:
+            self.claims.pop(number, None)
+        for claim in claims:
+            number = claim.number
+            self.claims[number] = claim
+            if number >= self.next_claim:
+                self.next_claim = number + 1
+        for packet_id in received:
+            self.inbound[packet_id] = None
+        for packet_id in released:
+            self.inbound.pop(packet_id, None)
+
+    def whole(self) -> Step:
+        """Return the step that activates it."""
+        return Step(
+            self.id,
+            self.cursor,
+            self.next_packet_id,
+            list(self.claims.values()),
+            (),
+            list(self.inbound),
+            (),
+            self.incarnation,
+            self.next_claim,
+        )
+
+
+class Journal:
+    """The active consumers by id, for one thread. steps: those of the current batch."""
+
+    __slots__ = ("_next", "active", "steps")
+
+    def __init__(self) -> None:
+        self.active: dict[int, Progress] = {}
+        self.steps: list[tuple[object, ...]] = []
+        self._next = 0
+
+    def follow(self, txn: ReadTxn, ends: Ends) -> Journal:
+        """Replay the rows that were written since the last call. Raises MetaDamaged."""
+        if self._next <= ends.journal_first:
+            self.active = {}
+            self._next = ends.journal_first
+        while self._next < ends.journal_next:
+            raw = txn.get(Space.JOURNAL, U64.pack(self._next))
+            if raw is None or len(raw) <= CRC_BYTES or not is_sound(raw, self._next):
+                raise MetaDamaged("the journal of its connected sessions is damaged")
+            for step in _decode(raw[:-CRC_BYTES]):
+                self._replay(step)
+            self._next += 1
+        return self
+
+    def _replay(self, step: Step) -> None:
+        number = step.consumer_id
+        if step.cursor is None:
+            del self.active[number]
+            return
+        if step.incarnation:
+            self.active[number] = Progress(number, step.incarnation, 0, step.next_claim, 0)
+        progress = self.active[number]
+        progress.cursor, progress.next_packet_id = step.cursor, step.next_packet_id
+        progress.change(step.claims, step.settled, step.received, step.released)
+
+    def begin(self, progress: Progress) -> None:
+        """Activate a consumer, or note its new incarnation."""
+        self.active[progress.id] = progress
+        self.steps.append(progress.whole())
+
+    def move(self, progress: Progress, cursor: int) -> None:
+        """Set the cursor of an active consumer."""
+        progress.cursor = cursor
+        self.steps.append((progress.id, cursor, progress.next_packet_id))
+
+    def end(self, progress: Progress) -> None:
+        """Forget an active consumer."""
+        del self.active[progress.id]
+        self.steps.append((progress.id,))
+
+    def in_flight(self) -> Iterator[int]:
+        """Yield the offsets of the unsettled deliveries of all active consumers."""
+        for progress in self.active.values():
+            if progress.claims:
+                yield from progress.in_flight()
+
+    def save(self, txn: WriteTxn, ends: Ends) -> None:
+        """Write the steps of a batch."""
+        if not self.steps:
+            return
+        packed = _encode(self.steps)
+        self.steps = []
+        ends.journal_room -= len(packed) + ROW_BYTES
+        if ends.journal_room < 0 or not self.active:
+            for number in range(ends.journal_first, ends.journal_next):
+                txn.delete(Space.JOURNAL, U64.pack(number))
+            packed = _encode([progress.whole() for progress in self.active.values()])
+            ends.journal_first = ends.journal_next
+            ends.journal_room = max(ROOM_BYTES_MIN, ROOM_FACTOR * len(packed))
+        if self.active:
+            txn.put(Space.JOURNAL, U64.pack(ends.journal_next), with_crc(packed, ends.journal_next))
+            ends.journal_next += 1

@@ -1,0 +1,198 @@
+"""Reads of the history.
+
+A subscriber reads the blocks that the index names for its filters, then the tail. So it pays for
+what it has missed, not for what is stored. Any other reader goes through all blocks.
+
+Rule 1. A read returns every matching entry, or raises EntryDamaged. Only a damaged entry with QoS 0
+        is skipped, because nobody was promised it. A damaged block counts as matching.
+Rule 2. A read calls ``accept`` once for each topic.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from heapq import merge
+from itertools import chain
+from typing import Final
+
+from storage.api import HISTORY_CLIENT_ID, Accept, Chunk, Entry, Loss, Missed
+from storage.engine import index, marks
+from storage.engine.accounts import Account, read_account
+from storage.engine.records import highest_loss, subscriptions_by_name
+from storage.engine.spans import Span, Tail, span_at, spans_after
+from storage.errors import EntryDamaged, EntryGone
+from storage.kv import ReadTxn
+from storage.rows.blocks import Block, Damage
+from storage.rows.filters import covers
+from storage.rows.meta import Ends, read_ends
+from storage.rows.names import is_shared
+from storage.rows.sieve import Sieve
+
+SLICE_BYTES_MAX: Final = 4 << 20
+"""Blocks that one transaction reads. A longer search goes on in the next one, so that other reads
+get their turn, and old pages of the database can be used again."""
+NEWEST_BYTES_MAX: Final = 64 << 20
+"""Blocks that a search for the newest entries of topics reads."""
+ROW_BYTES: Final = 1024
+"""What finding a block counts for in these limits."""
+
+
+def read(
+    txn: ReadTxn,
+    after: int,
+    accept: Accept,
+    *,
+    filters: Sequence[bytes],
+    entries_max: int,
+    bytes_max: int,
+    missed: Missed | None = None,
+    subscribed: bool = False,
+    tail: Tail | None = None,
+) -> Chunk:
+    """See storage.api.Store.read; but it also stops after SLICE_BYTES_MAX. So a chunk may be empty
+    although the read is not at the head."""
+    ends = read_ends(txn)
+    if after >= ends.head:
+        return Chunk([], ends.head, ends.head, None)
+    grant, sieve = cache(accept), Sieve(filters)
+    is_missed = missed or (lambda topic, _: not topic or grant(topic) > 0)
+    accounts = _accounts(txn, filters) if subscribed else None
+    spans: Iterable[Span]
+    if accounts is None:
+        loss = _loss_by_topic(txn, ends, after, filters, is_missed)
+        spans = spans_after(txn, ends, after)
+    else:
+        lost = (account.lost for account in accounts)
+        loss = highest_loss(one for one in lost if one.pruned_through > after and is_missed(*one))
+        spans = chain(
+            _indexed(txn, ends, after, accounts), (tail or Tail()).spans(txn, ends, after, sieve)
+        )
+    taken: list[tuple[Entry, int]] = []
+    read_bytes = 0
+    for first, _, raw, block in spans:
+        if read_bytes > SLICE_BYTES_MAX:
+            return Chunk(taken, first - 1, ends.head, loss)
+        if block is None:
+            raise EntryDamaged(max(first, after + 1))
+        read_bytes += len(raw) + ROW_BYTES
+        for entry in _entries(block, matching(block, after, sieve, grant)):
+            bytes_max -= len(entry.topic) + len(entry.payload)
+            if taken and (len(taken) == entries_max or bytes_max < 0):
+                return Chunk(taken, entry.offset - 1, ends.head, loss)
+            taken.append((entry, grant(entry.topic)))
+    return Chunk(taken, ends.head, ends.head, loss)
+
+
+def _accounts(txn: ReadTxn, filters: Sequence[bytes]) -> list[Account] | None:
+    """Return the accounts of a subscriber, None = one of them is missing."""
+    found = [read_account(txn, name) for name in filters if not is_shared(name)]
+    return list(filter(None, found)) if all(found) else None
+
+
+def _indexed(txn: ReadTxn, ends: Ends, after: int, accounts: Iterable[Account]) -> Iterator[Span]:
+    done = max(after, ends.floor)
+    for share in merge(*[index.shares(txn, account.id, done) for account in accounts]):
+        if share.last > ends.indexed:
+            return
+        if share.last > done:
+            done = share.last
+            yield span_at(txn, ends, done, is_shared=True)
+
+
+def _loss_by_topic(
+    txn: ReadTxn, ends: Ends, after: int, filters: Sequence[bytes], is_missed: Missed
+) -> Loss | None:
+    coarse = ends.coarse
+    if filters and coarse > after:
+        # the accounts of history_filters note every deletion: a flood elsewhere is no loss
+        followed = [
+            account
+            for sub in subscriptions_by_name(txn, HISTORY_CLIENT_ID)
+            if sub.from_offset <= after and (account := read_account(txn, sub.filter))
+        ]
+        coarse = max(
+            min([coarse, *(a.lost.pruned_through for a in followed if covers(a.filter, name))])
+            for name in filters
+        )
+    return marks.loss_after(txn, coarse, after, Sieve(filters), is_missed)
+
+
+def matching(block: Block, after: int, sieve: Sieve, accept: Accept) -> Sequence[int]:
+    """Return the positions of the accepted entries above an offset, in order."""
+    if sieve.excludes(block.packed_names):
+        return ()
+    topics = sieve.sift(block.text)
+    if topics is None:
+        found = [at for topic, at in block.positions().items() if accept(topic)]
+    else:
+        found = [at for topic in topics if (at := block.positions().get(topic)) and accept(topic)]
+    positions = found[0] if len(found) == 1 else sorted(chain.from_iterable(found))
+    return positions[bisect_left(positions, bisect_right(block.offsets, after)) :]
+
+
+def _entries(block: Block, positions: Iterable[int]) -> Iterator[Entry]:
+    for position in positions:
+        try:
+            yield block.entry(position)
+        except Damage as damage:
+            if block.is_promised(position):
+                raise EntryDamaged(damage.offset, block.topics[position]) from None
+
+
+def fetch(txn: ReadTxn, offsets: Sequence[int]) -> list[Entry]:
+    """See storage.api.Store.fetch."""
+    ends = read_ends(txn)
+    found: dict[int, Entry] = {}
+    block: Block | None = None
+    for offset in sorted(set(offsets)):
+        if not ends.floor < offset <= ends.head:
+            raise EntryGone(offset)
+        if block is None or offset > block.last:
+            block = span_at(txn, ends, offset, is_shared=True).block
+        if block is None:
+            raise EntryDamaged(offset)
+        if offset not in block.offsets:
+            raise EntryGone(offset)
+        try:
+            found[offset] = block.entry(block.offsets.index(offset))
+        except Damage:
+            raise EntryDamaged(offset) from None
+    return [found[offset] for offset in offsets]
+
+
+def newest(txn: ReadTxn, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:
+    """See storage.api.Store.newest."""
+    found: dict[bytes, int] = {}
+    wanted = set(topics)
+    read_bytes = 0
+    for _, _, raw, block in _backwards(txn, read_ends(txn), _accounts(txn, filters)):
+        read_bytes += len(raw) + ROW_BYTES
+        if block is not None and not wanted.isdisjoint(block.names):
+            last = block.last_promised(range(block.count))
+            found.update((topic, last[topic]) for topic in wanted & last.keys())
+            wanted -= last.keys()
+        if not wanted or read_bytes > NEWEST_BYTES_MAX:
+            break
+    return [found.get(topic, 0) for topic in topics]
+
+
+def _backwards(txn: ReadTxn, ends: Ends, accounts: list[Account] | None) -> Iterator[Span]:
+    """Yield spans from the head down. Below the tail only those of these accounts, if any."""
+    offset = ends.head
+    while offset > max(ends.floor, ends.indexed if accounts else 0):
+        yield (span := span_at(txn, ends, offset))
+        offset = span.first - 1
+    rows = [index.shares(txn, account.id, ends.floor, reverse=True) for account in accounts or ()]
+    for share in merge(*rows, reverse=True):
+        if share.last <= offset:
+            yield (span := span_at(txn, ends, share.last))
+            offset = span.first - 1
+
+
+def stored_ms(txn: ReadTxn, offset: int) -> int:
+    """See storage.api.Store.stored_ms."""
+    ends = read_ends(txn)
+    block = span_at(txn, ends, offset).block if ends.floor < offset <= ends.head else None
+    return 0 if block is None else block.stored_ms

@@ -1,0 +1,166 @@
+"""Reads of consumers. The journal has the progress of active ones, their rows have the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from operator import itemgetter
+from typing import Final
+
+from storage.api import (
+    UNRECORDED,
+    Claim,
+    Consumer,
+    Loss,
+    Snapshot,
+    Subscription,
+)
+from storage.engine.accounts import Account, needs, read_account, start_of
+from storage.engine.held import held_by
+from storage.engine.journal import Journal, Progress
+from storage.errors import RecordDamaged
+from storage.kv import U64, ReadTxn, Space, get_u64
+from storage.rows.blocks import Damage
+from storage.rows.names import key_of
+from storage.rows.records import (
+    Record,
+    decode_claim,
+    decode_subscription,
+    sound,
+)
+
+OWN_ROWS: Final = (Space.SUBSCRIPTION, Space.CLAIM, Space.HELD, Space.INBOUND)
+"""Spaces with the rows of a consumer, beside its record."""
+
+
+def rows_of(txn: ReadTxn, space: Space, consumer_id: int) -> Iterator[tuple[bytes, bytes]]:
+    """Return the rows of a consumer in a space: (rest of the key, value)."""
+    for key, value in txn.scan(space, U64.pack(consumer_id), U64.pack(consumer_id + 1)):
+        yield key[8:], value
+
+
+def load(txn: ReadTxn, consumer_id: int) -> Record | None:
+    """Raises RecordDamaged."""
+    raw = txn.get(Space.CONSUMER, U64.pack(consumer_id))
+    return None if raw is None else Record.unpack(consumer_id, raw)
+
+
+def find(txn: ReadTxn, client_id: bytes) -> Record | None:
+    """Find the record of a client id, or None. Raises RecordDamaged."""
+    number = get_u64(txn, Space.CLIENT, key_of(client_id))
+    if number is None:
+        return None
+    record = load(txn, number)
+    if record is None or record.client_id != client_id:
+        raise RecordDamaged(number)
+    return record
+
+
+def owner(txn: ReadTxn, client_id: bytes) -> bytes | None:
+    """See storage.api.Store.owner. Raises RecordDamaged."""
+    record = find(txn, client_id)
+    return None if record is None else record.user
+
+
+def records(txn: ReadTxn, packed_ids: Iterable[bytes]) -> Iterator[Record]:
+    """Load consumers. Damaged ones are left out."""
+    numbers = (int.from_bytes(packed_id, "big") for packed_id in packed_ids)
+    return filter(None, sound(partial(load, txn), numbers))
+
+
+def page(
+    txn: ReadTxn, journal: Journal, after: bytes | None = None, limit: int = 1000
+) -> list[Consumer]:
+    """See storage.api.Store.consumers."""
+    start = b"" if after is None else key_of(after) + b"\x00"
+    packed_ids = (packed_id for _, packed_id in txn.scan(Space.CLIENT, start))
+    found = list(islice(records(txn, packed_ids), limit))
+    for record in found:
+        if (progress := journal.active.get(record.id)) is not None:
+            bring_up_to_date(record, progress)
+    return [record.consumer for record in found]
+
+
+def bring_up_to_date(record: Record, progress: Progress) -> None:
+    """Copy into a record what only the journal has had."""
+    record.cursor = progress.cursor
+    record.next_claim = progress.next_claim
+    record.next_packet_id = progress.next_packet_id
+
+
+def progress_of(txn: ReadTxn, journal: Journal, record: Record) -> Progress:
+    """Return the progress of a consumer, and bring its record up to date. Raises RecordDamaged."""
+    progress = journal.active.get(record.id)
+    if progress is not None:
+        bring_up_to_date(record, progress)
+        return progress
+    progress = Progress.of(record)
+    for key, raw in rows_of(txn, Space.CLAIM, record.id):
+        number = int.from_bytes(key, "big")
+        progress.claims[number] = decode_claim(record.id, number, raw)
+    for key, _ in rows_of(txn, Space.INBOUND, record.id):
+        progress.inbound[int.from_bytes(key, "big")] = None
+    return progress
+
+
+def subscriptions_of(txn: ReadTxn, consumer_id: int) -> list[Subscription]:
+    """Read the subscriptions of a consumer, in the order of their filters."""
+    rows = rows_of(txn, Space.SUBSCRIPTION, consumer_id)
+    return sorted(decode_subscription(consumer_id, raw) for _, raw in rows)
+
+
+def subscriptions_by_name(txn: ReadTxn, client_id: bytes) -> list[Subscription]:
+    """Read the subscriptions of a client id: none, if it is missing or damaged."""
+    try:
+        return subscriptions_of(txn, get_u64(txn, Space.CLIENT, key_of(client_id)) or 0)
+    except RecordDamaged:
+        return []
+
+
+def read_snapshot(
+    txn: ReadTxn, record: Record, progress: Progress, account_of: Callable[[bytes], Account | None]
+) -> Snapshot:
+    """Read everything of a consumer. Raises RecordDamaged."""
+    subs = subscriptions_of(txn, record.id)
+    claims = sorted(progress.claims.values())
+    try:
+        held = held_by(txn, record.id)
+    except Damage:
+        raise RecordDamaged(record.id) from None
+    position = progress.position()
+    lost: list[Loss] = []
+    for sub in filter(needs, subs):
+        account = account_of(sub.filter)
+        if account is None:
+            raise RecordDamaged(record.id)
+        if account.lost.pruned_through > start_of(sub, position):
+            lost.append(account.lost)
+    return Snapshot(
+        record.consumer,
+        tuple(subs),
+        tuple(claims),
+        held,
+        frozenset(progress.inbound),
+        highest_loss(lost),
+        _gone(txn, claims),
+    )
+
+
+def highest_loss(losses: Iterable[Loss]) -> Loss | None:
+    """Return the loss with the highest offset."""
+    return max(losses, key=itemgetter(1), default=None)
+
+
+def _gone(txn: ReadTxn, claims: list[Claim]) -> frozenset[int]:
+    """Return members that have claims and no record any more."""
+    members = {claim.member for claim in claims} - {0, UNRECORDED}
+    return frozenset(n for n in members if txn.get(Space.CONSUMER, U64.pack(n)) is None)
+
+
+def snapshot(txn: ReadTxn, journal: Journal, client_id: bytes) -> Snapshot | None:
+    """See storage.api.Store.snapshot."""
+    record = find(txn, client_id)
+    if record is None:
+        return None
+    return read_snapshot(txn, record, progress_of(txn, journal, record), partial(read_account, txn))

@@ -1,0 +1,192 @@
+"""Deletes entries anywhere in the history. The others keep their offsets.
+
+Rule 1. Index, accounts, marks and floor change in the transaction that deletes.
+Rule 2. An entry that has QoS 0, or has expired, is no loss to anybody.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from operator import itemgetter
+from typing import TypeAlias
+
+from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, Erase, Loss
+from storage.engine import index, marks
+from storage.engine.accounts import BUCKET, Account, in_flight_at_rest
+from storage.engine.history import History
+from storage.engine.index import Share
+from storage.engine.records import subscriptions_by_name
+from storage.engine.spans import Span, span_at
+from storage.kv import U64, Space, WriteTxn
+from storage.rows.blocks import Block, encode_sparse
+
+Matches: TypeAlias = dict[Account, list[int]]
+"""The positions in a block of the entries of each account."""
+
+
+class Removal:
+    """The deletions of one operation, during which no consumer moves. Call ``close`` at its end.
+
+    now_ms: entries that have expired by then are no loss. blocks: how many were changed.
+    """
+
+    def __init__(self, txn: WriteTxn, history: History, now_ms: int = 0) -> None:
+        self._txn = txn
+        self._history = history
+        self._ends = history.ends
+        self._now_ms = now_ms
+        self._slowest: dict[Account, int] = {}
+        self._buckets: set[int] = set()
+        self._marks: marks.Marks = {}
+        self.blocks = 0
+
+    def close(self) -> None:
+        """Store the marks."""
+        marks.add(self._txn, self._ends, self._marks)
+
+    # ------------------------------------------------------------------------- who needs what
+
+    def slowest(self, account: Account) -> int:
+        """See ``Account.slowest``."""
+        found = self._slowest.get(account)
+        if found is None:
+            found = self._slowest[account] = account.slowest(self._txn)
+        return found
+
+    def needed(self, block: Block, matches: Matches) -> Matches:
+        """Return those of the matches that a subscriber has not passed."""
+        offsets = block.offsets
+        return {
+            account: positions[bisect_left(positions, bisect_right(offsets, slowest)) :]
+            for account, positions in matches.items()
+            if (slowest := self.slowest(account)) < offsets[positions[-1]]
+        }
+
+    def in_flight(self, block: Block) -> set[int]:
+        """Return the positions of the entries that are in flight to any consumer."""
+        for bucket in {block.first // BUCKET, block.last // BUCKET} - self._buckets:
+            self._buckets.add(bucket)
+            self._in_flight.update(in_flight_at_rest(self._txn, bucket))
+        offsets = block.offsets
+        return {bisect_left(offsets, offset) for offset in self._in_flight.intersection(offsets)}
+
+    @cached_property
+    def _in_flight(self) -> set[int]:
+        return set(self._history.journal.in_flight())
+
+    @cached_property
+    def _followed(self) -> set[Account]:
+        subs = subscriptions_by_name(self._txn, HISTORY_CLIENT_ID)
+        return {account for account, _ in self._history.accounts.of(subs)}
+
+    def owners_of_damaged(self, span: Span) -> list[tuple[Account, Share]]:
+        """Return the accounts that may need an entry of a damaged block. It looks at all."""
+        found: list[tuple[Account, Share]] = []
+        for account in self._history.accounts.match(b""):
+            for share in index.shares(self._txn, account.id, span.first - 1):
+                if share.last > span.last:
+                    break
+                found.append((account, share))
+            if max(self._ends.indexed, self.slowest(account)) < span.last:
+                found.append((account, Share.unknown(span.last)))
+        return found
+
+    # ------------------------------------------------------------------------------- deleting
+
+    def mark(self, block: Block, going: Sequence[int], matches: Matches, needed: Matches) -> None:
+        """Note the loss of these entries. needed: those that accounts may have needed."""
+        marks.merge_into(self._marks, block.last_promised(going, self._now_ms))
+        losers = needed | {one: matches[one] for one in self._followed if one in matches}
+        is_going = set(going).__contains__ if losers else None
+        for account, positions in losers.items():
+            if lost := block.last_promised(list(filter(is_going, positions)), self._now_ms):
+                account.lose(self._txn, Loss(*max(lost.items(), key=itemgetter(1))))
+
+    def keep_only(self, span: Span, kept: Iterable[int], matches: Matches) -> None:
+        """Delete all other entries of a sound block."""
+        txn, ends, block = self._txn, self._ends, span.block
+        assert block is not None, "it is sound"
+        staying = set(kept)
+        for account, positions in matches.items():
+            if account.is_indexed is False or staying.issuperset(positions):
+                continue
+            if index.share_in(txn, account, span.last) is None:
+                continue
+            if left := [position for position in positions if position in staying]:
+                index.put(txn, account, Share.of(block, left))
+            else:
+                index.delete(txn, account, span.last)
+        self._take_out(span, block.count - len(staying))
+        if not staying:
+            self._leave_gap(span, block.stored_ms)
+            return
+        self._history.put_block(txn, span.first, block.keeping(sorted(staying)))
+        if span.first <= ends.floor + 1:
+            ends.floor = block.offsets[min(staying)] - 1
+
+    def drop_damaged(self, span: Span) -> None:
+        """Delete a damaged block. Nobody knows its topics."""
+        for account, share in self.owners_of_damaged(span):
+            account.lose(self._txn, Loss(b"", share.highest))
+            index.delete(self._txn, account, share.last)
+        for account in self._followed:
+            account.lose(self._txn, Loss(b"", min(span.last, self.slowest(account))))
+        self._ends.coarse = max(self._ends.coarse, span.last)
+        self._take_out(span, min(span.last - span.first + 1, BLOCK_ENTRIES_MAX))
+        self._leave_gap(span, 0)
+
+    def _take_out(self, span: Span, messages: int) -> None:
+        # also before a rewrite: a database merges thin pages only when a row is deleted
+        self._delete_row(span)
+        self._ends.messages = max(self._ends.messages - messages, 0)
+        self._ends.judged = max(self._ends.judged, span.last)
+        self.blocks += 1
+
+    def _delete_row(self, span: Span) -> None:
+        if self._txn.delete(Space.HISTORY, U64.pack(span.first)):
+            self._ends.blocks -= 1
+            self._ends.bytes -= len(span.raw)
+
+    def _leave_gap(self, span: Span, stored_ms: int) -> None:
+        """Raise the floor, or cover a deleted block and its empty neighbours with one row."""
+        txn, ends = self._txn, self._ends
+        first, last = span.first, span.last
+        if last < ends.head and (gap := self._take_gap(last + 1)):
+            last = gap.last
+        if first > ends.floor + 1 and (gap := self._take_gap(first - 1)):
+            first, stored_ms = gap.first, gap.stored_ms
+        if first > ends.floor + 1:
+            self._history.put_block(txn, first, encode_sparse(first, last, (), stored_ms))
+        else:
+            ends.floor = last
+
+    def _take_gap(self, offset: int) -> Block | None:
+        """Delete the block with an offset and return it, if it is empty."""
+        span = span_at(self._txn, self._ends, offset)
+        if span.block is None or span.block.count:
+            return None
+        self._delete_row(span)
+        return span.block
+
+
+def erase(txn: WriteTxn, history: History, op: Erase) -> int:
+    """See storage.api.Erase."""
+    ends, removal = history.ends, Removal(txn, history)
+    unwanted, before = set(op.offsets), ends.messages
+    done = 0
+    for offset in op.offsets:
+        if not max(done, ends.floor) < offset <= ends.head:
+            continue
+        span = span_at(txn, ends, offset)
+        done, block = span.last, span.block
+        if block is None or unwanted.isdisjoint(block.offsets):
+            continue
+        going = [position for position, one in enumerate(block.offsets) if one in unwanted]
+        matches = history.accounts.in_block(block)
+        if op.is_marked:
+            removal.mark(block, going, matches, removal.needed(block, matches))
+        removal.keep_only(span, set(range(block.count)).difference(going), matches)
+    removal.close()
+    return before - ends.messages

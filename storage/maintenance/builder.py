@@ -1,0 +1,184 @@
+"""Fills an empty database from values, for a repair or an upgrade.
+
+The engine's own functions derive the index, the accounts and the other rows that lead to these.
+Transactions are bounded, and memory grows only with the number of distinct filters. The same calls
+give the same rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Final
+
+from storage.api import Claim, Consumer, Entry, Loss, Prune, Subscription, Will
+from storage.engine import marks
+from storage.engine.consumers import restore
+from storage.engine.history import History
+from storage.engine.journal import Progress
+from storage.engine.retention import prune
+from storage.kv import U64, U64_U64, Database, Space, WriteTxn
+from storage.outbox.rows import FIGURES_PREFIX, Row
+from storage.outbox.tables import Tables
+from storage.rows.blocks import Block, encode_message, encode_sparse
+from storage.rows.meta import Ends, Identity
+from storage.rows.names import topic_key
+from storage.rows.records import Record, encode_will
+
+BATCH_BYTES: Final = 4 << 20
+ROW_BYTES: Final = 512
+"""The size of a transaction, and what a row counts for besides its value."""
+
+
+class Builder:
+    """Add consumers first, then blocks and losses, then call ``finish``. The rest has no order.
+
+    ends: gives head, floor, coarse, seen_ms, bytes_max and the next ids. The rest is derived.
+    """
+
+    def __init__(self, database: Database, identity: Identity, ends: Ends) -> None:
+        self._database = database
+        self._history = History(identity, replace(ends.primary(), judged=ends.head))
+        self._pending: list[Callable[[WriteTxn], object]] = [identity.write]
+        self._bytes = 0
+        self._marks: marks.Marks = {}
+        self._covered = 0
+
+    @property
+    def ends(self) -> Ends:
+        """The numbers of the new database. The caller may raise the next ids."""
+        return self._history.ends
+
+    def defer(self, work: Callable[[WriteTxn], object], size: int = 0) -> None:
+        """Run ``work`` in the next transaction, maybe twice. size: bytes that it writes."""
+        self._pending.append(work)
+        self._bytes += size + ROW_BYTES
+        if self._bytes > BATCH_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        def write(txn: WriteTxn) -> None:
+            for work in self._pending:
+                work(txn)
+            marks.add(txn, self.ends, self._marks.copy())
+            self.ends.write(txn)
+
+        self._history.change(self._database, write)
+        self._pending, self._marks, self._bytes = [], {}, 0
+
+    def row(self, space: Space, key: bytes, raw: bytes) -> None:
+        """Add a row that nothing leads to."""
+        self.defer(lambda txn: txn.put(space, key, raw), len(raw))
+
+    def consumer(
+        self,
+        consumer: Consumer,
+        subs: Sequence[Subscription],
+        claims: Sequence[Claim],
+        held: Mapping[int, Entry],
+        inbound: Iterable[int],
+    ) -> None:
+        """Add a consumer under its id."""
+        record = Record(**asdict(consumer))
+        progress = Progress.of(record)
+        progress.change(claims, (), list(inbound), ())
+        self.ends.next_consumer = max(self.ends.next_consumer, record.id + 1)
+        for number, message in held.items():
+            self.row(Space.HELD, U64_U64.pack(record.id, number), encode_message(message))
+        rows = len(subs) + sum(len(claim.deliveries) for claim in claims)
+        self.defer(
+            lambda txn: restore(txn, self._history, record, progress, subs), rows * ROW_BYTES
+        )
+
+    def block(self, entries: Sequence[Entry], stored_ms: int) -> None:
+        """Add what is left of a block. Offsets ascend; those that are left out were deleted."""
+        if entries := [entry for entry in entries if entry.offset > self.ends.floor]:
+            first = entries[0].offset
+            self.encoded_block(first, encode_sparse(first, entries[-1].offset, entries, stored_ms))
+
+    def encoded_block(self, first: int, raw: bytes) -> None:
+        """Add a block as it is stored. Raises Damage."""
+        block = Block(first, raw)
+        if block.count:
+            self._cover(first - 1, block.stored_ms)
+            self._covered = block.last
+            self.ends.messages += block.count
+            self.defer(partial(self._history.put_block, first=first, raw=raw), len(raw))
+
+    def _cover(self, last: int, stored_ms: int) -> None:
+        """Say that the entries between the last block and ``last`` were deleted."""
+        first = self._covered + 1
+        if not self._covered:
+            self.ends.floor = max(self.ends.floor, last)
+        elif first <= last:
+            raw = encode_sparse(first, last, (), stored_ms)
+            self.defer(partial(self._history.put_block, first=first, raw=raw))
+
+    def lose(self, topic: bytes, offset: int) -> None:
+        """Add the mark of a deleted entry. b"" stands for any topic."""
+        if topic:
+            marks.merge_into(self._marks, {topic: offset})
+            self.defer(lambda _: None, len(topic))
+        else:
+            self.ends.coarse = max(self.ends.coarse, offset)
+
+    def retained(self, message: Entry) -> None:
+        """Add a retained message. Its offset is its number."""
+        topic, raw = message.topic, encode_message(message, message.offset)
+        self.defer(lambda txn: txn.put(Space.RETAINED, topic_key(txn, topic), raw), len(raw))
+
+    def will(self, will: Will) -> None:
+        """Add a will."""
+        self.row(Space.WILL, will.incarnation, encode_will(will))
+
+    def message(self, row: Row, queue: bytes, body: bytes | None) -> None:
+        """Add a message of the outbox. queue: its name. body: as it is stored."""
+
+        def put(txn: WriteTxn) -> None:
+            tables = Tables(txn, self.ends)
+            if txn.get(Space.OUTBOX_QUEUE, FIGURES_PREFIX + U64.pack(row.queue)) is None:
+                tables.make(row.queue, queue)
+            tables.put(row, None)
+            tables.close()
+
+        if body is not None:
+            self.row(Space.OUTBOX_BODY, U64.pack(row.id), body)
+        self.defer(put)
+
+    def finish(self, *, through: int = 0, known: Mapping[bytes, Loss] | None = None) -> None:
+        """Derive what each filter has lost, and the index.
+
+        through: delete the entries up to here. known: filter -> its loss, instead of the marks.
+        """
+        self._cover(self.ends.head, self.ends.seen_ms)
+        self._flush()
+        for topic_filter, loss in (self._losses() | dict(known or {})).items():
+            self.defer(partial(self._lose, topic_filter, loss))
+        self._flush()
+        op = Prune(through, before_ms=0, blocks_max=1000, topics_max=20_000)
+
+        def index(txn: WriteTxn) -> bool:
+            more = prune(txn, self._history, op).more
+            self.ends.write(txn)
+            return more
+
+        while self._history.change(self._database, index):
+            pass
+
+    def _losses(self) -> dict[bytes, Loss]:
+        match = self._history.accounts.match
+        found = {account.filter: Loss(b"", self.ends.coarse) for account in match(b"")}
+
+        def collect(losses: Iterable[Loss]) -> None:
+            for loss in losses:
+                for account in match(loss.topic):
+                    if loss.pruned_through > found[account.filter].pruned_through:
+                        found[account.filter] = loss
+
+        self._database.read(lambda txn: collect(marks.losses(txn)))
+        return found
+
+    def _lose(self, topic_filter: bytes, loss: Loss, txn: WriteTxn) -> None:
+        if account := self._history.accounts.get(topic_filter):
+            account.lose(txn, loss)
