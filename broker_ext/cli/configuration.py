@@ -159,11 +159,12 @@ def _listeners(config: Mapping[str, Any], bind: Bind | None) -> dict[str, dict[s
     default = listeners.setdefault("default", {"type": "tcp"})
     if bind is not None:
         default["bind"] = str(bind)
-    elif "bind" not in default and default.get("type") != "external":
-        default["bind"] = DEFAULT_BIND  # amqtt's own default is every interface
+    inherited = default.get("bind", DEFAULT_BIND)  # amqtt's own default is every interface
     for listener in listeners.values():
         if "type" in default:
             listener.setdefault("type", default["type"])  # as amqtt inherits
+        if listener.get("type") != "external":
+            listener.setdefault("bind", inherited)
         if listener.get("bind") is not None:
             listener["bind"] = _with_a_port(parse_bind(str(listener["bind"]))).for_amqtt()
     return listeners

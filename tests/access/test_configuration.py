@@ -105,6 +105,11 @@ def test_check_config_accepts(text, capsys):
     assert "is sound" in capsys.readouterr().out
 
 
+def test_a_listener_without_a_bind_does_not_get_every_interface_from_amqtt():
+    config = serving_config({"listeners": {"default": {"type": "external"}, "a": {"type": "ws"}}})
+    assert config["listeners"]["a"]["bind"] == "127.0.0.1:1883"
+
+
 def test_a_size_may_have_a_fraction():
     assert read_settings({"max_bytes": "1.2GiB"}).max_bytes == 1_288_490_188
 
