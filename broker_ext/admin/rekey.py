@@ -28,11 +28,15 @@ RETRY_S: Final = 1.0
 
 @dataclass(slots=True)
 class Progress:
-    """state: idle, running, done or failed. key_ids: the keys that are needed; everything is sealed
-    with the first one. looked_at, written, unreadable: rows."""
+    """state: idle, running, done or failed. key_id: the new key. key_ids: all that are still
+    needed. space, through: the table at hand, and the share of it that is done. looked_at, written,
+    unreadable: rows."""
 
     state: str = "idle"
+    key_id: str = ""
     key_ids: list[str] = field(default_factory=list)
+    space: str = ""
+    through: float = 0.0
     looked_at: int = 0
     written: int = 0
     unreadable: int = 0
@@ -47,13 +51,16 @@ class Rekeying:
         self._keys = keys
         self._task: asyncio.Task[None] | None = None
 
-    async def start(self) -> asyncio.Task[None]:
-        """Begin, unless it is under way. Returns the task that does it.
+    async def start(self, *, seal_topics: bool = False) -> asyncio.Task[None]:
+        """Begin, unless it is under way. Returns the task that does it. seal_topics: encrypt
+        topics too.
 
         Raises KeysUnusable, SealKeyMissing, SealKeyWrong, StoreUnavailable.
         """
-        if self._task is None or self._task.done():
-            self.progress = Progress("running", await self.read_keys())
+        if self._task is None or self._task.done() or seal_topics:
+            key_ids = await self._store.seal_with(self._keys(), seal_topics=seal_topics)
+            await self.stop()  # a pass that left topics alone
+            self.progress = Progress("running", key_ids[0], key_ids)
             self._task = asyncio.ensure_future(self._run(self.progress))
         return self._task
 
@@ -70,7 +77,7 @@ class Rekeying:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _run(self, progress: Progress) -> None:
-        log.info("re-encrypting the store with key %r", progress.key_ids[0])
+        log.info("re-encrypting the store with key %r", progress.key_id)
         while progress.state == "running":
             try:
                 step = await self._store.reseal()
@@ -85,7 +92,8 @@ class Rekeying:
             progress.looked_at += step.looked_at
             progress.written += step.written
             progress.unreadable += step.unreadable
-            progress.key_ids = step.key_ids
+            progress.key_id, progress.key_ids = step.key_ids[0], step.key_ids
+            progress.space, progress.through = step.space, round(step.through, 3)
             if step.is_done:
                 progress.state = "done"
         log.info(
@@ -96,7 +104,7 @@ class Rekeying:
 def rekeying_operations(rekeying: Rekeying | None) -> dict[str, Operation]:
     """The operations ``rekey`` and ``rekey_progress``. rekeying: None = the broker has no keys."""
 
-    async def rekey(_: Broker) -> Progress:
+    async def rekey(_: Broker, *, seal_topics: bool = False) -> Progress:
         """Reload the keys, and start re-encrypting the store with the first one."""
         if rekeying is None:
             reason = (
@@ -104,7 +112,7 @@ def rekeying_operations(rekeying: Rekeying | None) -> dict[str, Operation]:
             )
             raise Refused(409, reason)
         try:
-            await rekeying.start()
+            await rekeying.start(seal_topics=seal_topics)
         except (KeysUnusable, SealKeyMissing, SealKeyWrong) as error:
             # nothing of a key is in them, and who may ask may read the file
             raise Refused(409, str(error)) from None
