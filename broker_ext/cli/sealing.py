@@ -31,14 +31,14 @@ def keygen(file: Path, key_id: str | None) -> str:
     return key_id
 
 
-def rekey(store: Store, *, as_json: bool) -> None:
+def rekey(store: Store, *, as_json: bool, seal_topics: bool = False) -> None:
     """Seal everything with the first key, in the broker that serves the store or, where none does,
-    here. Print what was done."""
+    here. Print what was done. seal_topics: encrypt topic names too, from now on."""
     try:
-        done = call(store.data, "rekey")
+        done = call(store.data, "rekey", seal_topics=seal_topics)
     except NoBroker:
         with as_one_line("stop the broker first"):
-            done = asyncio.run(_rekey_here(store))
+            done = asyncio.run(_rekey_here(store, seal_topics=seal_topics))
     else:
         if any(store.keys):
             typer.echo("a broker is running, and uses its own keys", err=True)
@@ -47,19 +47,19 @@ def rekey(store: Store, *, as_json: bool) -> None:
         time.sleep(POLL_S)
         done = call(store.data, "rekey_progress")
     if done["state"] != "done":
-        raise CannotOperate("it was not finished; the log says why. Run it again")
+        raise CannotOperate("re-encryption did not finish; the log says why. Run it again")
     if as_json:
-        typer.echo(json.dumps(done, indent=1))
+        typer.echo(json.dumps({"online": True} | done, indent=1))
         return
     typer.echo(
-        f"everything is sealed with key {done['key_ids'][0]}, no other one is needed: "
-        f"{done['written']} rows were sealed anew"
+        f"everything is encrypted with key {done['key_id']}, no other key is needed: "
+        f"{done['written']} rows were re-encrypted"
     )
     if done["unreadable"]:
-        typer.echo(f"{done['unreadable']} rows do not open with any key: see `check`")
+        typer.echo(f"{done['unreadable']} rows cannot be decrypted with any key: see `check`")
 
 
-async def _rekey_here(store: Store) -> dict[str, Any]:
+async def _rekey_here(store: Store, *, seal_topics: bool) -> dict[str, Any]:
     """Seal everything in a store that no broker serves."""
     keyring = store.keys.read()
     if keyring is None:
@@ -69,7 +69,8 @@ async def _rekey_here(store: Store) -> dict[str, Any]:
     opened, _, _ = await open_offline(store.data, store.keys)
     try:
         rekeying = Rekeying(opened, lambda: keyring)
-        await (await rekeying.start())
+        await (await rekeying.start(seal_topics=seal_topics))
     finally:
         await opened.close()
-    return asdict(rekeying.progress)
+    progress = rekeying.progress
+    return asdict(progress) | {"online": False, "kind": opened.name, "rows": progress.looked_at}

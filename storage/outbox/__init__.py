@@ -34,6 +34,7 @@ from storage.api.outbox import (
     Settle,
     State,
 )
+from storage.outbox.schedule import Schedule
 
 __all__ = [
     "ATTEMPTS_MAX",
@@ -65,6 +66,7 @@ __all__ = [
     "Reissue",
     "Reissued",
     "Release",
+    "Schedule",
     "Settle",
     "State",
 ]
