@@ -345,6 +345,8 @@ class Sink:
         self._subscriptions = await store_filters(
             self.router, snapshot, self.settings.filters, begin=begin, at=at
         )
+        if not snapshot.subscriptions:
+            at = await self._skip_compacted(at)
         self._saved = at
         self.cursor = Cursor(self, self.committer, at)
         self._is_running = True
@@ -370,6 +372,17 @@ class Sink:
                 wanted,
             )
         return begin
+
+    async def _skip_compacted(self, at: int) -> int:
+        """Move a new sink behind the last of its messages that was deleted before it existed. That
+        is no loss. Returns its position. Raises StoreError."""
+        snapshot = await self.committer.store.snapshot(self.client_id)
+        if snapshot is None or snapshot.loss is None:
+            return at
+        at = snapshot.loss.pruned_through
+        log.warning("sink %r starts after offset %d: older messages are incomplete", self.name, at)
+        await self.committer.apply(Advance(self._consumer_id, self._incarnation, cursor=at))
+        return at
 
     async def _begin_anew(self) -> None:
         """Go on from the head, as soon as the store takes it."""

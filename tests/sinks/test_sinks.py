@@ -686,3 +686,21 @@ async def test_no_payload_secret_or_url_is_ever_logged(
         assert SECRET.decode() not in one.getMessage()
         assert "in-the-query" not in one.getMessage()
         assert SECRET.decode() not in str(one.exc_info)
+
+
+async def test_a_new_sink_starts_behind_what_was_compacted_and_is_not_reset(backend) -> None:
+    async with answering() as receiver, running(backend, retain_for_s=0) as broker:
+        await broker.subscriber(b"offline", (b"commands", 1), (b"alerts/kept", 1))
+        await broker.restart(sinks=hook(receiver, name="old"))
+        await publish(broker, b"holds the floor", topic=b"commands")
+        await publish(broker, b"compacted")
+        await publish(broker, b"stored", topic=b"alerts/kept")
+        await done(broker, 2, "old")
+        broker.clock.advance(ms=60_000)
+        await broker.hub.retention.prune()
+        assert await broker.history() == [b"holds the floor", b"stored"]
+        receiver.requests.clear()
+        await broker.restart(sinks=hook(receiver, start="earliest"))
+        await done(broker, 1)
+        assert bodies(receiver) == [b"stored"]
+        assert (sink(broker).figures.resets, sink(broker).figures.gaps) == (0, 0)
