@@ -1,0 +1,161 @@
+"""mosquitto.conf becomes our configuration, and nothing is dropped in silence."""
+
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from broker_ext.mosquitto import conf, directives
+from broker_ext.mosquitto.translate import translate
+from broker_ext.settings import read_settings
+
+SECURE = """\
+per_listener_settings true
+persistence true
+persistence_location /var/lib/my mosquitto
+persistent_client_expiration 2m
+listener 8883 # devices
+cafile /ca.pem
+certfile /cert.pem
+keyfile /key.pem
+crlfile /crl.pem
+tls_version tlsv1.3
+require_certificate true
+use_identity_as_username true
+acl_file /acl
+listener 9001 ::1
+protocol websockets
+max_connections 5
+password_file /passwd
+"""
+
+
+@pytest.fixture
+def translated(tmp_path):
+    def run(text, encoding="utf-8", **options):
+        (tmp_path / "mosquitto.conf").write_bytes(text.encode(encoding))
+        return translate(conf.read_conf(tmp_path / "mosquitto.conf"), **options)
+
+    return run
+
+
+def access(translation):
+    return list(translation.options["access"]["listeners"].values())
+
+
+def test_each_listener_keeps_its_own_security(translated):
+    found = translated(SECURE)
+    web, devices = found.listeners.values()
+    assert web == {"type": "ws", "bind": "[::1]:9001", "max_connections": 5, "ssl": False}
+    assert (devices["type"], devices["bind"], devices["cafile"]) == ("tcp", ":8883", "/ca.pem")
+    assert access(found) == [
+        {"password_file": "/passwd", "allow_anonymous": False},
+        {
+            "acl_file": "/acl",
+            "allow_anonymous": False,
+            "require_certificate": True,
+            "user_from": "cn",
+            "crl_file": "/crl.pem",
+            "min_tls_version": "1.3",
+        },
+    ]
+    assert found.config()["session_expiry_interval"] == 60 * 86_400
+    assert found.database == Path("/var/lib/my mosquitto/mosquitto.db")
+    assert found.dropped == []
+    assert read_settings(found.options).max_inflight == 20
+
+
+def test_security_is_global_without_per_listener_settings(translated):
+    found = translated("listener 1\nlistener_allow_anonymous true\nlistener 2\npassword_file /p")
+    assert access(found) == [{"password_file": "/p", "allow_anonymous": x} for x in (True, False)]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_version_1", "bind", "is_open"),
+    [
+        ("", False, "localhost:1883", True),
+        ("password_file /p", False, "localhost:1883", False),
+        ("port 1884", False, ":1884", False),
+        ("listener 1\nsocket_domain ipv4", False, "0.0.0.0:1", False),
+        ("", True, ":1883", True),
+        ("bind_address 127.0.0.2\npassword_file /p", True, "127.0.0.2:1883", False),
+    ],
+)
+def test_the_defaults_are_mosquittos(translated, text, is_version_1, bind, is_open):
+    found = translated(text, is_version_1=is_version_1)
+    assert [one["bind"] for one in found.listeners.values()] == [bind]
+    assert access(found)[0]["allow_anonymous"] is is_open
+
+
+def test_included_files_are_read_in_order_and_end_their_listeners(translated, tmp_path):
+    (folder := tmp_path / "conf.d").mkdir()
+    (folder / "a.conf").write_text("listener 1\nallow_anonymous true")
+    (folder / "B.conf").write_text("allow_anonymous false\nmax_connections 3")
+    (folder / "c.conf.bak").write_text("allow_anonymous true")
+    found = translated(f"include_dir {folder}")
+    assert access(found) == [{"allow_anonymous": False}]
+    assert {one.directive.name for one in found.dropped} == {"allow_anonymous", "max_connections"}
+
+
+@pytest.mark.parametrize(
+    ("line", "widens"),
+    [
+        ("plugin /dynamic_security.so", [True]),
+        ("mount_point tenant/", [True]),
+        ("use_username_as_clientid true", [True]),
+        ("require_certificate true", [True]),
+        ("of_the_future yes", [True]),
+        ("bridge_cafile /ca.pem", [False]),
+        ("listener 0 /run/mqtt.sock", [False]),
+        ("use_username_as_clientid false", []),
+    ],
+)
+def test_a_dropped_directive_says_whether_it_restricted_access(translated, line, widens):
+    assert [one.widens for one in translated(f"listener 1\n{line}").dropped] == widens
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "listener 70000",
+        "listener",
+        "allow_anonymous yes",
+        "allow_anonymous=false",
+        "max_packet_size 1,000",
+        "persistent_client_expiration 14",
+        "include_dir /no/such/folder",
+        "per_listener_settings true",
+    ],
+)
+def test_a_wrong_line_is_named(translated, line):
+    with pytest.raises(ValueError, match=r"mosquitto\.conf:2: "):
+        translated(f"acl_file /acl\n{line}")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_how_an_editor_saved_it_changes_nothing(translated, encoding):
+    assert translated(SECURE.replace("\n", " \r\n\t"), encoding) == translated(SECURE)
+
+
+def test_the_number_of_directives_is_limited(translated, monkeypatch):
+    monkeypatch.setattr(conf, "DIRECTIVES_MAX", 3)
+    with pytest.raises(ValueError, match="more than 3 directives"):
+        translated(SECURE)
+
+
+NAMES = sorted({*directives.OF_BROKER, *directives.OF_LISTENER, *directives.OF_SECURITY})
+VALUES = st.sampled_from(["true", "false", "1", "-1", "1883 ::1", "7d", "#"]) | st.text(max_size=5)
+
+
+@settings(derandomize=True, max_examples=300)
+@given(st.lists(st.tuples(st.sampled_from(NAMES), VALUES), max_size=6))
+def test_no_file_opens_a_listener_to_anonymous_clients_unasked(lines):
+    given = [conf.Directive(Path("f"), 1, *line) for line in [("listener", "1"), *lines]]
+    try:
+        found = translate(given)
+    except ValueError as error:
+        assert str(error).startswith("f:1: ")  # noqa: PT017 - either outcome is right
+        return
+    if any(listener["allow_anonymous"] for listener in access(found)):
+        assert any(one.name.endswith("allow_anonymous") and one.flag() for one in given)
