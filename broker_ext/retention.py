@@ -52,6 +52,8 @@ URGENT_MAX: Final = 1000
 URGENT_REST: Final = 50
 """An operator's census lists so many sessions, and has longer pauses: it delays the commits beside
 it, and a page may be open all day."""
+NEAR: Final = 0.8
+"""A session that holds this much of its limit is the most urgent."""
 DAY_MS: Final = 86_400_000
 
 
@@ -383,8 +385,8 @@ class Retention:
         return census, holdings
 
     async def urgent(self) -> dict[bytes, Holding]:
-        """The most urgent of the sessions that hold history, and what each holds: first those that
-        lose some of it within a day, the next one first, then those nearest a limit. For an
+        """The most urgent of the sessions that hold history, and what each holds: first those near
+        their limit, then those that lose messages within a day, then those that hold most. For an
         operator, who is given the last answer again unless that is old.
         """
         clock = self._committer.clock
@@ -405,7 +407,8 @@ class Retention:
         def urgency(holding: Holding) -> tuple[int, float]:
             of_messages = holding.messages / self._settings.max_held_messages
             of_bytes = holding.bytes / self._settings.max_held_bytes
-            return holding.loses_ms or soon_ms, -max(of_messages, of_bytes)
+            share = max(of_messages, of_bytes)
+            return 0 if share >= NEAR else holding.loses_ms or soon_ms, -share
 
         def with_loss(holding: Holding) -> Holding:
             expires_ms = holding.holder.deadline_ms or soon_ms

@@ -186,7 +186,7 @@ class DurableStore(ABC):
             is_new = self._must_be_created()
             if is_new:
                 await self._create()
-            self._witness = Witness(self._file, self._sidecar, is_synced=self.durability == "fsync")
+            self._witness = self._new_witness()
             own(self.directory.glob(f"{self._file.name}*"))
             await self._connect_upgraded()
             opened = await self._in_writer(partial(boot, is_new))
@@ -202,6 +202,9 @@ class DurableStore(ABC):
         self._is_open = True
         return opened
 
+    def _new_witness(self) -> Witness:
+        return Witness(self._file, self._sidecar, is_synced=self.durability == "fsync")
+
     async def _connect_upgraded(self) -> None:
         try:
             await self._connect(self._file, create=False)
@@ -212,6 +215,7 @@ class DurableStore(ABC):
             return
         await self._disconnect()
         await self.upgrade(self)
+        self._witness = self._new_witness()  # the upgrade has replaced the sidecar
         await self._connect(self._file, create=False)
 
     def _must_be_created(self) -> bool:
