@@ -116,6 +116,7 @@ class Settings:
     )
     seal_key_file: str = _option("", "File with the keys for encryption at rest.")
     seal_key_env: str = _option("", "Environment variable with these keys, instead of a file.")
+    seal_topics: bool = _option(False, "Encrypt topic names and filters, too. Needs keys.")
     cluster: ClusterSettings | None = _option(
         None, "Replication to other nodes, with failover.", read=cluster_settings
     )
@@ -319,6 +320,9 @@ def read_settings(given: object) -> Settings:
     options = read_values(OPTIONS, given)
     if not options.get("data", "."):
         raise ValueError("data is empty; it must name a directory")
+    has_keys = options.get("seal_key_file") or options.get("seal_key_env")
+    if options.get("seal_topics") and not has_keys:
+        raise ValueError("seal_topics needs keys: name them with seal_key_file or seal_key_env")
     settings = {}
     for name, value in options.items():
         about = OPTIONS[name].metadata

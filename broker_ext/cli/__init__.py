@@ -52,6 +52,9 @@ app = typer.Typer(
 
 
 Kind: TypeAlias = Literal["lmdb", "sqlite"]
+SealTopicsOption: TypeAlias = Annotated[
+    bool, typer.Option("--seal-topics", help="Encrypt topic names and filters, too.")
+]
 
 
 def _tell_version(wanted: bool) -> None:
@@ -350,6 +353,7 @@ def passwd(
 @at_store
 def rekey(
     store: Store,
+    seal_topics: SealTopicsOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Re-encrypt the whole store with the first of its keys.
@@ -359,7 +363,7 @@ def rekey(
     """
     from broker_ext.cli import sealing  # noqa: PLC0415 - not for `--help`
 
-    sealing.rekey(store, as_json=as_json)
+    sealing.rekey(store, as_json=as_json, seal_topics=seal_topics)
 
 
 for part in (overview, trace, sessions, cluster, mosquitto):
