@@ -29,23 +29,38 @@ def open_store(
     durability: Literal["fsync", "os"] = "fsync",
     map_bytes_max: int | None = None,
     keyring: Keyring | None = None,
+    seal_topics: bool = False,
 ) -> DurableStore:
     """Make a store, not opened yet: ``await store.open(now_ms=...)`` does that.
 
     data_dir: a directory of its own.
     durability: "fsync" = on disk when it is reported, "os" = with the operating system.
     map_bytes_max: "lmdb" only: the largest file; None = 64 GiB, or what the disk has.
-    keyring: messages on disk are sealed (storage.sealing.database).
+    keyring: messages on disk are encrypted (storage.sealing.database); seal_topics: topics too.
+    A store of an earlier release is upgraded when it is opened (storage.upgrade).
     Backends are imported when they are asked for, so that one does not need the others' packages.
     """
+    if seal_topics and keyring is None:
+        raise ValueError("seal_topics needs keys: set seal_key_file or seal_key_env")
+    store: DurableStore
     if kind == "lmdb":
         from storage.disk.lmdb import LmdbStore  # noqa: PLC0415
 
-        return LmdbStore(
+        store = LmdbStore(
             data_dir, durability=durability, map_bytes_max=map_bytes_max, keyring=keyring
         )
-    if kind == "sqlite":
+    elif kind == "sqlite":
         from storage.disk.sqlite import SqliteStore  # noqa: PLC0415
 
-        return SqliteStore(data_dir, durability=durability, keyring=keyring)
-    raise ValueError(f"a store is 'lmdb' or 'sqlite', not {kind!r}")
+        store = SqliteStore(data_dir, durability=durability, keyring=keyring)
+    else:
+        raise ValueError(f"a store is 'lmdb' or 'sqlite', not {kind!r}")
+    store.seal_topics = seal_topics
+    store.upgrade = _upgrade
+    return store
+
+
+async def _upgrade(store: DurableStore) -> None:
+    from storage.upgrade.directory import upgrade_store  # noqa: PLC0415 - only for an old store
+
+    await upgrade_store(store)

@@ -1,4 +1,4 @@
-"""The commands `backup`, `restore`, `migrate` and `check`.
+"""The commands `backup`, `restore`, `upgrade`, `migrate` and `check`.
 
 storage.maintenance does the work. Results go to stdout. On a terminal, stderr shows the steps. If
 something cannot be done, CannotOperate has one line that says what to do.
@@ -11,24 +11,34 @@ import json
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
 import typer
 
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.options import Store
-from storage.errors import StoreError, StoreLocked, StoreUnavailable
+from storage.errors import (
+    StoreError,
+    StoreLocked,
+    StoreOfOtherVersion,
+    StoreUnavailable,
+)
 from storage.maintenance.backup import Manifest, back_up
 from storage.maintenance.backup import restore as restore_backup
 from storage.maintenance.child import run_in_child
-from storage.maintenance.files import Kind
+from storage.maintenance.figures import figures
+from storage.maintenance.files import Kind, database_file, kind_in, locked, open_database
 from storage.maintenance.inspect import Inspection, inspect
 from storage.maintenance.migrate import migrate as migrate_directory
 from storage.maintenance.repair import Repaired
 from storage.maintenance.repair import repair as repair_directory
+from storage.upgrade.backups import renew, summarize, trial_upgrade
+from storage.upgrade.directory import upgrade as upgrade_directory
 
 LINES_MAX = 100
 """Sentences of one kind printed; --json has all of them."""
@@ -47,6 +57,8 @@ SHOWN = {
     "outbox": "messages of sinks, dead letters",
 }
 """Kinds of rows that are printed; --json has all of them."""
+FORMER_ROWS = dict.fromkeys(("topic", "topic_name", "topic_index", "mark_order"), (0, 0))
+"""Kinds of rows that stores have no longer. --json keeps their keys."""
 
 
 def backup(store: Store, target: Path, *, is_checked: bool) -> bool:
@@ -59,8 +71,9 @@ def backup(store: Store, target: Path, *, is_checked: bool) -> bool:
             is_checked=is_checked,
             keyring=store.keys.read(),
             step=show_step,
+            summarize_old=summarize,
         )
-    checked = "not checked" if not is_checked else "sound" if not violations else "damaged"
+    checked = "not checked" if manifest.violations < 0 else "damaged" if violations else "sound"
     typer.echo(
         f"backed up the {manifest.kind} store of {store.data} to {target}: {_content(manifest)}; "
         f"the copy is {checked}"
@@ -75,7 +88,9 @@ def restore(source: Path, data: Path, *, is_forced: bool) -> None:
     """Put a backup in place."""
     with as_one_line(STOP_IT):
         keep_in = _aside(data, "replaced") if is_forced else None
-        manifest, kept = restore_backup(source, data, keep_in=keep_in, step=show_step)
+        manifest, kept = restore_backup(
+            source, data, keep_in=keep_in, step=show_step, renew_old=renew
+        )
     typer.echo(f"restored the {manifest.kind} store to {data}: {_content(manifest)}")
     if kept is not None:
         typer.echo(f"what was there is kept in {kept}")
@@ -86,11 +101,25 @@ def restore(source: Path, data: Path, *, is_forced: bool) -> None:
     typer.echo(NEW_GENERATION)
 
 
+def upgrade(store: Store) -> bool:
+    """Upgrade a store of an earlier release. Returns whether it was one."""
+    with as_one_line(STOP_IT):
+        kind = kind_in(store.data)
+        with locked(store.data):
+            try:
+                open_database(database_file(store.data, kind), kind).close()
+            except StoreOfOtherVersion:
+                upgrade_directory(store.data, keyring=store.keys.read(), step=typer.echo)
+                return True
+    return False
+
+
 def migrate(store: Store, source: Kind, target: Kind, to_data: Path | None) -> None:
     """Move a store to the other kind of database."""
     data = store.data
     with as_one_line(STOP_IT):
-        rows, kept = migrate_directory(
+        run = partial(
+            migrate_directory,
             data,
             source=source,
             target=target,
@@ -99,11 +128,16 @@ def migrate(store: Store, source: Kind, target: Kind, to_data: Path | None) -> N
             keyring=store.keys.read(),
             step=show_step,
         )
+        try:
+            rows, kept = run()
+        except StoreOfOtherVersion:
+            upgrade(store)
+            rows, kept = run()
     typer.echo(f"migrated {rows} rows from {source} to {target} in {to_data or data}; it is sound")
     if kept is not None:
         typer.echo(f"the {source} files are kept in {kept}")
     else:
-        typer.echo(f"the {source} store in {data} is as it was: serve only one of them")
+        typer.echo(f"the {source} store in {data} is still there: serve only one of them")
     typer.echo(f"configure `store: {target}` before the next start")
 
 
@@ -111,18 +145,23 @@ def check(store: Store, *, is_repaired: bool, as_json: bool) -> bool:
     """Check the store, and repair it if asked to. Returns whether it is sound now."""
     done: Repaired | None = None
     kept: Path | None = None
-    if is_repaired:
-        with as_one_line(STOP_IT):
+    advice = STOP_IT if is_repaired else f"{STOP_IT}, or take a backup of it and check that"
+    with as_one_line(advice):
+        found, counts = run_in_child(store.data, partial(_inspect, store, counts=as_json))
+        if is_repaired and found.violations:
             found, done, kept = run_in_child(store.data, partial(_repair, store))
-    else:
-        with as_one_line("stop the broker first, or take a backup of it and check that"):
-            found = run_in_child(store.data, partial(_inspect, store))
-    is_sound = done is not None or not found.violations
-    if as_json:
-        repaired = {**asdict(done), "kept_in": kept and str(kept)} if done else None
-        fields = {**asdict(found), "is_sound": is_sound, "repaired": repaired}
-        typer.echo(json.dumps(fields, indent=1))
-        return is_sound
+        is_sound = done is not None or not found.violations
+        if as_json:
+            fields = asdict(found) | {
+                "path": str(store.data),
+                "rows": found.rows and found.rows | FORMER_ROWS,
+                "figures": counts,
+                "is_readable": bool(found.rows),
+                "is_sound": is_sound,
+                "repaired": done and _repair_fields(store, found, done, kept),
+            }
+            typer.echo(json.dumps(fields, indent=1))
+            return is_sound
     _print_findings(store.data, found)
     if done is not None:
         _print_repair(done, kept)
@@ -131,8 +170,30 @@ def check(store: Store, *, is_repaired: bool, as_json: bool) -> bool:
     return is_sound
 
 
-def _inspect(store: Store) -> Inspection:
-    return inspect(store.data, store.keys.read())
+def _inspect(store: Store, *, counts: bool) -> tuple[Inspection, dict[str, int | str] | None]:
+    """Inspect a store. One of an earlier release stays as it is: its upgraded copy is inspected."""
+    data, keyring = store.data, store.keys.read()
+    with contextlib.ExitStack() as cleanup:
+        try:
+            found = inspect(data, keyring)
+        except StoreOfOtherVersion as error:
+            data = Path(cleanup.enter_context(TemporaryDirectory()))
+            mints, key_ids = trial_upgrade(store.data, data, keyring, show_step)
+            typer.echo(f"it has format {error.found}; a trial upgrade succeeded", err=True)
+            found = replace(inspect(data, keyring), mints=mints, key_ids=key_ids)
+        return found, figures(data, found, keyring) if counts else None
+
+
+def _repair_fields(
+    store: Store, found: Inspection, done: Repaired, kept: Path | None
+) -> dict[str, Any]:
+    before, after = found.log, inspect(store.data).log
+    lost = before and after and before.messages - after.messages
+    return asdict(done) | {
+        "done": done.left_out,
+        "lost_entries": lost,
+        "kept_in": kept and str(kept),
+    }
 
 
 def _repair(store: Store) -> tuple[Inspection, Repaired | None, Path | None]:

@@ -37,18 +37,6 @@ _ALL_DELETED: Final = 1
 """Flag of a block that has neither names nor a table."""
 
 
-def decode_block(first: int, raw: bytes) -> OldBlock:
-    """Decode a block of the store, or of a log record of version 1. Raises Damaged."""
-    flags, count, stored_ms, names_bytes, crc = _BLOCK.unpack_from(raw.ljust(_BLOCK.size))
-    table_at = _BLOCK.size + names_bytes
-    bodies_at = table_at + (0 if flags & _ALL_DELETED else count * ENTRY.size)
-    names, table = raw[_BLOCK.size : table_at], raw[table_at:bodies_at]
-    if crc32(raw[: _BLOCK.size - 4] + names + table, first & MASK) != crc:
-        raise Damaged(f"the block at offset {first} is damaged")
-    entries = decode_entries(first, names, table, raw[bodies_at:])
-    return OldBlock(first, first + count - 1, stored_ms, entries)
-
-
 class Format12(OldStore):
     """See OldStore."""
 
@@ -75,7 +63,14 @@ class Format12(OldStore):
         return checked(raw, seed, what)
 
     def _block(self, first: int, raw: bytes) -> OldBlock:
-        return decode_block(first, raw)
+        flags, count, stored_ms, names_bytes, crc = _BLOCK.unpack_from(raw.ljust(_BLOCK.size))
+        table_at = _BLOCK.size + names_bytes
+        bodies_at = table_at + (0 if flags & _ALL_DELETED else count * ENTRY.size)
+        names, table = raw[_BLOCK.size : table_at], raw[table_at:bodies_at]
+        if crc32(raw[: _BLOCK.size - 4] + names + table, first & MASK) != crc:
+            raise Damaged(f"the block at offset {first} is damaged")
+        entries = decode_entries(first, names, table, raw[bodies_at:])
+        return OldBlock(first, first + count - 1, stored_ms, entries)
 
     def _member(self, claim: bytes) -> tuple[int, bytes]:
         return int.from_bytes(claim[:8]), claim[8:]

@@ -93,7 +93,7 @@ class Format3(OldStore):
 
     @cached_property
     def _retained_count(self) -> int:
-        return sum(1 for _ in self.trees.scan("retained"))
+        return self.count("retained")
 
     def unlock(self, keyring: Keyring | None, path: str) -> None:
         """The encrypted row b"seal" has u8 version, u8 flags, and the key that hashes topics."""

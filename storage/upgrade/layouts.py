@@ -221,6 +221,11 @@ class OldStore(ABC):
         except (KeyError, InvalidTag):
             raise Damaged(f"a row of kind {space} cannot be decrypted") from None
 
+    @property
+    def key_ids(self) -> list[str]:
+        """The keys that ``unlock`` has found in use."""
+        return [cipher.id for cipher in self._ciphers.values()]
+
     def _key_rows(self) -> list[tuple[bytes, bytes]]:
         rows = self._rows("meta", b"key/")
         return [(key, checked(raw, crc32(key), "the list of its keys")) for key, raw in rows]
@@ -248,6 +253,10 @@ class OldStore(ABC):
         return block.entries[0]._replace(offset=block.stored_ms)
 
     # ------------------------------------------------------------------------------------ values
+
+    def count(self, space: str) -> int:
+        """Count the rows of a space."""
+        return sum(1 for _ in self.trees.scan(*self._place(space)))
 
     def blocks(self) -> Iterator[OldBlock]:
         """Return the history above the floor."""
@@ -280,29 +289,29 @@ class OldStore(ABC):
                 fields["expiry_s"] = None
             yield Consumer(number, names[user_bytes:], names[:user_bytes], **fields)
 
-    def subscriptions(self) -> Iterator[tuple[int, Subscription]]:
-        """Return (consumer id, subscription)."""
-        for key, raw in self._rows("subscription"):
-            owner = int.from_bytes(key[:8])
-            yield owner, self._subscription(self._record(raw, owner, f"consumer {owner}"))
+    def subscriptions(self, owner: int) -> list[Subscription]:
+        """Return the subscriptions of a consumer."""
+        rows = self._rows("subscription", owner.to_bytes(8))
+        return sorted(
+            self._subscription(self._record(raw, owner, f"consumer {owner}")) for _, raw in rows
+        )
 
-    def claims(self) -> Iterator[tuple[int, Claim]]:
-        """Return (consumer id, deliveries in flight)."""
-        for key, raw in self._rows("claim"):
-            owner, number = int.from_bytes(key[:8]), int.from_bytes(key[8:])
+    def claims(self, owner: int) -> Iterator[Claim]:
+        """Return the deliveries in flight of a consumer."""
+        for key, raw in self._rows("claim", owner.to_bytes(8)):
+            number = int.from_bytes(key[8:])
             member, packed = self._member(checked(raw, owner ^ number, f"consumer {owner}"))
             deliveries = tuple(Delivery(*fields) for fields in _DELIVERY.iter_unpack(packed))
-            yield owner, Claim(number, deliveries, member)
+            yield Claim(number, deliveries, member)
 
     def held(self) -> Iterator[tuple[int, int, Entry]]:
         """Return (consumer id, number, retained message in flight)."""
         for key, raw in self._rows("held"):
             yield int.from_bytes(key[:8]), int.from_bytes(key[8:]), self._message(raw)
 
-    def inbound(self) -> Iterator[tuple[int, int]]:
-        """Return (consumer id, packet id) of QoS 2 messages that await their PUBREL."""
-        for key, _ in self._rows("inbound"):
-            yield int.from_bytes(key[:8]), int.from_bytes(key[8:])
+    def inbound(self, owner: int) -> list[int]:
+        """Return the packet ids of a consumer's QoS 2 messages that await their PUBREL."""
+        return [int.from_bytes(key[8:]) for key, _ in self._rows("inbound", owner.to_bytes(8))]
 
     def retained(self) -> Iterator[Entry]:
         """Return the retained messages."""

@@ -111,8 +111,8 @@ class Gateway(Client):
     arrival. different: without repetitions. redelivered: repetitions of QoS 1 with DUP set.
     altered: payloads that are no reading. wrong_qos: readings with another QoS than published."""
 
-    def __init__(self) -> None:
-        super().__init__("demo-gateway")
+    def __init__(self, name: str = "demo-gateway") -> None:
+        super().__init__(name)
         self.got: list[Reading] = []
         self.different: set[Reading] = set()
         self.redelivered = self.altered = self.wrong_qos = 0

@@ -1,0 +1,23 @@
+"""`upgrade`: what the broker does by itself at start, as a step of its own."""
+
+from __future__ import annotations
+
+import typer
+
+from broker_ext.cli.options import Store, at_store
+
+app = typer.Typer()
+
+
+@app.command()
+@at_store
+def upgrade(store: Store) -> None:
+    """Upgrade the store of an earlier release, while no broker runs.
+
+    The broker does this by itself when it starts. Use the command for a large store, if your
+    service manager limits the time of a start.
+    """
+    from broker_ext.cli import maintenance  # noqa: PLC0415 - not for `--help`
+
+    if not maintenance.upgrade(store):
+        typer.echo(f"the store in {store.data} has the current format")

@@ -1,0 +1,45 @@
+"""Backup, restore and check of a store in a released format. None of them upgrades it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from zlib import crc32
+
+from storage.disk.identity import mint
+from storage.maintenance.backup import Summary
+from storage.maintenance.files import Kind, Step, database_file, kind_in, locked
+from storage.rows.meta import Identity
+from storage.sealing.keys import Keyring
+from storage.upgrade.convert import convert, open_old
+from storage.upgrade.directory import why_new_generation
+from storage.upgrade.layouts import IDENTITY
+
+
+def summarize(file: Path, kind: Kind) -> Summary:
+    """Describe an old database for its manifest. Raises as ``open_old``."""
+    with open_old(file, kind) as old:
+        return Summary(old.FORMAT, Identity(*old.identity), old.ends["head"], old.ends["floor"])
+
+
+def renew(file: Path, kind: Kind) -> tuple[Identity, int]:
+    """Give a restored old database a new generation, and take it out of its cluster. This needs no
+    keys. Returns its identity and head. Raises as ``open_old``."""
+    with open_old(file, kind, writes=True) as old:
+        new = mint(Identity(*old.identity))
+        packed = IDENTITY.pack(bytes.fromhex(new.db_id), bytes.fromhex(new.generation), new.boot)
+        old.trees.replace("meta", b"identity", packed + crc32(packed).to_bytes(4))
+        old.trees.replace("meta", b"applied", None)
+        return new, old.ends["head"]
+
+
+def trial_upgrade(
+    data: Path, scratch: Path, keyring: Keyring | None, step: Step
+) -> tuple[str, list[str]]:
+    """Write the upgraded store to another directory. Returns why the real upgrade will mint a
+    generation ("" = it will not), and the ids of the keys in use. Raises StoreError, OSError."""
+    kind = kind_in(data)
+    with locked(data), open_old(database_file(data, kind), kind) as old:
+        old.unlock(keyring, str(data))
+        identity = Identity(*old.identity)
+        convert(old, database_file(scratch, kind), identity, keyring=keyring, step=step)
+        return why_new_generation(old, data), old.key_ids

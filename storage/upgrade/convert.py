@@ -1,0 +1,173 @@
+"""Writes the content of an old store to a new file, in the current format, and verifies it.
+
+The result depends on nothing but that content, apart from the random parts of encryption.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from storage.api.outbox import Failure, State
+from storage.engine.check import check
+from storage.errors import StoreCorrupt, StoreFull, StoreOfOtherVersion
+from storage.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
+from storage.maintenance.builder import Builder
+from storage.maintenance.files import Kind, Step, open_database, opened_with
+from storage.outbox.rows import Row, encode_audit
+from storage.outbox.tables import Tables
+from storage.rows.blocks import encode_message
+from storage.rows.meta import FORMAT, Applied, Ends, Identity, read_ends
+from storage.sealing.database import guarded, unlock
+from storage.sealing.keys import Keyring
+from storage.upgrade.format3 import Format3
+from storage.upgrade.format12 import Format12
+from storage.upgrade.layouts import OldStore, format_of
+from storage.upgrade.trees import Damaged, open_trees
+
+READERS: Final[dict[int, type[OldStore]]] = {3: Format3, 12: Format12}
+
+GROWTH: Final = 1.5
+SPARE_BYTES: Final = 32 << 20
+"""The new file needs at most GROWTH times the used pages of the old one, and its log this much."""
+
+_COUNTED: Final = (
+    Space.CONSUMER,
+    Space.SUBSCRIPTION,
+    Space.CLAIM,
+    Space.HELD,
+    Space.INBOUND,
+    Space.RETAINED,
+    Space.WILL,
+    Space.OUTBOX,
+    Space.OUTBOX_BODY,
+    Space.AUDIT,
+)
+"""Spaces that have as many rows after an upgrade as before."""
+
+
+@contextmanager
+def open_old(file: Path, kind: Kind, *, writes: bool = False) -> Iterator[OldStore]:
+    """Open a store of a released format. Raises StoreOfOtherVersion, StoreUnavailable, and
+    StoreCorrupt, also for damage that is found while it is open."""
+    try:
+        with open_trees(file, kind, writes=writes) as trees:
+            found = format_of(trees)
+            if found not in READERS:
+                raise StoreOfOtherVersion(str(file.parent), found, FORMAT)
+            yield READERS[found](trees)
+    except Damaged as error:
+        reason = (
+            f"it cannot be upgraded: {error}. Run `check --repair` with the version that wrote it,"
+            " or restore a backup; nothing was changed"
+        )
+        raise StoreCorrupt(str(file.parent), reason) from error
+
+
+def convert(
+    old: OldStore,
+    file: Path,
+    identity: Identity,
+    *,
+    keyring: Keyring | None,
+    seal_topics: bool = False,
+    step: Step,
+) -> None:
+    """Build and verify a database in ``file``. old: unlocked. With a keyring, every message is
+    encrypted with its current key. Raises Damaged, StoreFull, StoreUnavailable."""
+    _require_space(old, file.parent)
+    with closing(open_database(file, old.trees.kind, create=True)) as database:
+        database.write(identity.write)
+        if applied := old.applied():
+            database.write(Applied(*applied).write)
+        seal_topics |= "topic_name" in old.sealed
+        seals = unlock(database, keyring, path=str(file), is_new=True, seal_topics=seal_topics)
+        builder = Builder(guarded(database, seals), identity, Ends(**old.ends))
+        step("copying sessions, retained messages and the outbox")
+        _copy_sessions(old, builder)
+        _copy_outbox(old, builder)
+        messages = _copy_history(old, builder, step)
+        step("building the index")
+        builder.finish()
+        database.sync()
+    step("verifying")
+    with closing(open_database(file, old.trees.kind)) as database:
+        opened_with(keyring, database, file.parent).read(partial(_verify, old, messages))
+
+
+def _require_space(old: OldStore, directory: Path) -> None:
+    needed = int(old.trees.used_bytes() * GROWTH) + SPARE_BYTES
+    free = shutil.disk_usage(directory).free
+    if free < needed:
+        raise StoreFull(
+            f"{directory}: the upgrade from format {old.FORMAT} needs {needed >> 20} MiB of free"
+            f" disk space, and there are {free >> 20} MiB; nothing was changed"
+        )
+
+
+def _copy_sessions(old: OldStore, builder: Builder) -> None:
+    for consumer in old.consumers():
+        owner = consumer.id
+        claims = list(old.claims(owner))
+        builder.consumer(consumer, old.subscriptions(owner), claims, {}, old.inbound(owner))
+    # as rows, so that a large payload that many sessions hold stays stored once
+    for owner, number, held in old.held():
+        builder.row(Space.HELD, U64_U64.pack(owner, number), encode_message(held, held.offset))
+    for key, lender in old.lent():
+        builder.row(Space.LENT, key, encode_message(lender, lender.offset) if lender else b"")
+    for message in old.retained():
+        builder.retained(message)
+    for will in old.wills():
+        builder.will(will)
+
+
+def _copy_outbox(old: OldStore, builder: Builder) -> None:
+    queues = old.queues()
+
+    def put_queues(txn: WriteTxn) -> None:
+        tables = Tables(txn, builder.ends)
+        for number, name in queues.items():
+            tables.make(number, name)
+        tables.close()
+
+    builder.defer(put_queues)  # empty ones too
+    for fields, body, said in old.outbox():
+        row = Row(**fields)
+        if row.queue not in queues:
+            raise Damaged("a queue of its outbox is missing")
+        row = row._replace(state=State(row.state), failure=Failure(row.failure))
+        builder.message(row, queues[row.queue], encode_message(body, note=said) if body else None)
+    for record in old.audit():
+        builder.row(Space.AUDIT, U64.pack(record.number), encode_audit(record))
+
+
+def _copy_history(old: OldStore, builder: Builder, step: Step) -> int:
+    """Returns the number of messages."""
+    floor, head = old.ends["floor"], old.ends["head"]
+    messages = shown = 0
+    for block in old.blocks():
+        builder.block(block.entries, block.stored_ms)
+        messages += len(block.entries)
+        if (tenths := 10 * (block.last - floor) // (head - floor)) > shown:
+            shown = tenths
+            step(f"copying messages: {10 * tenths} %")
+    for topic, offset in old.marks():
+        builder.lose(topic, offset)
+    return messages
+
+
+def _verify(old: OldStore, messages: int, txn: ReadTxn) -> None:
+    """Check every checksum and invariant of the copy, and that nothing is missing in it."""
+    if faults := check(txn):
+        raise Damaged(faults[0])
+    counts = {"messages": (read_ends(txn).messages, messages)}
+    for space in _COUNTED:
+        name = space.name.lower()
+        counts[f"rows of kind {name}"] = sum(1 for _ in txn.scan(space)), old.count(name)
+    for what, (found, wanted) in counts.items():
+        if found != wanted:
+            raise Damaged(f"{found} of its {wanted} {what} could be copied")

@@ -1,0 +1,153 @@
+"""The upgrade of a data directory. It keeps the generation, whenever the process is killed.
+
+    1. The new database is built and verified in DATA/upgrading/, and renamed to `verified` there.
+    2. The old file gets a second name in DATA/format-N/.
+    3. The sidecar is written for the new file. This commits the upgrade.
+    4. The new file takes the place of the old one.
+
+After a kill before step 3 the upgrade starts over; after it, only step 4 is left. With 3 and 4 the
+other way round, a kill between them would look like a copied database (storage.disk.identity).
+
+The old file is kept without its sidecar. So whoever goes back to it gets a new generation, as
+after any restore. A cluster's replica has no sidecar, and starts over after any kill.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from threading import Event
+from typing import Final
+
+from storage.disk.identity import Sidecar, changed, mint
+from storage.disk.store import DurableStore
+from storage.durable import rename
+from storage.errors import StoreUnavailable
+from storage.maintenance.files import (
+    Kind,
+    Step,
+    database_file,
+    keep,
+    kind_in,
+    make_directory_for,
+    must_not_be_a_backup,
+    sidecar_file,
+)
+from storage.maintenance.inspect import read_sidecar
+from storage.rows.meta import FORMAT, Identity
+from storage.sealing.keys import Keyring
+from storage.upgrade.convert import convert, open_old
+from storage.upgrade.layouts import OldStore
+
+WORKSPACE: Final = "upgrading"
+VERIFIED: Final = "verified"
+
+log = logging.getLogger("amqtt_durable.store")
+
+
+async def upgrade_store(store: DurableStore) -> None:
+    """Upgrade the directory of a store that is being opened, in a thread. A cancellation stops it
+    at its next step, and waits for that: the caller holds the lock."""
+    is_cancelled = Event()
+
+    def step(text: str) -> None:
+        if is_cancelled.is_set():
+            raise InterruptedError
+        log.info("upgrade: %s", text)
+
+    def work() -> None:
+        upgrade(store.directory, keyring=store.keyring, seal_topics=store.seal_topics, step=step)
+
+    working = asyncio.get_running_loop().run_in_executor(None, work)
+    try:
+        await asyncio.shield(working)
+    except asyncio.CancelledError:
+        is_cancelled.set()
+        with suppress(InterruptedError):
+            await working
+        raise
+
+
+def upgrade(data: Path, *, keyring: Keyring | None, seal_topics: bool = False, step: Step) -> None:
+    """Upgrade a directory whose lock is held. Raises StoreError, OSError; then the old database is
+    still in place."""
+    must_not_be_a_backup(data)
+    kind = kind_in(data)
+    file, workspace = database_file(data, kind), data / WORKSPACE
+    kept = None
+    if not _is_committed(data, kind):
+        shutil.rmtree(workspace, ignore_errors=True)
+        make_directory_for(data, workspace)
+        try:
+            old_format, sidecar = _build(data, kind, keyring, seal_topics=seal_topics, step=step)
+            kept = _keep_old(file, old_format)
+        except BaseException:
+            shutil.rmtree(workspace, ignore_errors=True)
+            raise
+        if sidecar is not None:
+            sidecar.write(sidecar_file(data, kind))
+    _must_be_closed(file)
+    file.with_name(f"{file.name}-lock").unlink(missing_ok=True)  # LMDB's readers of the old file
+    rename(workspace / VERIFIED, file)
+    shutil.rmtree(workspace)
+    step(f"done; delete the old database in {kept or data / 'format-*'} when you will not go back")
+
+
+def why_new_generation(old: OldStore, data: Path) -> str:
+    """Return why the release that wrote a store would mint a generation, "" = it would not."""
+    if old.applied():
+        return ""
+    kind = old.trees.kind
+    sidecar, damage = read_sidecar(data, kind)
+    now = Sidecar.of(Identity(*old.identity), old.ends["head"], database_file(data, kind))
+    return damage or changed(sidecar, now)
+
+
+def _is_committed(data: Path, kind: Kind) -> bool:
+    verified = data / WORKSPACE / VERIFIED
+    sidecar, _ = read_sidecar(data, kind)
+    return sidecar is not None and verified.exists() and sidecar.inode == verified.stat().st_ino
+
+
+def _build(
+    data: Path, kind: Kind, keyring: Keyring | None, *, seal_topics: bool, step: Step
+) -> tuple[int, Sidecar | None]:
+    """Take step 1. Returns the old format, and the sidecar of the new file."""
+    file, new = database_file(data, kind), database_file(data / WORKSPACE, kind)
+    with open_old(file, kind) as old:
+        old.unlock(keyring, str(data))
+        step(f"converting {file} from format {old.FORMAT} to {FORMAT}")
+        identity = Identity(*old.identity)
+        if reason := why_new_generation(old, data):
+            log.warning("the store gets a new generation: %s", reason)
+            identity = mint(identity)
+        convert(old, new, identity, keyring=keyring, seal_topics=seal_topics, step=step)
+        is_replica = old.applied() is not None
+    sidecar = Sidecar.of(identity, old.ends["head"], new)
+    rename(new, new.with_name(VERIFIED))
+    return old.FORMAT, None if is_replica else replace(sidecar, path=str(data.resolve() / new.name))
+
+
+def _must_be_closed(file: Path) -> None:
+    """SQLite removes its log with the last connection. A log that is left would be missing from the
+    old file, and corrupt the new one."""
+    if file.with_name(f"{file.name}-wal").exists():
+        raise StoreUnavailable(f"{file} is open in another program: close it, and start again")
+
+
+def _keep_old(file: Path, old_format: int) -> Path:
+    """Take step 2, without replacing what an earlier upgrade has kept. Returns the directory."""
+    _must_be_closed(file)
+    directory = file.with_name(f"format-{old_format}")
+    numbers = count(2)
+    while (kept := directory / file.name).exists():
+        if kept.samefile(file):
+            return directory
+        directory = file.with_name(f"format-{old_format}.{next(numbers)}")
+    keep([file], directory)
+    return directory
