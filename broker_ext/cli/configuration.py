@@ -81,6 +81,7 @@ def serving_config(
     store: str | None = None,
     durability: str | None = None,
     key_file: Path | None = None,
+    seal_topics: bool = False,
     admin: str | None = None,
     cluster: Mapping[str, str | None] = {},
 ) -> dict[str, Any]:
@@ -109,6 +110,8 @@ def serving_config(
     if key_file is not None:
         ours["seal_key_file"] = str(key_file.absolute())
         ours.pop("seal_key_env", None)
+    if seal_topics:
+        ours["seal_topics"] = True
     if admin is not None:
         given = ours.get("admin")
         section = given if isinstance(given, dict) else {}

@@ -229,6 +229,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 durability="os" if config.cluster else config.durability,
                 map_bytes_max=config.map_bytes_max,
                 keyring=keyring,
+                seal_topics=config.seal_topics,
             )
             if config.cluster is not None:
                 from broker_ext.plugin.member import Member  # noqa: PLC0415 - see above
