@@ -24,7 +24,7 @@ from typer.core import TyperGroup
 
 from broker_ext import check_storage
 from broker_ext.admin.errors import CannotOperate
-from broker_ext.cli import cluster, mosquitto, outbox, overview, sessions, trace
+from broker_ext.cli import cluster, mosquitto, outbox, overview, sessions, trace, upgrade
 from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, Store, at_store
 
 __all__ = ["app", "main"]
@@ -366,7 +366,7 @@ def rekey(
     sealing.rekey(store, as_json=as_json, seal_topics=seal_topics)
 
 
-for part in (overview, trace, sessions, cluster, mosquitto):
+for part in (overview, trace, sessions, cluster, mosquitto, upgrade):
     app.add_typer(part.app)
 app.add_typer(outbox.app, name="outbox")
 
