@@ -1,7 +1,7 @@
 """How long messages stay in the history, and which consumers lose some.
 
-Rule 1. Messages that all consumers have had are deleted after ``retain_for``, wherever they are
-        in the history. Messages that are older than ``max_age`` are deleted in any case.
+Rule 1. Messages that all consumers have had are deleted after ``retain_for``, wherever they are in
+        the history. Messages that are older than ``max_age`` are deleted in any case.
 Rule 2. A session that needs more than ``max_held_messages`` or ``max_held_bytes`` is reset.
 Rule 3. If the history exceeds ``max_messages`` or ``max_bytes``, messages that no consumer needs
         are deleted first. Then sessions are reset, those that need most first, until the history
@@ -33,7 +33,7 @@ from broker_ext.history.resume import Finding, Verdict, words_of
 from broker_ext.history.subscription import History
 from broker_ext.sessions.connect import GaveUpError, Registry
 from broker_ext.sessions.subscriber import REFUSED_RESUME
-from storage.api import Erase, Holder, LogState
+from storage.api import Erase, Holder, LogState, Queued
 from storage.errors import EntryDamaged, ResumeHistoryUnavailable, StoreError
 from storage.rows.filters import Filters
 
@@ -231,18 +231,28 @@ class Retention:
     def _may_catch_up(self, holder: Holder) -> bool:
         return not _is_session(holder) or holder.client_id in self._registry.owners
 
+    async def _recount(self, holding: Holding) -> Queued:
+        """Return what a consumer holds now. The census stands if it has not moved."""
+        was = holding.holder
+        for now in await self._store.holders((0, was.consumer_id - 1), 1):
+            if (now.consumer_id, now.after, now.filters) == (
+                was.consumer_id,
+                was.after,
+                was.filters,
+            ):
+                return Queued(holding.messages, holding.bytes)
+        return await self._store.backlog(was.client_id)
+
     async def _take_from(
         self, holding: Holding, option: str, head: int, skipped: dict[int, int]
     ) -> None:
         """Reset a session, or have a group or sink skip, unless it has moved since the census and
         holds less than half by now."""
         holder, amount = holding.holder, attrgetter(option.removeprefix("max_"))
-        if holder.consumer_id not in skipped:
-            has_moved = await self._store.holders((0, holder.consumer_id - 1), 1) != [holder]
-            if has_moved and 2 * amount(await self._store.backlog(holder.client_id)) < amount(
-                holding
-            ):
-                return
+        if holder.consumer_id not in skipped and 2 * amount(await self._recount(holding)) < amount(
+            holding
+        ):
+            return
         if _is_session(holder):
             await self._reset(holder, head, option)
             return
@@ -271,7 +281,7 @@ class Retention:
             if erases:
                 await self._erase(census, beyond, makes_room=False)
         for holding in beyond:
-            queued = await self._store.backlog(holding.holder.client_id)
+            queued = await self._recount(holding)
             if queued.messages > messages_max:
                 await self._reset(holding.holder, census.head, "max_held_messages")
             elif queued.bytes > bytes_max:

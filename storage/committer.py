@@ -462,7 +462,10 @@ class Committer:
 
     def must_wait(self) -> bool:
         """Whether the caller must stop reading from its client, and call ``when_room``."""
-        self.is_crowded = self.waiting_bytes > self.bytes_max or self._is_ahead
+        waiting = self._bytes + self.open_batch.appended_bytes  # asked for each chunk that is read
+        self.is_crowded = (
+            waiting > self.bytes_max or self.appended_bytes + waiting > self._pace.pause_at
+        )
         return self.is_crowded
 
     @property

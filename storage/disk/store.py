@@ -244,7 +244,7 @@ class DurableStore(ABC):
         return StoreCorrupt(
             str(self.directory),
             f"{self._file.name} cannot be used: {reason}. Restore it from a backup, or move the"
-            " directory away to start anew; nothing was changed",
+            " directory away to start empty; nothing was changed",
         )
 
     async def _create(self) -> None:

@@ -125,7 +125,7 @@ def read_snapshot(
     subs = subscriptions_of(txn, record.id)
     claims = sorted(progress.claims.values())
     try:
-        held = held_by(txn, record.id)
+        held = held_by(txn, record.id) if record.next_held > 1 else {}
     except Damage:
         raise RecordDamaged(record.id) from None
     position = progress.position()

@@ -33,7 +33,8 @@ RELEASE_MAX: Final = 256
 YOUNG_ENTRIES_MAX: Final = 32_768
 YOUNG_BLOCKS_MAX: Final = 256
 YOUNG_BYTES_MAX: Final = 4 << 20
-"""How far behind the head a block may still be young. This bounds the tail that readers search."""
+"""How far behind the head a block may still be young, and at most a quarter of the history's limit.
+This bounds the tail that readers search, and the garbage that waits behind a young block."""
 RIPE_PART: Final = 4
 """A block is rewritten at once when one part in so many is released. Of the others, an operation
 rewrites one: 500 sessions that return one by one do not rewrite their block 500 times."""
@@ -222,11 +223,13 @@ class _Pruning:
         )
 
     def _is_young(self, block: Block) -> bool:
-        behind = self._ends.head - block.last
-        blocks_max = min(YOUNG_BLOCKS_MAX, YOUNG_BYTES_MAX // block.raw_bytes)
+        op, behind = self._op, self._ends.head - block.last
+        bytes_max = min(YOUNG_BYTES_MAX, op.fit_bytes // 4 or YOUNG_BYTES_MAX)
+        entries_max = min(YOUNG_ENTRIES_MAX, op.fit_messages // 4 or YOUNG_ENTRIES_MAX)
         return (
-            0 < self._op.young_ms <= block.stored_ms
-            and behind <= min(YOUNG_ENTRIES_MAX, blocks_max * block.count)
+            0 < op.young_ms <= block.stored_ms
+            and behind <= min(entries_max, YOUNG_BLOCKS_MAX * block.count)
+            and behind * self._ends.bytes <= bytes_max * self._ends.messages
             and not self._is_pressed
         )
 

@@ -68,4 +68,5 @@ class Sieve:
                 end = text.index(b"\0", at + 1)
                 found.add(text[text.rindex(b"\0", 0, at + 1) + 1 : end])
                 at = end - 1
+        found.discard(b"")  # between two texts
         return found

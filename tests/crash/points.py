@@ -32,7 +32,10 @@ from storage.disk.lmdb import LmdbDatabase
 from storage.disk.sqlite import SqliteDatabase
 from storage.disk.store import DurableStore
 from storage.engine import batch as engine
+from storage.engine import index, journal, marks, retention
 from storage.engine.history import History
+from storage.engine.removal import Removal
+from storage.rows.blocks import Block
 
 SIDECARS: Final = (".identity.json.new",)
 DATABASES: Final = (".mdb.new", ".sqlite.new")
@@ -181,6 +184,9 @@ def make_small(window: int) -> None:
     outbound.PACKET_IDS = 500  # type: ignore[misc]
     outbound.ROW_FLIGHTS_MAX = 16  # type: ignore[misc]
     subscriber.AHEAD_MIN = 2 * window  # type: ignore[misc]
+    journal.ROOM_BYTES_MIN = 4 << 10
+    retention.YOUNG_BLOCKS_MAX = 2
+    marks.ROW_MARKS = marks.OPEN_BYTES = 2
     original = Core.__init__
 
     def init(self: Core, store: Any, settings: Any, *rest: Any) -> None:
@@ -217,6 +223,12 @@ def _operation(name: str, most: int) -> tuple[str, Point]:
 
 POINTS: Final[dict[str, Point]] = {
     "append.after": Point(40, _after(History, "append")),
+    "journal.after": Point(60, _after(journal.Journal, "save")),
+    "compact.indexed": Point(20, _after(index, "put")),
+    "compact.released": Point(10, _after(index, "delete")),
+    "compact.rewriting": Point(2, _before(Block, "keeping")),
+    "compact.deleted": Point(10, _before(Removal, "_leave_gap")),
+    "compact.committing": Point(4, lambda fuse: _wrap(marks, "fold", after=fuse.soon)),
     "commit.before": Point(60, _wrap_work),
     "commit.during": Point(60, lambda fuse: _wrap_work(fuse.soon)),
     "commit.after": Point(60, _after(DurableStore, "_commit")),

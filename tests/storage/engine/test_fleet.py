@@ -1,0 +1,318 @@
+"""What a fleet costs the store, counted in rows: journal, compaction and the index by filter."""
+
+import random
+from collections import Counter
+from shutil import copytree
+
+import pytest
+
+from storage.api import (
+    HISTORY_CLIENT_ID,
+    Acquire,
+    Advance,
+    Cause,
+    Claim,
+    Delivery,
+    Detach,
+    Discard,
+    LostBacklog,
+    Prune,
+    RecordLoss,
+    Subscribe,
+    Subscription,
+    Unsubscribe,
+)
+from storage.disk import lmdb, sqlite
+from storage.engine import journal, losses, marks
+from storage.errors import StoreCorrupt
+from storage.kv import Space
+from storage.maintenance.repair import repair
+from tests.storage.engine.raw import Files
+from tests.storage.engine.test_check import drop, flip
+from tests.storage.engine.test_reading import as_subscriber
+from tests.storage.harness import NOW_MS, A, B, matching, message
+
+
+@pytest.fixture
+async def db(files):
+    db = files.database()
+    await db.open()
+    yield db
+    await db.stop()
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """(method, space) -> how often a transaction was called so."""
+    counts = Counter()
+
+    def count(kind, name):
+        original = getattr(kind, name)
+
+        def counted(self, space, *args, **options):
+            counts[name, space] += 1
+            return original(self, space, *args, **options)
+
+        monkeypatch.setattr(kind, name, counted)
+
+    for kind in (lmdb._Txn, sqlite._Txn):
+        for name in ("get", "scan", "put", "delete"):
+            count(kind, name)
+    return counts
+
+
+async def devices(db, count, topic_filter, *, offline=False):
+    """The first consumers of a store: device n has the id n."""
+    for_each = [
+        [
+            Acquire(b"%d" % n, A, b"", NOW_MS),
+            Subscribe(n, A, (Subscription(topic_filter % n, 1, 0),)),
+            *([Detach(n, A, NOW_MS)] if offline else []),
+        ]
+        for n in range(1, count + 1)
+    ]
+    await db.write(*(op for ops in for_each for op in ops))
+    return range(1, count + 1)
+
+
+async def compact(db, **how):
+    while (await db.do(Prune(0, NOW_MS + 1, 100, **how))).more:
+        pass
+
+
+async def telemetry(db, backend, blocks, **how):
+    """Acknowledged messages, each on a topic of its own."""
+    for _ in range(blocks):
+        head = (await db.store.log()).head
+        await db.append(*(message(b"f/%d/up" % (head + n)) for n in range(200)))
+        await db.move(backend, head + 200)
+        await compact(db, **how)
+
+
+async def stored_bytes(db, *spaces):
+    return await db.store._read(
+        lambda txn: sum(len(k) + len(v) for space in spaces for k, v in txn.scan(space))
+    )
+
+
+async def deliver_round(db, ids, number):
+    """Each device gets a message, and acknowledges the one before."""
+    head = (number - 1) * len(ids)
+    await db.write(
+        *(
+            Advance(
+                n,
+                A,
+                head + len(ids),
+                [Claim(number, (Delivery(head + n, 1, 1),))],
+                [number - 1] if number > 1 else (),
+            )
+            for n in ids
+        ),
+        entries=[message(b"f/%d/x" % n)._replace(offset=head + n) for n in ids],
+    )
+
+
+# ------------------------------------------------------------------------------------ commits
+
+
+@pytest.mark.parametrize("count", [5, 500])
+async def test_a_commit_writes_three_rows_however_many_sessions_it_serves(db, calls, count):
+    ids = await devices(db, count, b"f/%d/+")
+    await deliver_round(db, ids, 1)
+    calls.clear()
+    await deliver_round(db, ids, 2)
+    assert calls == {("put", space): 1 for space in (Space.HISTORY, Space.JOURNAL, Space.META)}
+
+
+async def test_messages_that_are_acknowledged_soon_cost_no_row_of_their_own(db, calls):
+    ids = await devices(db, 500, b"f/%d/+")
+    for number in range(1, 5):
+        await deliver_round(db, ids, number)
+        calls.clear()
+        await compact(db, young_ms=NOW_MS)
+    assert (await db.store.log()).messages == 500
+    assert calls.total() < 30
+
+
+async def test_a_wake_costs_few_rows_and_the_same_subscription_is_not_written(db, calls):
+    await devices(db, 200, b"f/%d/cmd", offline=True)
+    calls.clear()
+    await db.acquire(b"7", B)
+    await db.write(Subscribe(7, B, (Subscription(b"f/7/cmd", 1, 9),)), Detach(7, B, NOW_MS))
+    assert not calls["put", Space.SUBSCRIPTION] + calls["put", Space.FILTER]
+    assert calls.total() <= 22
+
+
+# -------------------------------------------------------------------------------- the journal
+
+
+def crashed(files, tmp_path):
+    """The files as a kill would leave them."""
+    return Files(files.kind, copytree(files.directory, tmp_path.with_name(tmp_path.name + "-copy")))
+
+
+async def test_the_journal_is_bounded_and_a_crash_loses_none_of_it(
+    db, files, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(journal, "ROOM_BYTES_MIN", 2000)
+    ids = await devices(db, 10, b"f/%d/+")
+    await db.do(Advance(3, A, received=[8, 9], released=[8], next_packet_id=77))
+    for number in range(1, 50):
+        await deliver_round(db, ids, number)
+        assert await stored_bytes(db, Space.JOURNAL) < 3000
+    again = crashed(files, tmp_path).database()
+    await again.open()
+    found = await again.snapshot(b"3")
+    assert (found.consumer.cursor, found.consumer.next_packet_id) == (490, 77)
+    assert (found.claims, found.inbound) == ((Claim(49, (Delivery(483, 1, 1),)),), {9})
+    assert await stored_bytes(again, Space.JOURNAL) == 0
+    await again.stop()
+
+
+@pytest.mark.parametrize("spoil", [flip(Space.JOURNAL, 5), drop(Space.JOURNAL, last=True)])
+async def test_a_damaged_journal_is_refused_and_costs_connected_sessions_only(
+    db, files, tmp_path, spoil
+):
+    await deliver_round(db, await devices(db, 2, b"f/%d/+"), 1)
+    await db.do(Detach(2, A, NOW_MS))
+    copy = crashed(files, tmp_path)
+    copy.alter(spoil)
+    again = copy.database()
+    with pytest.raises(StoreCorrupt, match="journal"):
+        await again.open()
+    _, done, _ = repair(copy.directory, keep_in=copy.directory / "damaged")
+    assert done.resets.keys() == {"1"}
+    await again.open()
+    assert (await again.snapshot(b"2")).claims == (await db.snapshot(b"2")).claims
+    await again.stop()
+
+
+# --------------------------------------------------------------------------------- compaction
+
+
+@pytest.mark.parametrize("topic_filter", [b"f/%d/cmd", b"f/%d/cmd/#", b"+/%d/cmd"])
+async def test_sleepers_pin_nothing_lose_nothing_and_return_cheaply(db, calls, topic_filter):
+    ids = await devices(db, 50, topic_filter, offline=True)
+    backend = await db.subscriber(b"backend", b"f/+/up")
+    sent = await db.append(
+        *(message(b"f/%d/%b" % (n, end)) for n in ids for end in (b"cmd", b"up"))
+    )
+    sizes, costs = [], []
+    for blocks in (2, 18):
+        await telemetry(db, backend, blocks, marks_max=100)
+        assert (await db.store.log()).messages == 50
+        sizes.append(await stored_bytes(db, *Space))
+        calls.clear()
+        assert await as_subscriber(db, 0, topic_filter % 7) == [sent[12]]
+        costs.append(calls.total())
+        assert (await db.snapshot(b"7")).loss is None
+    assert sizes[1] < 1.1 * sizes[0]
+    assert costs == [4, 4]
+    calls.clear()
+    await compact(db)
+    assert calls.total() < 10, "waiting costs nothing"
+
+
+async def test_returning_devices_pass_over_the_tail_without_reading_or_matching(db, calls):
+    await devices(db, 2, b"+/%d/cmd/#", offline=True)
+    for block in range(20):
+        await db.append(*(message(b"f/%d/up" % (100 * block + n)) for n in range(100)))
+    await db.append(message(b"f/2/cmd"), message(b"f/22/cmd"))
+    assert await as_subscriber(db, 0, b"+/1/cmd/#") == []
+    calls.clear()
+    asked = []
+    await db.store.read(
+        0,
+        lambda topic: asked.append(topic) or 1,
+        filters=[b"+/2/cmd/#"],
+        entries_max=9,
+        bytes_max=99,
+        subscribed=True,
+    )
+    assert asked == [b"f/2/cmd"]
+    assert calls["scan", Space.HISTORY] == 1
+
+
+@pytest.mark.parametrize("is_offline", [False, True])
+async def test_a_delivery_outlives_its_subscription(db, is_offline):
+    await deliver_round(db, await devices(db, 2, b"f/%d/+"), 1)
+    await db.write(Unsubscribe(1, A, (b"f/1/+",)), Discard(2, A))
+    if is_offline:
+        await db.do(Detach(1, A, NOW_MS))
+    await compact(db)
+    assert [entry.offset for entry in await db.history()] == [1]
+    await db.do(Advance(1, A, settled=[1]))
+    await compact(db)
+    assert await db.history() == []
+
+
+async def test_a_session_whose_position_row_vanished_is_told_of_its_loss(db, files):
+    await devices(db, 1, b"f/%d", offline=True)
+    await db.append(message(b"f/1"))
+    await db.store.close()
+    files.alter(drop(Space.POSITION))
+    await db.open()
+    await compact(db)
+    assert (await db.acquire(b"1")).loss == (b"f/1", 1)
+
+
+async def test_new_topics_elsewhere_are_no_loss_to_a_reader_of_history_filters(db):
+    follower = await db.subscriber(HISTORY_CLIENT_ID, b"alarm/#")
+    await db.append(message(b"alarm/1"))
+    await db.move(follower, 1)
+    await telemetry(db, await db.subscriber(b"backend", b"f/#"), 2, marks_max=10)
+    for after, loss in ((0, (b"", 1)), (1, None)):
+        assert (await db.read(after, matching(b"alarm/1"), filters=[b"alarm/1"])).loss == loss
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed, monkeypatch):
+    """Devices with overlapping filters come and go, beside small steps of compaction."""
+    monkeypatch.setattr(marks, "ROW_MARKS", 2)
+    rng = random.Random(seed)  # noqa: S311 - it chooses steps
+    filters = dict(enumerate([b"a/1", b"a/1", b"a/+", b"+/2", b"b/3/#"], 1))
+    for n, topic_filter in filters.items():
+        await db.subscriber(b"%d" % n, topic_filter)
+    cursors, sent = dict.fromkeys(filters, 0), []
+    for _ in range(80):
+        topics = [
+            b"%c/%d" % (rng.choice(b"abc"), rng.randrange(5)) for _ in range(rng.randrange(9))
+        ]
+        sent += await db.append(*map(message, topics))
+        await db.do(
+            Prune(
+                0,
+                rng.choice((0, NOW_MS + 1)),
+                rng.randint(1, 5),
+                4,
+                young_ms=rng.choice((0, NOW_MS)),
+            )
+        )
+        n = rng.choice(list(filters))
+        accept = matching(filters[n])
+        owed = [entry for entry in sent[cursors[n] :] if accept(entry.topic)]
+        assert (await db.acquire(b"%d" % n)).loss is None
+        assert await as_subscriber(db, cursors[n], filters[n]) == owed
+        assert (await db.store.backlog(b"%d" % n)).messages == len(owed)
+        stranger = await db.read(after := rng.randint(0, len(sent)), accept, filters=[filters[n]])
+        assert stranger.loss or len(stranger.entries) == sum(accept(e.topic) for e in sent[after:])
+        at = cursors[n] = rng.randint(cursors[n], len(sent))
+        await db.do(rng.choice((Advance(n, A, at), Detach(n, A, NOW_MS, cursor=at))))
+    assert await db.store.check() == []
+    await db.write(*(Detach(n, A, NOW_MS, cursor=len(sent)) for n in filters))
+    await compact(db)
+    assert await stored_bytes(db, Space.HISTORY, Space.FILTER_INDEX, Space.CHORE) == 0
+
+
+async def test_the_newest_losses_survive_a_restart_with_a_bounded_size(db, monkeypatch):
+    monkeypatch.setattr(losses, "LOSSES_MAX", 2)
+    await deliver_round(db, await devices(db, 1, b"f/%d/+"), 1)
+    await db.append(message(b"f/1/y"), message(b"other"))
+    gap = LostBacklog(b"g", NOW_MS, "skipped", 410, "max_age", 0, 1, 0, ((bytes(3000), 0),) * 2)
+    *_, lost = await db.write(
+        RecordLoss(gap), RecordLoss(gap), Discard(1, A, why=Cause("reset", 410, "max_bytes", 5))
+    )
+    assert lost == (b"1", 5, "reset", 410, "max_bytes", 0, 3, 2, ((b"f/1/+", 0),))
+    await db.reopen()
+    assert await db.store.losses() == [gap._replace(filters=gap.filters[:1]), lost]
