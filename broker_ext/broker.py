@@ -4,41 +4,39 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
 from broker_ext.cluster.nodes import Cluster
-from broker_ext.connections.channel import Reception
+from broker_ext.connections.reception import Reception
 from broker_ext.events import Events
 from broker_ext.figures import SAMPLE_S, Figures, Hour
 from broker_ext.groups import Groups
 from broker_ext.history.losses import Losses
-from broker_ext.history.record import Record
+from broker_ext.history.resume import EXPIRED
 from broker_ext.history.subscription import History
 from broker_ext.retention import Retention
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Rules
-from broker_ext.sessions.connect import EXPIRED, Registry
+from broker_ext.sessions.client import BrokerParts
+from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.reissued import Reissued
-from broker_ext.sessions.subscriber import BrokerParts
 from broker_ext.sessions.wills import Wills
 from broker_ext.settings import Settings
 from broker_ext.sinks.sinks import Sinks
 from broker_ext.wire import Reason
-from storage.api import Expire, Store
+from storage.api import Cause, Expire, Store
 from storage.clock import Clock
-from storage.committer import LAZY_MS, Committer
+from storage.committer import Committer
 from storage.errors import StoreError
 
 log = logging.getLogger("amqtt_durable")
 
 TICK_S: Final = 0.5
 """Time between two searches for silent clients."""
-CHECKPOINT_SESSIONS_MAX: Final = 64
-"""Sessions whose positions are saved in one commit, which then takes about 3 ms."""
 EXPIRE_MAX: Final = 100
 PURGE_S: Final = 600.0
 """Time between two searches of the outbox for messages that ended weeks ago."""
@@ -113,15 +111,17 @@ class Broker:
 
     async def load(self) -> None:
         """Read what has to be in memory, such as retained messages, and start the timers."""
+        await self.losses.load(self.committer, self.history.generation)
         await self.retained.load(self.store)
         await self.history.load()
         await self.groups.load()
         await self.sinks.start()
         settings = self.settings
         self._every(TICK_S, self._look_for_silence)
-        self._every(settings.checkpoint_interval_s, self._checkpoint_in_turns)
+        self._every(settings.checkpoint_interval_s, self._checkpoint)
         self._every(settings.prune_interval_s, self.retention.prune)
         self._every(1.0, self._expire)
+        self._every(TICK_S, self.registry.recheck_denied)
         self._every(settings.checkpoint_interval_s, self.sinks.checkpoint)
         self._every(1.0, self.sinks.look)
         self._every(PURGE_S, self.sinks.purge)
@@ -137,10 +137,10 @@ class Broker:
             task.cancel()
         await asyncio.gather(*self._timers, return_exceptions=True)
         self._timers.clear()
+        await self.retention.close()
         # Store and acknowledge everything that was received. Packets that arrive now are not read,
         # so clients send them again.
-        for connection in list(self.reception.connections):
-            connection.stop_reading()
+        await self.reception.stop_reading()
         await self._drain()
         await self.sinks.stop()
         parting = [connection.finished(SHUTDOWN) for connection in list(self.reception.connections)]
@@ -189,30 +189,12 @@ class Broker:
         self._timers.append(asyncio.ensure_future(run()))
 
     def _look_for_silence(self) -> None:
-        now = self.clock.monotonic()
-        for connection in list(self.reception.connections):
-            connection.overdue(now)
+        self.reception.check_deadlines(self.clock.monotonic())
         self.wills.publish_due()
 
-    async def _checkpoint_in_turns(self) -> None:
-        """Save the positions of all sessions within half of the interval, some at a time."""
-        due = self._records
-        turns = range(0, len(due), CHECKPOINT_SESSIONS_MAX)
-        pause_s = self.settings.checkpoint_interval_s / 2 / max(len(turns), 1)
-        pause_s = max(pause_s, 2 * LAZY_MS / 1000)  # so that no two turns share a commit
-        for begin in turns:
-            if begin:
-                await asyncio.sleep(pause_s)
-            self._checkpoint(due[begin : begin + CHECKPOINT_SESSIONS_MAX])
-
-    @property
-    def _records(self) -> list[Record]:
-        """The records of the connected sessions."""
-        return [one.record for one in self.registry.owners.values() if one.record is not None]
-
-    def _checkpoint(self, records: Iterable[Record] | None = None) -> None:
-        for record in self._records if records is None else records:
-            record.checkpoint()
+    def _checkpoint(self) -> None:
+        for session in self.registry.owners.values():
+            session.subscriber.checkpoint()
         self.groups.checkpoint()
 
     @property
@@ -233,7 +215,8 @@ class Broker:
         while not self.committer.full and self.retained.expire():
             await self.committer.drain()
         while True:
-            gone = await self.committer.delete(Expire(self.clock.now_ms(), EXPIRE_MAX))
+            why = Cause("expired", 0, "expired", self.clock.now_ms())
+            gone = await self.committer.delete(Expire(why.at_ms, EXPIRE_MAX, why))
             assert isinstance(gone, tuple)
             for expired in gone:
                 if not expired.was_notice:
@@ -255,6 +238,13 @@ class Broker:
         if was_there:
             self.events.add("forgotten", client_id)
         return was_there
+
+    async def assign(self, client_id: bytes, user: bytes) -> bool:
+        """Give a persistent session to a user, with its queue. Returns whether there is one."""
+        is_there = await self.registry.assign(client_id, user)
+        if is_there:
+            self.events.add("assigned", client_id, user=user)
+        return is_there
 
     def outbox_changed(self) -> None:
         """Look for work in the outbox, because an operator has changed it."""

@@ -9,7 +9,7 @@ deliveries may be sent (P2), and each PUBREC may be answered with PUBREL (P5).
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from broker_ext.routing.options import PLAIN, Options
@@ -44,9 +44,10 @@ class Owner(Protocol):
 class Flight:
     """One delivery.
 
-    owner: None = it is of a transient session, and not stored.
+    owner: None = it is not stored: it has QoS 0, or is of a transient session.
     offset: of the entry, or number of the held message (state & HELD).
     entry: the message, until it is sent. None = it must be read first.
+    is_due: it waits for no commit, so it may be sent (P2).
     dup: an earlier connection may have sent it [MQTT-3.3.1-1]. So its client may acknowledge it
     before this connection sends it again.
     sent: this connection has sent it, or its client has acknowledged it.
@@ -62,6 +63,7 @@ class Flight:
     state: int = SENT
     options: Options = PLAIN
     packet_id: int = 0
+    is_due: bool = True
     dup: bool = False
     sent: bool = False
     attempts: int = 0
@@ -87,15 +89,13 @@ class Row:
         """Encode it for the store."""
         keeps_ids = self.member != UNRECORDED
         new = tuple.__new__  # a named tuple's own __new__ is a Python function
-        deliveries = [
-            new(
-                Delivery,
-                (f.offset, f.packet_id if keeps_ids else 0, f.qos, f.state & _STORED, f.attempts),
-            )
-            for f in self.flights
-            if f.row is self
-        ]
-        return Claim(self.number, tuple(deliveries), self.member)
+        deliveries = []
+        for f in self.flights:
+            if f.row is self:
+                packet_id = f.packet_id if keeps_ids else 0
+                fields = f.offset, packet_id, f.qos, f.state & _STORED, f.attempts
+                deliveries.append(new(Delivery, fields))
+        return new(Claim, (self.number, tuple(deliveries), self.member))
 
 
 @dataclass(slots=True)
@@ -106,10 +106,10 @@ class Changes:
     their PUBREL, and ``qos0`` are sent.
     """
 
+    rows: list[Row]
+    claims: list[Claim]
+    settled: list[int]
     ended: int = 0
-    rows: list[Row] = field(default_factory=list)
-    claims: list[Claim] = field(default_factory=list)
-    settled: list[int] = field(default_factory=list)
     held: Sequence[tuple[int, Entry]] = ()
     unheld: Sequence[int] = ()
     received: Sequence[Flight] = ()
@@ -127,6 +127,21 @@ class Ledger:
     stores. qos0: deliveries with QoS 0 that are sent after the next write, which moves the cursor
     behind them. unsettled: how many deliveries are stored.
     """
+
+    __slots__ = (
+        "_dead",
+        "_dirty",
+        "_ended",
+        "_held",
+        "_receiving",
+        "_unheld",
+        "claiming",
+        "joined",
+        "next_claim",
+        "next_held",
+        "qos0",
+        "unsettled",
+    )
 
     def __init__(self) -> None:
         self.joined = False
@@ -171,6 +186,7 @@ class Ledger:
         if not self.claiming:
             self.join(lazy=False)  # at once, even if an acknowledgement joined lazily
         self.claiming[flight] = None
+        flight.is_due = False
         if flight.row is not None:
             self._remove(flight, flight.row)
 
@@ -233,8 +249,9 @@ class Ledger:
 
     def changes(self) -> Changes:
         """Return all changes since the last call."""
-        changes = Changes(qos0=self.qos0)
-        self.qos0 = []
+        changes = Changes([], [], [])
+        if self.qos0:
+            changes.qos0, self.qos0 = self.qos0, []
         if self.claiming:
             claiming, self.claiming = self.claiming, {}
             for member, flights in self._by_member(claiming):
@@ -254,10 +271,12 @@ class Ledger:
                     changes.claims.append(row.claim())
                 else:
                     changes.settled.append(row.number)
-            self._dirty = []
+            self._dirty.clear()
             changes.ended, self._ended = self._ended, 0
-            changes.unheld, self._unheld = self._unheld, []
-            changes.received, self._receiving = self._receiving, []
+            if self._unheld:
+                changes.unheld, self._unheld = self._unheld, []
+            if self._receiving:
+                changes.received, self._receiving = self._receiving, []
         if self._dead:
             changes.dead, self._dead = self._dead, []
         return changes
@@ -268,5 +287,11 @@ class Ledger:
 
     def committed(self, changes: Changes) -> None:
         """Note that these changes are committed."""
+        for row in changes.rows:
+            for flight in row.flights:
+                if flight.row is row:  # else it is settled, or waits for a later claim
+                    flight.is_due = True
+        for flight in changes.qos0:
+            flight.is_due = True
         for flight in changes.received:
             flight.state &= ~RECEIVING

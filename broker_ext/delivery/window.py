@@ -3,7 +3,7 @@ handshakes of QoS 1 and 2. Pure: no socket, no clock, no store.
 
 A delivery (``Flight``) goes
 
-    claimed -> committed (ready) -> sent -> [received, QoS 2] -> settled
+    claimed -> committed (due) -> sent -> [received, QoS 2] -> settled
 
 Rule 1. A delivery is sent after the commit that holds its claim (P2).
 Rule 2. Deliveries are sent in the order of their claims. Those of an earlier connection come first
@@ -18,10 +18,9 @@ follows an acknowledgement without waiting for the disk.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from typing import Final
 
-from broker_ext.delivery.ledger import RECEIVING, Flight, Ledger
+from broker_ext.delivery.ledger import RECEIVING, SETTLED, Flight, Ledger
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.wire import MalformedPacket, ProtocolError
 from storage.api import HELD, RECEIVED, SENT, UNSENT, Entry, Snapshot
@@ -49,8 +48,23 @@ class Window:
 
     size: how many may be sent and not settled (1..65535). ahead: how many more may be claimed.
     ledger: stores the session's own deliveries, None = the session is transient.
-    ready: own deliveries that may be sent, in their order. qos0: see ``add_qos0``.
+    ready: the send queue: own deliveries of any QoS in their order, due or not. parked: see
+    ``park``. unsent_bytes: of all queued deliveries. qos0_bytes: of all QoS 0 messages that wait.
     """
+
+    __slots__ = (
+        "_last_claimed",
+        "flights",
+        "ledger",
+        "limit",
+        "next_packet_id",
+        "parked",
+        "qos0_bytes",
+        "ready",
+        "sent",
+        "size",
+        "unsent_bytes",
+    )
 
     def __init__(self, size: int, ahead: int, ledger: Ledger | None) -> None:
         self.size = size
@@ -58,20 +72,21 @@ class Window:
         self.ledger = ledger
         self.flights: dict[int, Flight] = {}
         self.ready: deque[Flight] = deque()
-        self.qos0: list[Flight] = []
+        self.parked: list[Flight] = []
+        self.qos0_bytes = 0
         self.sent = 0
         self.unsent_bytes = 0
         self.next_packet_id = 1
+        self._last_claimed: Flight | None = None
 
     # -------------------------------------------------------------------------- claiming
 
-    def restore(self, snapshot: Snapshot) -> list[int]:
-        """Continue the deliveries of earlier connections. Returns the ids whose PUBREL is due."""
+    def restore(self, snapshot: Snapshot) -> None:
+        """Continue the deliveries of earlier connections. Those that need only their PUBREL count
+        as sent."""
         ledger = self.ledger
-        if ledger is None:
-            return []
+        assert ledger is not None
         self.next_packet_id = snapshot.consumer.next_packet_id or 1
-        due: list[int] = []
         for claim in snapshot.claims:
             flights = [Flight(ledger, d.offset, None, d.qos, d.state) for d in claim.deliveries]
             ledger.restore(claim, flights)
@@ -87,12 +102,11 @@ class Window:
                     continue
                 flight.dup = True
                 if flight.state & RECEIVED:
-                    due.append(flight.packet_id)
                     flight.sent = True
                     self.sent += 1
                 else:
                     self.ready.append(flight)
-        return due
+        self.ready.extend(ledger.claiming)
 
     def avoid_packet_ids(self) -> None:
         """Continue half of all packet ids further. The store is a backup, so the client may have
@@ -103,12 +117,16 @@ class Window:
     @property
     def room(self) -> bool:
         """Whether another delivery may be claimed."""
-        return len(self.flights) < self.limit and self.unsent_bytes < AHEAD_BYTES_MAX
+        claimed = len(self.flights)
+        if claimed >= self.limit and claimed >= min(self.limit + len(self.parked), PACKET_IDS):
+            return False
+        return self.unsent_bytes < AHEAD_BYTES_MAX
 
     @property
     def low(self) -> bool:
         """Whether so few are claimed that it is time to look for more."""
-        return len(self.flights) * 2 <= self.limit and self.unsent_bytes * 2 < AHEAD_BYTES_MAX
+        claimed = len(self.flights) - len(self.parked)
+        return claimed * 2 <= self.limit and self.unsent_bytes * 2 < AHEAD_BYTES_MAX
 
     def add(self, flight: Flight, packet_id: int = 0) -> bool:
         """Add a delivery under a free packet id, or under the one that it had before. False: that
@@ -131,8 +149,10 @@ class Window:
         self.next_packet_id = packet_id % PACKET_IDS + 1
         return packet_id
 
-    def claim(self, entry: Entry, qos: int, options: Options = PLAIN) -> None:
-        """Claim the delivery of an entry of the history. There must be ``room``."""
+    def claim(self, entry: Entry, qos: int, options: Options = PLAIN) -> bool:
+        """Claim the delivery of an entry of the history. False: there is no ``room``."""
+        if not self.room:
+            return False
         ledger = self.ledger
         assert ledger is not None
         packet_id = self.next_packet_id
@@ -140,9 +160,11 @@ class Window:
             packet_id = self._free_id()
         self.next_packet_id = packet_id % PACKET_IDS + 1
         flight = Flight(ledger, entry.offset, entry, qos, SENT, options, packet_id)
-        self.flights[packet_id] = flight
+        self.flights[packet_id] = self._last_claimed = flight
         self.unsent_bytes += len(entry.payload) + len(entry.properties)
+        self.ready.append(flight)
         ledger.claim(flight)
+        return True
 
     def begin(self, qos: int) -> int:
         """Count a message of a transient session that is sent at once. Returns its packet id."""
@@ -165,27 +187,46 @@ class Window:
         settled."""
         flight = Flight(self.ledger, 0, message, qos, SENT | HELD)
         self.add(flight)
-        if self.ledger is None:
-            self.ready.append(flight)
-        else:
+        self.ready.append(flight)
+        if self.ledger is not None:
             self.ledger.hold(flight, message)
 
-    def add_qos0(self, message: Entry) -> None:
-        """Add a retained message with QoS 0. It is sent after the next commit, which says so."""
-        qos0 = self.qos0 if self.ledger is None else self.ledger.qos0
-        qos0.append(Flight(None, 0, message, 0))
-        self.unsent_bytes += _passed_bytes(message)
+    def add_qos0(self, flight: Flight, queue: deque[Flight]) -> None:
+        """Queue a QoS 0 delivery. It has no packet id, and ends with ``discard``."""
+        size = qos0_bytes(flight)
+        self.unsent_bytes += size
+        self.qos0_bytes += size
+        queue.append(flight)
 
-    def take_qos0(self) -> list[Flight]:
-        """Take what ``add_qos0`` has added for a transient session."""
-        taken, self.qos0 = self.qos0, []
-        return taken
+    def add_retained_qos0(self, message: Entry) -> None:
+        """Queue a retained message with QoS 0. It is due after the commit that calls it sent."""
+        flight = Flight(None, 0, message, 0, SENT | HELD, is_due=self.ledger is None)
+        self.add_qos0(flight, self.ready)
+        if self.ledger is not None:
+            self.ledger.qos0.append(flight)
 
-    def sent_qos0(self, message: Entry) -> None:
-        """Note that one of them is sent."""
-        self.unsent_bytes -= _passed_bytes(message)
+    def park(self, flight: Flight) -> None:
+        """Keep a delivery that has left its queue unsent, so that it takes no room from others."""
+        self.parked.append(flight)
+        self.unsent_bytes -= _unsent_bytes(flight)
+
+    def unpark(self) -> None:
+        """Put all parked deliveries back, first in the queue."""
+        self.unsent_bytes += sum(map(_unsent_bytes, self.parked))
+        self.ready.extendleft(reversed(self.parked))
+        self.parked.clear()
 
     # --------------------------------------------------------------------------- settling
+
+    def discard(self, flight: Flight) -> None:
+        """End a delivery of any QoS without an acknowledgement."""
+        if flight.qos:
+            self.settle(flight.packet_id)
+            return
+        size = qos0_bytes(flight)
+        self.unsent_bytes -= size
+        self.qos0_bytes -= size
+        flight.state |= SETTLED
 
     def settle(self, packet_id: int) -> None:
         """End a delivery."""
@@ -278,13 +319,6 @@ class Window:
 
     # ------------------------------------------------------------- at the end of a connection
 
-    def not_sent(self, packet_ids: Iterable[int]) -> None:
-        """Note that these deliveries were not sent: the connection ended first."""
-        for packet_id in packet_ids:
-            flight = self.flights.get(packet_id)
-            if flight is not None and flight.owner is not None:
-                flight.sent = False
-
     def count_attempt(self) -> None:
         """Count an attempt for the first unacknowledged delivery."""
         for flight in self.flights.values():
@@ -295,7 +329,7 @@ class Window:
     @property
     def has_unsent(self) -> bool:
         """Whether claimed entries of the history are not sent yet."""
-        return any(not flight.state & HELD for flight in self._unsent())
+        return self._last_claimed is not None and not self._last_claimed.sent
 
     def _unsent(self) -> list[Flight]:
         """Return the session's own deliveries that no connection has sent."""
@@ -308,27 +342,33 @@ class Window:
     def release_unsent(self) -> int | None:
         """Settle deliveries that no connection has sent, since the history has their messages.
 
-        Returns the cursor to go back to, None = there were none. Held messages stay claimed, and
-        are marked as unsent.
+        Returns the cursor to go back to, None = there were none. Held messages stay claimed.
         """
-        ledger = self.ledger
-        assert ledger is not None
-        cursor: int | None = None
+        if self.ledger is None:
+            return None
+        unsent = [flight for flight in self._unsent() if not flight.state & HELD]
+        for flight in unsent:
+            self.settle(flight.packet_id)
+        return min((flight.offset - 1 for flight in unsent), default=None)
+
+    def mark_unsent(self) -> None:
+        """Store which held messages no connection has sent, so that they come without DUP."""
+        assert self.ledger is not None
         for flight in self._unsent():
             if flight.state & HELD:
                 flight.state |= UNSENT
-                ledger.change(flight)
-            else:
-                if cursor is None or flight.offset <= cursor:
-                    cursor = flight.offset - 1
-                del self.flights[flight.packet_id]
-                ledger.settle(flight)
-        return cursor
+                self.ledger.change(flight)
 
 
 def _size(message: Entry) -> int:
     return len(message.payload) + len(message.properties)
 
 
-def _passed_bytes(message: Entry) -> int:
-    return _size(message) + len(message.topic) + MESSAGE_BYTES
+def _unsent_bytes(flight: Flight) -> int:
+    return 0 if flight.dup or flight.entry is None else _size(flight.entry)
+
+
+def qos0_bytes(flight: Flight) -> int:
+    """Return the memory that a waiting QoS 0 delivery takes."""
+    assert flight.entry is not None
+    return flight.entry.size + MESSAGE_BYTES

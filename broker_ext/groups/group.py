@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import ClassVar, Final, Protocol
 
 from broker_ext.delivery.ledger import SETTLED, Changes, Flight
-from broker_ext.figures import Figures
+from broker_ext.figures import Drop, Figures
 from broker_ext.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.groups.turns import Turns, Unassigned
 from broker_ext.history.cursor import Cursor
@@ -23,7 +23,7 @@ from broker_ext.history.record import FETCH_MAX
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.routing.router import Router
 from broker_ext.settings import Settings
-from storage.api import GROUP, SENT, UNRECORDED, Entry, Snapshot, Subscription, Unsubscribe
+from storage.api import GROUP, SENT, UNRECORDED, Cause, Entry, Snapshot, Subscription, Unsubscribe
 from storage.api.outbox import DeadLetter, Failure
 from storage.committer import Committer
 from storage.errors import ResumeHistoryUnavailable, StoreError
@@ -152,6 +152,7 @@ class Group:
         """End the group if it has no connected members. The caller knows that none can return."""
         if self.members or self.making.locked():
             return
+        self.figures.drop(Drop.SESSION_ENDED, len(self.unassigned))
         for flight in self.unassigned.flights[:]:
             self.settle(flight)
         record = self.record
@@ -169,7 +170,8 @@ class Group:
         """Delete the record, if nothing needs it."""
         record = self.record
         if record.consumer_id and record.is_settled and not (self.durable or self.making.locked()):
-            record.delete()
+            why = Cause("forgotten", 0, "last-member-left", self.committer.clock.now_ms())
+            record.delete(why, self.losses.deleted)
 
     def abandon(self) -> None:
         """Change nothing any more: another object continues from the record."""
@@ -254,14 +256,11 @@ class Group:
             self.unassigned.remove(flight)
 
     def forbid(self, flight: GroupDelivery, entry: Entry, member: Member) -> None:
-        """Topic plugins forbid a delivery to a member: another member may have it, unless the first
-        one may have received it with QoS 2."""
+        """The ACL denies a member this message: another member may have it."""
         forbidden = (*flight.forbidden, member)
-        if flight.state & SETTLED:  # with QoS 0 it was settled when it was sent
+        if not flight.qos:
+            member.out.discard(flight)
             flight = self._delivery_from_memory(entry)
-        elif flight.dup and flight.qos == QOS:
-            member.session.pubrec(flight.packet_id)
-            return
         else:
             member.release(flight)
         flight.forbidden = forbidden
@@ -296,7 +295,11 @@ class Group:
             elif fits and entry.qos:
                 return
             else:
-                if not (fits or flight.forbidden):
+                if fits:
+                    self.figures.drop(Drop.SLOW_CLIENT)
+                elif flight.forbidden:
+                    self.figures.drop(Drop.FORBIDDEN)
+                else:
                     self.too_large(entry, flight.attempts)
                 self.settle(flight)
 
@@ -334,7 +337,7 @@ class Group:
         elif qos:
             self._queue(entry)
         else:
-            self.figures.dropped_qos0 += 1
+            self.figures.drop(Drop.SLOW_CLIENT)
 
     def _delivery_from_memory(self, entry: Entry) -> GroupDelivery:
         """Make a delivery of a message that is not in the history."""
@@ -349,13 +352,13 @@ class Group:
             len(unassigned) >= settings.max_queued_messages
             or unassigned.memory_bytes >= settings.max_queued_bytes
         ):
-            self.figures.dropped_queue += 1
+            self.figures.drop(Drop.QUEUE_FULL)
         else:
             unassigned.put(self._delivery_from_memory(entry))
 
     def too_large(self, entry: Entry, attempts: int = 0) -> None:
         """Give up a message that is too large for all connected members [MQTT5-3.1.2-25]."""
-        self.figures.too_large += 1
+        self.figures.drop(Drop.TOO_LARGE)
         now_ms = self.committer.clock.now_ms()
         self.add_dead_letter(DeadLetter(entry, Failure.TOO_LARGE, now_ms, attempts))
 
@@ -383,31 +386,39 @@ class Group:
             if flight.offset > 0:
                 self.record.claim(flight)
             else:
-                member.deliver(flight)
+                member.sender.send()
         elif flight.offset > 0:
-            flight.taker = member
+            # due when the commit has moved the cursor behind it, so that it comes at most once
+            copy = self._delivery_from_memory(entry)
+            copy.options, copy.forbidden, copy.is_due = options, flight.forbidden, False
+            member.out.add_qos0(copy, member.ready)
+            flight.taker = member, copy
             self.record.qos0.append(flight)
             self.record.join(lazy=False)
-        else:
-            member.session.deliver(entry, 0, options, flight)
-            flight.state = SETTLED
+        elif member.ready or not member.sender.send_at_once(entry, 0, options):
+            flight.qos, flight.options = 0, options
+            member.sender.add_live_qos0(flight, member.ready)
 
     def saved(self, changes: Changes) -> None:
         """Send what is committed: deliveries (P2), and PUBREL for those that were received (P5)."""
         for flight in _own(changes.received):
             if flight.member is not None:
-                flight.member.pubrel(flight)
-        for row in changes.rows:
-            for flight in _own(row.flights):
-                if flight.row is row and flight.member is not None:  # else it has returned
-                    flight.member.deliver(flight)
+                flight.member.sender.pubrel(flight.packet_id)
+        members = {f.member: None for row in changes.rows for f in _own(row.flights)}
         for flight in _own(changes.qos0):
-            taker, flight.taker = flight.taker, None
-            if taker in self.members and taker.is_open and flight.entry is not None:
-                taker.session.deliver(flight.entry, 0, self.members[taker].options, flight)
+            assert flight.taker is not None
+            (taker, copy), flight.taker = flight.taker, None
+            members[taker] = None
+            if taker in self.members:
+                copy.is_due = True
                 self.settle(flight)
             else:
+                taker.out.discard(copy)
                 self.return_delivery(flight, 0)
+        for member in members:
+            if member is not None:
+                member.sender.send()
+                member.reopen()
         if not self.members and not self.wanted:
             self.end_if_unused()
         self.make_use_of_room()
@@ -444,7 +455,7 @@ class Group:
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
         """Continue behind the gap: a group has no client to inform of a reset."""
-        self.losses.gap(self.name, error.position, error.floor)
+        self.losses.skipped(self.name, error)
         return True
 
     def failed(self, error: Exception) -> None:
@@ -469,7 +480,7 @@ class Group:
     def found(self, flights: list[GroupDelivery]) -> None:
         for member in dict.fromkeys(f.member for f in flights):
             if member is not None:
-                member.session.send_ready()
+                member.sender.send()
         self.make_use_of_room()
 
     def drop(self, flight: GroupDelivery) -> None:

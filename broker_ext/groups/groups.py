@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final
 from weakref import WeakSet
 
+from broker_ext.figures import Drop
 from broker_ext.groups.group import QOS, Group
 from broker_ext.groups.member import GroupDelivery, Member
 from broker_ext.history.followers import records_of
@@ -28,16 +29,18 @@ from broker_ext.history.resume import Verdict, verdict
 from broker_ext.routing.options import options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
-from broker_ext.sessions.session import Session
-from broker_ext.sessions.subscriber import STORE
+from broker_ext.sessions.peer import STORE
+from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.settings import Settings
 from storage.api import (
     GROUP,
     INCARNATION_BYTES,
     Acquired,
+    Cause,
     Discard,
     Entry,
     LogState,
+    LostBacklog,
     Snapshot,
     Subscribe,
     Subscription,
@@ -83,6 +86,7 @@ class Groups:
         for name in self.counts.keys() - self.groups.keys():
             # its record is damaged, or was left out by a repair: so its position is lost
             self._tell_reset(name, "record-missing", None)
+            self.figures.drop(Drop.DAMAGED)
             await self._make_durable(self._group(name))
 
     async def _acquire(self, client_id: bytes) -> Acquired:
@@ -111,7 +115,7 @@ class Groups:
         )
         if finding.verdict is Verdict.RESET:
             self._tell_reset(name, finding.reason, finding.error)
-            await self._discard(snapshot)
+            await self._discard(snapshot, finding.cause(self.committer.clock.now_ms()))
             if self.counts.get(name):
                 await self._make_durable(group)
             else:
@@ -126,11 +130,13 @@ class Groups:
             topic, through = snapshot.loss
             group.cursor.pass_gap(ResumeHistoryUnavailable(group.cursor.at, through, topic))
 
-    async def _discard(self, snapshot: Snapshot) -> None:
+    async def _discard(self, snapshot: Snapshot, why: Cause | None = None) -> None:
         for subscription in snapshot.subscriptions:
             if subscription.qos:
                 self.router.count(subscription.filter, -1)
-        await self.committer.apply(Discard(snapshot.consumer.id, self.incarnation))
+        lost = await self.committer.apply(Discard(snapshot.consumer.id, self.incarnation, why=why))
+        if isinstance(lost, LostBacklog):
+            self.losses.deleted(lost)
 
     def _tell_reset(self, name: bytes, reason: str, error: object) -> None:
         resets = self.figures.resets
@@ -169,7 +175,7 @@ class Groups:
                 del kept[flight]
         for member in list(self._members):
             if group in member.groups or any(f.group is group for f in member.flights):
-                member.session.peer.finish(STORE)
+                member.client.close(STORE)
 
     # ---------------------------------------------------------------------------- groups
 
@@ -245,7 +251,7 @@ class Groups:
         group.follow(head, follows)
         record.save_position(lazy=False)
 
-    def taker(self, client_id: bytes, message: Entry) -> tuple[Session | None, int]:
+    def taker(self, client_id: bytes, message: Entry) -> tuple[Subscriber | None, int]:
         """Find a durable member for a message that was a dead letter. client_id: of the group's
         record. Returns its session and the QoS that it was granted; None = no member has room."""
         for group in self.groups.values():
@@ -260,12 +266,12 @@ class Groups:
 
     # --------------------------------------------------------------------------- members
 
-    def attach(self, session: Session, subscription: Subscription) -> None:
+    def attach(self, session: Subscriber, subscription: Subscription) -> None:
         """Add a connected session to a group."""
         member, group = self._member(session), self._group(subscription.filter)
         group.join(member, subscription.qos, options_of(subscription))
 
-    def _member(self, session: Session) -> Member:
+    def _member(self, session: Subscriber) -> Member:
         member = session.member
         if member is None:
             member = session.member = Member(session)
@@ -273,7 +279,7 @@ class Groups:
         assert isinstance(member, Member)
         return member
 
-    def detach(self, session: Session, name: bytes) -> None:
+    def detach(self, session: Subscriber, name: bytes) -> None:
         group = self.groups.get(name)
         if group is not None and session.member is not None:
             group.leave(self._member(session))
@@ -292,7 +298,7 @@ class Groups:
                 del self._kept[flight.kept_for]
         flight.kept_for = 0
 
-    def returned(self, session: Session) -> None:
+    def returned(self, session: Subscriber) -> None:
         """Give a durable session that has returned its deliveries back, in their order. They are
         sent after ``attach``, with the options of the subscription."""
         if session.consumer_id in self._kept:

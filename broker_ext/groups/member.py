@@ -16,8 +16,8 @@ from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.figures import Figures
 from broker_ext.history.record import Record
 from broker_ext.routing.options import Options
-from broker_ext.sessions.session import Session
-from broker_ext.wire import PACKET_ID, PUBREL_HEAD
+from broker_ext.sessions.client import ENDED
+from broker_ext.sessions.subscriber import Subscriber
 from storage.api import GROUP, RECEIVED, SENT, UNRECORDED, Entry
 from storage.committer import Committer
 
@@ -41,6 +41,12 @@ class GroupOfMember(Owner, Protocol):
     def leave(self, member: Member) -> None: ...
 
 
+class Line(Protocol):
+    """The members of a group that take turns (``groups.turns``)."""
+
+    def reopen(self, member: Member) -> None: ...
+
+
 @dataclass(slots=True)
 class Holder:
     """The member that gets all messages of a topic, while it has unsettled ones."""
@@ -54,7 +60,8 @@ class GroupDelivery(Flight):
     """A delivery of a group. offset: below 0 for a message that is not in the history.
 
     member: the connected member that has it. taker: the member that is sent it with QoS 0 after the
-    next commit. forbidden: members that may not have it, because topic plugins say so.
+    next commit, and the copy that waits in its queue.
+    forbidden: members that may not have it, because topic plugins say so.
     holder: see ``Holder``, with ``shared_order: topic``. is_unassigned: it waits for a member.
     kept_for: number of the consumer that may return for it, 0 = none.
     """
@@ -72,7 +79,7 @@ class GroupDelivery(Flight):
         super().__init__(group, offset, entry, qos, state)
         self.group = group
         self.member: Member | None = None
-        self.taker: Member | None = None
+        self.taker: tuple[Member, GroupDelivery] | None = None
         self.holder: Holder | None = None
         self.forbidden: tuple[Member, ...] = ()
         self.is_unassigned = False
@@ -87,16 +94,21 @@ class GroupDelivery(Flight):
 class Member:
     """One connection of a session that is, or was, a member of groups.
 
-    count: deliveries of groups that it has. ready: those of them that may be sent.
+    count: deliveries of groups that it has. ready: its send queue for them. full_in: groups that
+    have found it without room, and do not look at it until it says so.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Subscriber) -> None:
         self.session = session
+        self.client = session.client
+        self.sender = session.sender
+        self.out = session.out
         self.consumer_id = session.consumer_id
         self.groups: dict[GroupOfMember, None] = {}
+        self.full_in: list[Line] = []
         self.count = 0
         self.ready: deque[Flight] = deque()
-        self.ended = False
+        self.sender.shared = self.ready
 
     def __repr__(self) -> str:
         return f"<member {self.session.client_id!r}>"
@@ -105,43 +117,47 @@ class Member:
 
     @property
     def is_open(self) -> bool:
-        """Whether its connection takes data."""
-        return not (self.ended or self.session.sealed or self.session.peer.congested)
+        """Whether it takes a message with QoS 0."""
+        return self.client.state is not ENDED and self.sender.takes_qos0
 
-    @property
     def places(self) -> int:
         """How many deliveries more it may have now. If the session's own deliveries fill the
         window, it is the last choice, and may have half a window of them."""
-        if not self.is_open:
+        client, out, count = self.client, self.out, self.count
+        if client.peer.congested or client.state is ENDED or len(out.flights) >= PACKET_IDS:
             return 0
-        out = self.session.out
-        free = out.size - max(out.sent, self.count)
-        if free <= 0:
-            free = int(self.count < max(out.size // 2, 1))
-        return min(free, PACKET_IDS - len(out.flights))
+        free = out.size - count if count > out.sent else out.size - out.sent
+        return free if free > 0 else int(count < max(out.size // 2, 1))
 
     def use_room(self) -> None:
+        self.reopen()
         for group in list(self.groups):
             group.make_use_of_room()
+
+    def reopen(self) -> None:
+        """Take turns again: it may have room."""
+        while self.full_in:
+            self.full_in.pop().reopen(self)
 
     # ------------------------------------------------------------------------ deliveries
 
     @property
     def flights(self) -> list[GroupDelivery]:
         """The deliveries of groups that it has."""
-        return [f for f in self.session.out.flights.values() if isinstance(f, GroupDelivery)]
+        return [f for f in self.out.flights.values() if isinstance(f, GroupDelivery)]
 
     def add(self, flight: GroupDelivery, options: Options) -> None:
         """Assign a delivery. There must be a place for it."""
         flight.options = options
-        self.session.out.add(flight)
+        self.out.add(flight)
+        self.ready.append(flight)
         flight.member = self
         self.count += 1
 
     def take_back(self, flight: GroupDelivery) -> bool:
         """Take a delivery of an earlier connection back, with its packet id. False: the id is in
         use."""
-        out = self.session.out
+        out = self.out
         if not out.add(flight, flight.packet_id):
             return False
         flight.dup = True
@@ -150,15 +166,15 @@ class Member:
         self.count += 1
         if flight.state & RECEIVED:
             out.note_sent(flight)
-            self.pubrel(flight)
+            self.sender.pubrel(flight.packet_id)
         else:
-            self.session.figures.redelivered += 1
+            self.client.figures.redelivered += 1
             self.ready.append(flight)
         return True
 
     def release(self, flight: GroupDelivery) -> None:
         """Remove a delivery, and free its packet id."""
-        self.session.out.release(flight)
+        self.out.release(flight)
         self.forget(flight)
         if flight in self.ready:
             self.ready.remove(flight)
@@ -167,34 +183,32 @@ class Member:
         """Count a delivery that it does not have any more."""
         flight.member = None
         self.count -= 1
+        if self.full_in:
+            self.reopen()
 
-    def deliver(self, flight: GroupDelivery) -> None:
-        """Send a delivery: its claim is committed (P2)."""
-        self.ready.append(flight)
-        self.session.send_ready()
+    # ------------------------------------------------------------------------------ ACL
 
-    def pubrel(self, flight: GroupDelivery) -> None:
-        """Answer a PUBREC."""
-        self.session.peer.write(PUBREL_HEAD + PACKET_ID[flight.packet_id])
-
-    # -------------------------------------------------------------------- topic plugins
-
-    def group_of(self, flight: Flight) -> bytes:
-        assert isinstance(flight, GroupDelivery)
-        return flight.group.name
+    def group_of(self, flight: Flight) -> bytes | None:
+        """Return the shared subscription of a delivery, None = it is the session's own."""
+        return flight.group.name if isinstance(flight, GroupDelivery) else None
 
     def forbidden(self, flight: Flight, entry: Entry) -> None:
-        """Topic plugins forbid its client a delivery: another member may have it."""
+        """The ACL denies its client this message: another member may have it."""
         assert isinstance(flight, GroupDelivery)
         flight.group.forbid(flight, entry, self)
+
+    def hand_back(self, flight: Flight) -> None:
+        """Return a delivery to a group that the client is denied for now."""
+        assert isinstance(flight, GroupDelivery)
+        self.release(flight)
+        flight.dup = False
+        flight.group.return_delivery(flight, 0)
+        flight.group.make_use_of_room()
 
     # ------------------------------------------------------------------------------- end
 
     def end(self, *, for_good: bool) -> None:
-        """The connection has ended. for_good: the session, too. Idempotent."""
-        if self.ended:
-            return
-        self.ended = True
+        """The connection has ended. for_good: the session, too."""
         flights = self.flights
         self.ready.clear()
         groups = dict.fromkeys([*self.groups, *(f.group for f in flights)])

@@ -8,94 +8,121 @@ that topic, too, as long as it has room.
 from __future__ import annotations
 
 from bisect import insort
+from collections import OrderedDict
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
 from broker_ext.groups.member import GroupDelivery, Holder, Member, MemberOptions
-from broker_ext.sessions.subscriber import publish_bytes
+from broker_ext.sessions.sender import publish_bytes
 from storage.api import Entry
 
 _OFFSET: Final = attrgetter("offset")
-LOOK_MAX: Final = 16
-"""Members that are compared for one message. If none of them has room, the others are tried."""
+LOOK_MAX: Final = 8
+"""Members with room that are compared for one message."""
 
 
 class Turns:
-    """The connected members of one group. by_topic: ``shared_order`` is ``topic``."""
+    """The connected members of one group. by_topic: ``shared_order`` is ``topic``.
+
+    A member that is found without room leaves the line until it calls ``reopen``. So a message
+    costs the same however many members there are.
+    """
 
     def __init__(self, *, by_topic: bool) -> None:
-        self.members: dict[Member, MemberOptions] = {}
+        self.members: OrderedDict[Member, MemberOptions] = OrderedDict()
+        """In the order of their turns."""
         self.topics: dict[bytes, Holder] = {}
-        self._line: list[Member] = []
+        self._line: OrderedDict[Member, MemberOptions] = OrderedDict()
+        """Those that may have room."""
         self._by_topic = by_topic
 
     def add(self, member: Member, joined: MemberOptions) -> None:
         """Add a member, whose turn is next, or change the options of one."""
-        if member not in self.members:
-            self._line.insert(0, member)
-        self.members[member] = joined
+        is_new = member not in self.members
+        for line in (self.members, self._line):
+            line[member] = joined
+            if is_new:
+                line.move_to_end(member, last=False)
 
     def remove(self, member: Member) -> bool:
         """Remove a member. False: it was none."""
-        if self.members.pop(member, None) is None:
-            return False
-        self._line.remove(member)
-        return True
+        self._line.pop(member, None)
+        return self.members.pop(member, None) is not None
+
+    def reopen(self, member: Member) -> None:
+        """A member may have room again."""
+        if member in self.members:
+            self._line[member] = self.members[member]
+
+    def _close(self, member: Member) -> None:
+        del self._line[member]
+        member.full_in.append(self)
 
     @property
     def has_room(self) -> bool:
         """Whether a member has room for a message."""
-        return any(
-            member.places > 0 or (joined.qos == 0 and member.is_open)
-            for member, joined in self.members.items()
-        )
+        while self._line:
+            member = next(iter(self._line))
+            if member.places() if self.members[member].qos else member.is_open:
+                return True
+            self._close(member)
+        return False
 
     def choose(self, entry: Entry, refused: Sequence[Member] = ()) -> tuple[Member | None, bool]:
         """Choose a member for a message, but none of ``refused``. Returns None if no member has
         room, and whether the message is small enough for any of them."""
-        best: Member | None = None
-        most = 0
-        fits = not self._line
-        if self._by_topic:
-            holder = self.topics.get(entry.topic)
-            if holder is not None and holder.member in self.members:
-                member = holder.member
-                if member not in refused and self.places(member, entry) > 0:
+        if self._by_topic and (holder := self.topics.get(entry.topic)) is not None:
+            member = holder.member
+            if member in self.members and self._fits(member, entry, refused):
+                needs_place = entry.qos and self.members[member].qos
+                if member.places() if needs_place else member.is_open:
                     return member, True
-        zero: Member | None = None
-        for looked, member in enumerate(self._line):
+        chosen = self._roomiest(entry, refused) if entry.qos else self._next_open(entry, refused)
+        if chosen is not None or not self.members:
+            return chosen, True
+        return None, self._fits_any(entry, refused)
+
+    def _roomiest(self, entry: Entry, refused: Sequence[Member]) -> Member | None:
+        best: Member | None = None
+        most = looked = 0
+        full: list[Member] = []
+        for member, joined in self._line.items():
+            places = member.places() if joined.qos else member.is_open
+            if not places:
+                full.append(member)
+                continue
+            is_choosy = refused or member.sender.packet_bytes_max
+            if places > most and (not is_choosy or self._fits(member, entry, refused)):
+                best, most = member, places
+                if not joined.qos:
+                    break  # it needs no place in a window, so its turn decides
+            looked += 1
             if looked >= LOOK_MAX and best is not None:
                 break
-            if member in refused:
-                continue
-            places = self.places(member, entry)
-            if places < 0:
-                continue
-            fits = True
-            if min(entry.qos, self.members[member].qos) == 0:
-                if places and best is None and zero is None:
-                    zero = member  # QoS 0 needs no place in a window, so its turn decides
-            elif places > most:
-                best, most = member, places
-        return zero or best, fits
+        for member in full:
+            self._close(member)
+        return best
 
-    def places(self, member: Member, entry: Entry) -> int:
-        """Free places of a member for a message; -1 = the message is too large for its client."""
-        joined = self.members[member]
-        qos = min(entry.qos, joined.qos)
-        bytes_max = member.session.bytes_max
-        if bytes_max and publish_bytes(entry, qos, joined.options.identifiers) > bytes_max:
-            return -1
-        if not qos:
-            return int(member.is_open)
-        return max(member.places, 0)  # a returned client may have more than its window
+    def _next_open(self, entry: Entry, refused: Sequence[Member]) -> Member | None:
+        return next((m for m in self.members if m.is_open and self._fits(m, entry, refused)), None)
+
+    def _fits_any(self, entry: Entry, refused: Sequence[Member]) -> bool:
+        return any(self._fits(member, entry, refused) for member in self.members)
+
+    def _fits(self, member: Member, entry: Entry, refused: Sequence[Member]) -> bool:
+        """Whether a member may have a message, and its client takes a packet of that size."""
+        if member in refused:
+            return False
+        granted, options = self.members[member]
+        bytes_max, qos = member.sender.packet_bytes_max, min(entry.qos, granted)
+        return not bytes_max or publish_bytes(entry, qos, options.identifiers) <= bytes_max
 
     def move_to_end(self, member: Member) -> None:
         """A member had its turn."""
-        if self._line[-1] is not member:
-            self._line.remove(member)
-            self._line.append(member)
+        self.members.move_to_end(member)
+        if member in self._line:
+            self._line.move_to_end(member)
 
     def keep_topic(self, flight: GroupDelivery, member: Member, topic: bytes) -> None:
         """Let the topic of a delivery stay with this member, if topics do."""

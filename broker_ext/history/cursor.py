@@ -13,11 +13,10 @@ If the broker dies instead, none of them is delivered again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from typing import Protocol
 from weakref import ref
 
-from broker_ext.history.reader import Reader
+from broker_ext.history.reader import Piece, Reader
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.routing.options import Options
 from storage.api import Entry
@@ -46,7 +45,7 @@ class Taker(Protocol):
         ...
 
     def reached(self) -> None:
-        """The cursor is live for the first time."""
+        """The cursor has become live."""
         ...
 
     def reader(self) -> Reader:
@@ -78,7 +77,9 @@ class Cursor:
         self._holds = 0
         self._changes = 0
         self._lost_through = 0
-        self._is_verified = False
+        self._piece: list[Entry] = []
+        """Entries that were read and not taken yet, the next one last."""
+        self._piece_through = 0
         self.live = False
         self.retained = retained
         self.catches_up = qos0_after is not None
@@ -118,12 +119,18 @@ class Cursor:
         """Offer the entries behind this offset again."""
         self._at = min(offset, self.at)
         self.live = False
+        self._piece = []
         self._changes += 1
+
+    def skip_to_end(self) -> None:
+        """Pass over all entries unread: the caller knows that none of them matches."""
+        self._at = self._committer.last
 
     def hold(self) -> None:
         """Offer nothing while the subscriptions are being changed."""
         self._at = self.at
         self.live = False
+        self._piece = []
         self._holds += 1
         self._changes += 1
 
@@ -144,12 +151,21 @@ class Cursor:
             if retained and self._at >= retained.behind:
                 if not retained.claim():
                     return
+            elif self._piece:
+                if not self._offer():
+                    return
             elif self._at >= self._committer.last:  # no reader is needed
                 self._reached()
             elif (near := self.reader.near(self._at)) is None:
                 self.reading = asyncio.ensure_future(self._read())
-            elif not self._offer(near, self._committer.last):
-                return
+            else:
+                self._keep(near)
+
+    def _keep(self, piece: Piece) -> None:
+        """Keep a piece until all of it is taken: a consumer may have room for one at a time."""
+        self._piece, self._piece_through = piece.entries[::-1], piece.through
+        if not piece.entries:
+            self._at = piece.through
 
     async def _read(self) -> None:
         """Read the next piece from the store, offer it, and continue."""
@@ -159,7 +175,7 @@ class Cursor:
             if changes == self._changes and taker.has_room:
                 if piece.lost is not None and not self.pass_gap(piece.lost):
                     return
-                self._offer(piece.entries, piece.through)
+                self._keep(piece)
         except Exception as error:  # noqa: BLE001 - the consumer decides
             taker.failed(error)
             return
@@ -174,21 +190,22 @@ class Cursor:
         self._lost_through = lost.floor
         return self._taker.lost(lost)
 
-    def _offer(self, entries: Iterable[Entry], through: int) -> bool:
-        """Offer the entries that match, in order. False: the consumer has no more room."""
-        taker, reader = self._taker, self.reader
+    def _offer(self) -> bool:
+        """Offer the piece, in order. False: the consumer has no more room."""
+        taker, reader, piece = self._taker, self.reader, self._piece
         granted, options, newest = reader.granted, reader.options, reader.newest
+        through = self._piece_through
         if self.retained:
             through = min(through, self.retained.behind)
-        for entry in entries:
-            if entry.offset > through:
-                break
+        while piece and piece[-1].offset <= through:
+            entry = piece.pop()
             qos = granted(entry)
             if qos <= 0 and (qos or not self.catches_up or entry.offset <= self.qos0_after):
                 continue
             if (entry.expires_ms or newest) and reader.is_stale(entry):
                 continue
             if not taker.take(entry, qos, options(entry)):
+                piece.append(entry)
                 self._at = entry.offset - 1
                 return False
         self._at = through
@@ -197,6 +214,4 @@ class Cursor:
     def _reached(self) -> None:
         self.live = True
         self.catches_up = False
-        if not self._is_verified:
-            self._is_verified = True
-            self._taker.reached()
+        self._taker.reached()

@@ -1,42 +1,104 @@
-"""Losses of history: sessions that are reset, and gaps that are skipped.
+"""Lost backlogs: sessions that are reset or deleted, gaps that are skipped, ACL grace that ends.
 
-Each loss is counted and is an event. A reset is also reported to plugins, and to the client by
-CONNACK.
+Each loss is counted and stored, so that a restart or a failover remembers it. A reset is also
+reported to plugins, and to the client by CONNACK.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from broker_ext.events import Events
-from broker_ext.figures import Figures
-from broker_ext.history.resume import Finding, words_of
+from broker_ext.figures import Drop, Figures
+from broker_ext.history.resume import (
+    DELETED,
+    EXPIRED,
+    Finding,
+    Verdict,
+    is_blank,
+    words_of,
+)
 from broker_ext.wire import Words
+from storage.api import LOSSES_MAX, LostBacklog, RecordLoss, Snapshot, Subscription
+from storage.committer import Committer
+from storage.errors import DatabaseGenerationChanged, EntryDamaged, ResumeHistoryUnavailable
 
 REPORTED_MAX: Final = 10_000
-"""Resets that are to be reported to clients. Beyond it the oldest are forgotten."""
+"""Findings that are to be reported to clients. Beyond it the oldest are forgotten."""
+FILTERS_MAX: Final = 100
+"""Filters that one loss names."""
+_DROPS: Final = {
+    "reset": Drop.SESSION_RESET,
+    "expired": Drop.SESSION_EXPIRED,
+    "forgotten": Drop.SESSION_ENDED,
+}
+"""By the kind of a deletion."""
 
 
 class Losses:
-    """The losses of all consumers of a broker.
+    """The losses of all consumers of a broker. Call ``load`` first.
 
+    recent: the newest ones, oldest first.
     resets_to_report: client id -> why its session is gone, until the client surely knows.
+    doubts_to_report: the same for a session that resumed unchecked, or behind a gap.
+    denied: id of a connected client -> when the first grace period of its subscriptions ends.
     on_reset: called for each reset with client id, reason, position and floor.
     """
 
     def __init__(self, figures: Figures, events: Events) -> None:
         self._figures = figures
+        self._committer: Committer
         self.events = events
+        self.recent: deque[LostBacklog] = deque(maxlen=LOSSES_MAX)
         self.resets_to_report: dict[bytes, Words] = {}
+        self.doubts_to_report: dict[bytes, Words] = {}
+        self.denied: dict[bytes, int] = {}
         self.on_reset: Callable[[bytes, str, int, int], None] | None = None
+
+    async def load(self, committer: Committer, generation: str) -> None:
+        """Read the stored losses, and find the clients that have not heard of theirs."""
+        self._committer = committer
+        self.recent.extend(await committer.store.losses())
+        last = {lost.client_id: lost for lost in self.recent if lost.kind in _DROPS}
+        told = [lost for lost in last.values() if lost.code or lost.kind == "expired"]
+        reads = (committer.store.snapshot(lost.client_id) for lost in told)
+        # a damaged record is for its CONNECT to report
+        snapshots = await asyncio.gather(*reads, return_exceptions=True)
+        for lost, snapshot in zip(told, snapshots, strict=True):
+            if isinstance(snapshot, Snapshot) and is_blank(snapshot):
+                self.report_reset(lost.client_id, _words(lost, generation))
+
+    # ------------------------------------------------------------------------ for clients
 
     def report_reset(self, client_id: bytes, words: Words) -> None:
         """Have CONNACK say why the session is gone, until the client has surely received one."""
+        self._report(self.resets_to_report, client_id, words)
+
+    def report_doubt(self, client_id: bytes, finding: Finding) -> None:
+        """Likewise, that a session is present but may have missed messages."""
+        self._report(self.doubts_to_report, client_id, words_of(finding))
+
+    def _report(self, reports: dict[bytes, Words], client_id: bytes, words: Words) -> None:
+        self.reported(client_id)
+        reports[client_id] = words
+        if len(reports) > REPORTED_MAX:
+            del reports[next(iter(reports))]
+
+    def reported(self, client_id: bytes) -> None:
+        """The client knows, or has asked for a new session."""
         self.resets_to_report.pop(client_id, None)
-        self.resets_to_report[client_id] = words
-        if len(self.resets_to_report) > REPORTED_MAX:
-            del self.resets_to_report[next(iter(self.resets_to_report))]
+        self.doubts_to_report.pop(client_id, None)
+
+    # ---------------------------------------------------------------------- for operators
+
+    def deleted(self, lost: LostBacklog | None) -> None:
+        """Count the loss that the store recorded when it deleted a consumer, if there was one."""
+        if lost is not None:
+            self.recent.append(lost)
+            self._figures.drop(_DROPS[lost.kind], lost.messages)
 
     def reset(self, client_id: bytes, finding: Finding) -> None:
         """Report a consumer that is deleted because it cannot continue."""
@@ -44,14 +106,52 @@ class Losses:
         resets = self._figures.resets
         resets[finding.reason] = resets.get(finding.reason, 0) + 1
         error = finding.error
-        code = 0 if error is None else error.code
-        self.events.add("reset", client_id, code=code, reason=finding.reason, why=str(error))
+        self.events.add(
+            "reset", client_id, code=finding.code, reason=finding.reason, why=str(error)
+        )
         if self.on_reset is not None:
             position = getattr(error, "position", 0)
             self.on_reset(client_id, finding.reason, position, getattr(error, "floor", 0))
 
-    def gap(self, client_id: bytes, position: int, lost_through: int) -> None:
-        """Report a consumer that continues behind a gap, because it is configured so."""
+    def gap(
+        self, client_id: bytes, position: int, lost_through: int, reason: str = "history-pruned"
+    ) -> None:
+        """Report a consumer that continues behind a gap. Its size is unknown, and counts as one."""
         self._figures.gaps += 1
+        self._figures.drop(Drop.DAMAGED if reason == "damaged" else Drop.RETENTION)
         why = f"history after {position} is lost through {lost_through}"
         self.events.add("skipped", client_id, why=why)
+        now_ms = self._committer.clock.now_ms()
+        self._store(LostBacklog(client_id, now_ms, "skipped", 410, reason, position, lost_through))
+
+    def skipped(self, client_id: bytes, error: ResumeHistoryUnavailable) -> None:
+        """Report the ``gap`` that a read has found."""
+        reason = "damaged" if isinstance(error.__cause__, EntryDamaged) else "history-pruned"
+        self.gap(client_id, error.position, error.floor, reason)
+
+    def grace_ended(
+        self, client_id: bytes, denied: Sequence[Subscription], through: int, messages: int
+    ) -> None:
+        """Report the backlog of subscriptions that were denied too long. The caller counts it."""
+        why = f"{messages} queued messages are dropped: denied for longer than denial_grace"
+        self.events.add("skipped", client_id, why=why)
+        about = client_id, self._committer.clock.now_ms(), "denied", 0, "denial_grace"
+        after = min(subscription.from_offset for subscription in denied)
+        filters = tuple((s.filter, s.from_offset) for s in denied[:FILTERS_MAX])
+        self._store(LostBacklog(*about, after, through, messages, filters))
+
+    def _store(self, lost: LostBacklog) -> None:
+        self.recent.append(lost)
+        self._committer.submit(RecordLoss(lost))
+
+
+def _words(lost: LostBacklog, generation: str) -> Words:
+    """Return what CONNACK says of a deletion that an earlier process stored."""
+    if lost.kind != "reset":
+        return EXPIRED if lost.kind == "expired" else DELETED
+    error = (
+        DatabaseGenerationChanged("", generation, lost.after, lost.through)
+        if lost.code == DatabaseGenerationChanged.code
+        else ResumeHistoryUnavailable(lost.after, lost.through)
+    )
+    return words_of(Finding(Verdict.RESET, lost.reason, error))

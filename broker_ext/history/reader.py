@@ -37,12 +37,21 @@ class Piece(NamedTuple):
     lost: ResumeHistoryUnavailable | None = None
 
 
+def began(subscription: Subscription) -> int:
+    """Return the head when a subscription was made. Its ``from_offset`` may have risen since."""
+    at = subscription.subscribed_at
+    return subscription.from_offset if at is None else at
+
+
 class Reader:
     """Reads for one set of subscriptions, which does not change.
 
     A subscription with QoS 0 alone reads nothing, but its options apply if another one matches,
     too. client_id: of the consumer, for No Local. router: knows which messages have expired or are
-    superseded; None = those are wanted, too.
+    superseded; None = those are wanted, too. are_stored: the subscriptions are a consumer's.
+
+    A denied subscription reads nothing. An entry between ``subscribed_at`` and ``from_offset`` of a
+    matching subscription was delivered already (``sessions.denials``), so no other one gets it.
     """
 
     def __init__(
@@ -52,18 +61,25 @@ class Reader:
         *,
         client_id: bytes = b"",
         router: Router | None = None,
+        are_stored: bool = True,
     ) -> None:
         self._committer = committer
         wanted = self._wanted = Filters[Subscription]()
+        self._served = Filters[Subscription]()
+        self._newest_from = 0
         for subscription in subscriptions:
-            wanted[subscription.filter] = subscription
+            self._newest_from = max(self._newest_from, subscription.from_offset)
+            if not subscription.denied_ms:
+                wanted[subscription.filter] = subscription
+            if subscription.qos and subscription.subscribed_at is not None:
+                self._served[subscription.filter] = subscription
         self._client_id = client_id
         self._router = router
         self.newest = router.rules.newest if router is not None else None
         self.accepts = _highest_qos(wanted)
         """Topic -> the highest QoS of the filters that match it, 0 = none."""
-        self._topics = None if wanted.patterns else wanted
-        self._newest_from = max((s.from_offset for s in wanted.values()), default=0)
+        self._filters = [w.filter for w in wanted.values() if w.qos]
+        self._are_stored = are_stored
         self._is_plain = not any(s.options or s.identifier for s in wanted.values())
         self._found: NameCache[tuple[bytes, bool], tuple[int, Options]] = NameCache(
             FOUND_MAX, FOUND_BYTES_MAX
@@ -97,19 +113,37 @@ class Reader:
         return found
 
     def _find(self, entry: Entry) -> tuple[int, Options]:
-        own = entry.origin == self._client_id
-        found = [
-            w
-            for w in self._wanted.match(entry.topic)
-            if w.from_offset < entry.offset and not (own and w.options & NO_LOCAL)
-        ]
+        found = self._matching(self._wanted, entry)
         qos = max((w.qos for w in found), default=-1)
+        served = self._matching(self._served, entry) if self._served else ()
+        if any(entry.offset <= w.from_offset for w in served):
+            qos = -1  # its options are still needed if it is sent again
         return qos, joined(map(options_of, found))
 
-    def near(self, after: int) -> Iterable[Entry] | None:
-        """Return the matching entries behind ``after``, if they are in memory. The caller uses them
-        before the next append."""
-        return self._committer.since(after, self.accepts, self._topics, stretches_max=STRETCHES_MAX)
+    def _matching(self, subscriptions: Filters[Subscription], entry: Entry) -> list[Subscription]:
+        own = entry.origin == self._client_id
+        return [
+            w
+            for w in subscriptions.match(entry.topic)
+            if began(w) < entry.offset and not (own and w.options & NO_LOCAL)
+        ]
+
+    def near(self, after: int) -> Piece | None:
+        """Return the next piece behind ``after``, committed or not, if it is in memory."""
+        committer = self._committer
+        if not self._filters:
+            return Piece([], committer.last)
+        found = committer.since(after, self.accepts, self._filters, stretches_max=STRETCHES_MAX)
+        if found is None:
+            return None
+        entries: list[Entry] = []
+        size = 0
+        for entry in found:
+            entries.append(entry)
+            size += len(entry.payload) + len(entry.properties)
+            if size >= READ_BYTES_MAX or len(entries) >= READ_ENTRIES_MAX:
+                return Piece(entries, entry.offset)
+        return Piece(entries, committer.last)
 
     async def next(self, after: int) -> Piece:
         """Read the next piece behind ``after``. Raises StoreUnavailable."""
@@ -118,17 +152,19 @@ class Reader:
             chunk = await store.read(
                 after,
                 self.accepts,
-                filters=[w.filter for w in self._wanted.values() if w.qos],
+                filters=self._filters,
+                subscribed=self._are_stored,
                 entries_max=READ_ENTRIES_MAX,
                 bytes_max=READ_BYTES_MAX,
                 missed=self._missed,
             )
         except EntryDamaged as error:  # the first matching one
             lost = ResumeHistoryUnavailable(after, error.offset, error.topic)
+            lost.__cause__ = error
             return Piece([], error.offset, lost)
         entries = [entry for entry, _ in chunk.entries]
         if self.newest is not None:
-            await self.newest.look_up(store, entries)
+            await self.newest.look_up(store, entries, self._filters)
         loss = chunk.loss
         if loss is None:
             return Piece(entries, chunk.through)

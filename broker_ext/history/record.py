@@ -24,9 +24,11 @@ from storage.api import (
     Acquired,
     Advance,
     Bind,
+    Cause,
     Consumer,
     Detach,
     Discard,
+    LostBacklog,
     Op,
     Outcome,
 )
@@ -88,7 +90,6 @@ class Record(Ledger):
         super().__init__()
         self._owner: Recorded | None = None
         self._is_checkpoint = False
-        self._is_indexed = True
         self.committer = committer
         self.figures = figures
         self.incarnation = incarnation
@@ -188,27 +189,25 @@ class Record(Ledger):
         )
         if at is not None:
             self.saved_at = at
-        self._is_indexed = is_checkpoint
 
     def _saved(self, consumer_id: int, changes: Changes, outcome: Outcome) -> None:
         if isinstance(outcome, BaseException):
             self._refused(consumer_id, outcome)
             return
         self.figures.settled += changes.ended
-        if changes.received:
-            self.committed(changes)
+        self.committed(changes)
         if self._owner is not None and consumer_id == self.consumer_id:
             self._owner.saved(changes)
 
-    def submit(self, op: Op, then: Callable[[], None] | None = None) -> None:
-        """Write another operation. then: called after its commit."""
+    def submit(self, op: Op, then: Callable[[Any], None] | None = None) -> None:
+        """Write another operation. then: called with its outcome, unless it is refused."""
         consumer_id = self.consumer_id
 
         def done(outcome: Outcome) -> None:
             if isinstance(outcome, BaseException):
                 self._refused(consumer_id, outcome)
             elif then is not None:
-                then()
+                then(outcome)
 
         self.committer.submit(op, done)
 
@@ -252,6 +251,7 @@ class Record(Ledger):
         except (EntryGone, EntryDamaged) as error:
             topic = error.topic if isinstance(error, EntryDamaged) else b""
             lost = ResumeHistoryUnavailable(error.offset - 1, error.offset, topic)
+            lost.__cause__ = error
             if self._owner is None or not owner.lost(lost):
                 return False
             for flight in left:
@@ -270,16 +270,14 @@ class Record(Ledger):
     # ------------------------------------------------------------------------- its position
 
     def save_position(self, *, lazy: bool) -> None:
-        """Save the position, also for retention."""
+        """Save the position, even if nothing else has changed."""
         self._is_checkpoint = True
         if not (self.joined and lazy):
             self.join(lazy=lazy)
 
     def checkpoint(self) -> None:
-        """Save the position, if it has changed (by the clock). Or if deliveries were settled: then
-        retention may delete their messages."""
-        is_moved = self.cursor is not None and self.cursor.at != self.saved_at
-        if not self._is_indexed or self.joined or is_moved:
+        """Save the position, if it has changed (by the clock)."""
+        if self.cursor is not None and self.cursor.at != self.saved_at:
             self.save_position(lazy=True)
 
     # --------------------------------------------------------------------------- the end
@@ -292,18 +290,19 @@ class Record(Ledger):
         qos0_after: int | None = None,
     ) -> None:
         """Write all changes, and that the client is away."""
-        if self.cursor is not None and self.cursor.at != self.saved_at:
-            self._is_checkpoint = True
-        self.save()
-        consumer_id, incarnation = self.consumer_id, self.incarnation
-        self.submit(Detach(consumer_id, incarnation, now_ms, expiry_s, qos0_after))
+        if self.joined:
+            self.save()
+        at = None if self.cursor is None else self.cursor.at
+        self.submit(Detach(self.consumer_id, self.incarnation, now_ms, expiry_s, qos0_after, at))
         self.close()
 
-    def delete(self, reset_ms: int = 0, then: Callable[[], None] | None = None) -> None:
-        """Delete the record, unless another connection owns it. reset_ms: see ``Discard``."""
-        if self._dead:
-            self.save()
-        self.submit(Discard(self.consumer_id, self.incarnation, reset_ms), then)
+    def delete(self, why: Cause, then: Callable[[LostBacklog | None], None]) -> None:
+        """Delete the record, unless another connection owns it. If the cause has a code, a notice
+        stays for the client (see ``Discard``)."""
+        if self._dead or self._dirty:
+            self.save()  # what was acknowledged is no loss
+        reset_ms = why.at_ms if why.code else 0
+        self.submit(Discard(self.consumer_id, self.incarnation, reset_ms, why), then)
         self.close()
 
     def close(self) -> None:

@@ -10,12 +10,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
+from typing import Final
 
 from broker_ext.wire import NO_WORDS, Words
-from storage.api import HELD, LogState, Snapshot
+from storage.api import HELD, Cause, LogState, Snapshot
 from storage.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, ResumeRefused
+
+EXPIRED: Final = Words(b"the session has expired", ((b"resume", b"410 expired"),))
+DELETED: Final = Words(b"an operator has deleted the session", ((b"resume", b"410 deleted"),))
+GONE: Final = Words(b"the session has expired or was reset", ((b"resume", b"410 unknown"),))
+"""For CONNACK. The last is for a deletion whose reason is not known any more."""
 
 
 class Verdict(Enum):
@@ -33,7 +39,19 @@ class Finding:
 
     verdict: Verdict
     reason: str = "ok"
-    error: ResumeRefused | None = None
+    error: ResumeRefused | None = field(default=None, hash=False)
+
+    @property
+    def code(self) -> int:
+        """409, 410, or 0 if all is well."""
+        return 0 if self.error is None else self.error.code
+
+    def cause(self, now_ms: int) -> Cause:
+        """Return what the store records of a reset for this finding."""
+        return Cause("reset", self.code, self.reason, now_ms)
+
+
+RESUMES: Final = Finding(Verdict.RESUME)
 
 
 def words_of(finding: Finding) -> Words:
@@ -84,7 +102,7 @@ def verdict(
     unsettled = [d.offset for c in snapshot.claims for d in c.deliveries if not d.state & HELD]
     highest = max([consumer.cursor, *unsettled])
     if consumer.generation == log.generation and snapshot.loss is None and highest <= log.head:
-        return Finding(Verdict.RESUME)
+        return RESUMES
     # everything up to here was delivered
     position = min([consumer.cursor, *(offset - 1 for offset in unsettled)])
     changed = DatabaseGenerationChanged(consumer.generation, log.generation, position, log.head)
@@ -98,7 +116,6 @@ def verdict(
             return Finding(Verdict.RESET, "history-pruned", error)
         if consumer.generation == log.generation:
             return Finding(Verdict.SKIP, "history-pruned", error)
-    # without a subscription the session starts anew: the restore may have lost its SUBSCRIBE
-    if on_generation_change == "reset" or not snapshot.subscriptions:
+    if on_generation_change == "reset" or is_blank(snapshot):
         return Finding(Verdict.RESET, "generation-changed", changed)
     return Finding(Verdict.REBIND, "generation-changed", changed)

@@ -47,12 +47,14 @@ class RetainedBacklog:
         it may be older than the subscriptions."""
         queues: list[RetainedQueue] = []
         for sub in subscriptions:
-            if sub.retained is not None:
+            if sub.retained is not None and not sub.denied_ms:
                 behind, through, after = sub.retained
                 due = RetainedDue(min(behind, last), min(through, self._store.newest), after)
                 queues.append(RetainedQueue(sub, due))
-        for queue in sorted(queues, key=attrgetter("behind", "through")):
-            self._queues[queue.filter] = queue
+        if queues:
+            queues += self._queues.values()
+            queues.sort(key=attrgetter("behind", "through"))
+            self._queues = OrderedDict((queue.filter, queue) for queue in queues)
 
     def __bool__(self) -> bool:
         return bool(self._queues)
@@ -142,9 +144,11 @@ class RetainedBacklog:
         if qos := min(queue.qos, published):
             self._out.hold(copy, qos)
         else:
-            self._out.add_qos0(copy)
+            self._out.add_retained_qos0(copy)
 
-    def collect(self) -> list[tuple[bytes, RetainedDue | None]]:
+    def collect(self) -> Sequence[tuple[bytes, RetainedDue | None]]:
         """Return the changes to write: filter -> what is left."""
+        if not self._changed:
+            return ()
         changed, self._changed = self._changed, {}
         return [(name, self.due(name)) for name in changed]

@@ -19,16 +19,15 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import islice, takewhile
 from typing import Final, NamedTuple, Self
 
 from broker_ext.history.followers import store_filters
 from broker_ext.history.reader import READ_ENTRIES_MAX, Piece, Reader
 from broker_ext.history.record import acquire
 from broker_ext.routing.router import Router
-from broker_ext.routing.topics import covers
 from broker_ext.wire import valid_filter
 from storage.api import (
+    HISTORY_CLIENT_ID,
     INCARNATION_BYTES,
     Advance,
     Discard,
@@ -38,11 +37,10 @@ from storage.api import (
     Subscription,
 )
 from storage.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, StoreError
+from storage.rows.filters import covers
 
 log = logging.getLogger("amqtt_durable.history")
 
-HISTORY_CLIENT_ID: Final = b"\x00history"
-"""Consumer behind ``history_filters``; no MQTT client id has a NUL [MQTT-1.5.3-2]."""
 _INCARNATION: Final = b"history filters "[:INCARNATION_BYTES]
 
 
@@ -69,13 +67,17 @@ class History:
     def __init__(self, router: Router, always: Iterable[str], log_state: LogState) -> None:
         self.router = router
         self.committer = router.committer
-        self.generation = log_state.generation
-        """Of the database; every position carries it."""
+        self._generation = log_state.generation
         self._always = tuple(always)
         self._kept: tuple[Subscription, ...] = ()
         self._consumer_id = 0
         self._saved = -1
         self._open: set[HistorySubscription] = set()
+
+    @property
+    def generation(self) -> str:
+        """Of the database; every position carries it."""
+        return self._generation
 
     @property
     def position(self) -> Position:
@@ -124,13 +126,6 @@ class History:
     def closed(self, subscription: HistorySubscription) -> None:
         """Forget a subscription that has ended."""
         self._open.discard(subscription)
-
-    @property
-    def followed(self) -> Iterable[bytes]:
-        """Filters of all readers whose positions are not stored here."""
-        yield from (subscription.filter for subscription in self._kept)
-        for subscription in self._open:
-            yield from subscription.filters
 
     # ---------------------------------------------------------------- what is always logged
 
@@ -185,7 +180,10 @@ class HistorySubscription:
         self._router = history.router
         self._committer = history.committer
         self.filters = tuple(dict.fromkeys(filters))
-        self._reader = Reader(self._committer, [Subscription(f, 2, 0) for f in self.filters])
+        subscriptions = [Subscription(name, 2, 0) for name in self.filters]
+        self._reader = Reader(self._committer, subscriptions, are_stored=False)
+        self._deleted_before = 0
+        """With ``previous``: the newest matching message that was gone when it began."""
         self._through = start
         self._previous = previous
         self._target = self._committer.head
@@ -243,7 +241,7 @@ class HistorySubscription:
             head = committer.head
             if self._through < head:
                 entries, self._through, lost = await self._read(self._through, head)
-                if lost is not None:
+                if lost is not None and (lost.floor > self._deleted_before or lost.__cause__):
                     raise lost
                 self._buffer.extend(entries)
                 self._verify()
@@ -265,10 +263,7 @@ class HistorySubscription:
         if near is None:
             piece = await reader.next(after)
         else:
-            committed = takewhile(lambda entry: entry.offset <= head, near)
-            entries = list(islice(committed, READ_ENTRIES_MAX))
-            is_all = len(entries) < READ_ENTRIES_MAX
-            piece = Piece(entries, head if is_all else entries[-1].offset)
+            piece = Piece([e for e in near.entries if e.offset <= head], min(near.through, head))
         return piece._replace(entries=[e for e in piece.entries if reader.granted(e) > 0])
 
     async def _back(self, count: int) -> int:
@@ -282,7 +277,9 @@ class HistorySubscription:
             last: deque[int] = deque(maxlen=count)
             at = start
             while at < end:
-                found, at, _ = await self._read(at, end)
+                found, at, lost = await self._read(at, end)
+                if lost is not None:
+                    self._deleted_before = max(self._deleted_before, min(lost.floor, end))
                 last.extend(entry.offset for entry in found if entry.offset <= end)
             if len(last) == count:
                 return last[0] - 1

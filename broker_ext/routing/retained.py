@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from broker_ext.figures import Figures
+from broker_ext.figures import Drop, Figures
 from broker_ext.routing.options import options_of
 from broker_ext.routing.topics import TopicTree
 from storage.api import Entry, Retain, RetainedDue, Store, Subscription
 from storage.committer import Committer
+from storage.rows.filters import is_wild
 
 log = logging.getLogger("amqtt_durable.retained")
 PAGE = 1000
@@ -129,6 +130,8 @@ class RetainedStore:
 
     def may_have(self, topic_filter: bytes) -> bool:
         """Whether a new subscription may get a message. Searches only for a moment."""
+        if not is_wild(topic_filter):
+            return self.get(topic_filter) is not None
         found = self._topics.search(topic_filter, looks_max=FIRST_LOOKS_MAX)
         return any(not is_match or self.get(topic) is not None for topic, is_match in found)
 
@@ -151,7 +154,7 @@ class RetainedStore:
 
     def _delete(self, message: Entry) -> None:
         """Delete an expired message from the store and the mirror."""
-        self.figures.expired_messages += 1
+        self.figures.drop(Drop.EXPIRED)
         removed = Entry(0, message.topic, b"", 0)
         self.committer.submit(Retain(removed))
         if self.on_change is not None:
@@ -222,7 +225,7 @@ class RetainedStore:
     def _set(self, message: Entry) -> None:
         old = self._topics.values.get(message.topic)
         if old is not None:
-            self._drop(message.topic, old)
+            self.bytes -= old.size
         self._topics.put(message.topic, message)
         self.newest = max(self.newest, message.offset)
         self.bytes += message.size

@@ -5,18 +5,21 @@ A message with QoS 0 is logged if such a session is away (``queue_qos0``). The r
 durable filters and knows nothing of the sessions, so a session that is away costs no memory and no
 work here.
 
-The answer for a topic (a ``Route``) is remembered until a subscription changes.
+A topic's ``Route`` names the filters that match it, and each filter has its own receivers. So a
+client that connects or leaves changes its own filters and no route. After a filter is added that
+nobody had, each route is matched again at its next use.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from broker_ext.figures import Figures
-from broker_ext.routing.options import Options, joined, options_of
+from broker_ext.figures import Drop, Figures
+from broker_ext.routing.audience import Audience, Place, Receiver
+from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.rules import Rules
 from storage.api import RETAINED, Entry, Subscription
@@ -30,39 +33,8 @@ ROUTES_MAX: Final = 65_536
 ROUTES_BYTES_MAX: Final = 8 << 20
 """Remembered routes, and the bytes of their topics. A client can invent a topic for each message
 (P12)."""
-
-
-class Receiver(Protocol):
-    """A session, a group, a sink or a feed."""
-
-    @property
-    def durable(self) -> bool:
-        """Whether it follows the history."""
-        ...
-
-    @property
-    def keeps_qos0(self) -> bool:
-        """Whether messages with QoS 0 are logged for it while it is away."""
-        ...
-
-    @property
-    def client_id(self) -> bytes:
-        """For No Local."""
-        ...
-
-    def offer(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Take an entry that is being logged, if there is room. Only a durable receiver is
-        asked."""
-        ...
-
-    def deliver(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Take a message that is not read from the history."""
-        ...
-
-    @property
-    def catches_up(self) -> bool:
-        """Whether it still reads the messages that it missed, those with QoS 0, too."""
-        ...
+RECEIVER_BYTES: Final = 80
+"""Memory of one receiver in a remembered audience."""
 
 
 class Sharing(Protocol):
@@ -81,45 +53,18 @@ class Sharing(Protocol):
     def taker(self, client_id: bytes, message: Entry) -> tuple[Any, int]: ...
 
 
-@dataclass(slots=True)
-class _Place:
-    """The subscribers of one topic filter. durable: how many durable consumers have it. followers:
-    how many of these are not sessions, and so take nothing with QoS 0 from the history."""
-
-    durable: int = 0
-    followers: int = 0
-    subscribers: dict[Receiver, tuple[int, Options]] | None = None
-
-
 @dataclass(slots=True, eq=False)
 class Route:
-    """The receivers of one topic, each with its QoS and options, joined over its filters that
-    match.
+    """What applies to one topic.
 
-    log: a durable consumer needs the message. away: one of them is a session that is not connected.
-    durable: connected receivers that follow the history and have QoS >= 1. direct: connected
-    receivers that get the message from memory. local: client ids of receivers with No Local; their
-    own messages have another route. expire_after_ms, keeps_latest: of the topic
-    (``broker_ext.routing.rules``). is_allowed: False = the topic is too long, or has too many
-    levels, so its messages are dropped.
+    expire_after_ms, keeps_latest: see ``broker_ext.routing.rules``. places: of the filters that
+    matched when ``filters_added`` filters had been added.
     """
 
-    log: bool = False
-    away: bool = False
-    is_allowed: bool = True
-    expire_after_ms: int = 0
-    keeps_latest: bool = False
-    durable: list[tuple[Receiver, int, Options]] = field(default_factory=list)
-    direct: list[tuple[Receiver, int, Options]] = field(default_factory=list)
-    local: set[bytes] = field(default_factory=set)
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no receiver gets the message, now or later."""
-        return not (self.log or self.durable or self.direct)
-
-
-_NOWHERE: Final = Route(is_allowed=False)
+    expire_after_ms: int
+    keeps_latest: bool
+    places: tuple[Place, ...] = ()
+    filters_added: int = 0
 
 
 class Router:
@@ -145,11 +90,14 @@ class Router:
         self._allows_name = allows_name
         self.guarded = False
         """Whether topic plugins must be asked about each delivery."""
-        self._places: Filters[_Place] = Filters()
-        self._routes: NameCache[bytes | tuple[bytes, bytes], Route] = NameCache(
+        self._places: Filters[Place] = Filters()
+        self._filters_added = 0
+        self._routes: NameCache[bytes, Route] = NameCache(ROUTES_MAX, ROUTES_BYTES_MAX)
+        self._joined: NameCache[tuple[tuple[Place, ...], bytes | None], Audience] = NameCache(
             ROUTES_MAX, ROUTES_BYTES_MAX
         )
-        """By topic, or by topic and publisher."""
+        """Audiences of overlapping filters, or without a publisher, since the last change. Making
+        one costs less than delivering one message to it."""
 
     # -------------------------------------------------------------------- subscriptions
 
@@ -159,8 +107,7 @@ class Router:
             if is_shared(topic_filter):
                 self.groups.counts[topic_filter] = count
             else:
-                self._place(topic_filter).durable = count
-        self._changed()
+                self.count(topic_filter, count)
 
     def count(self, topic_filter: bytes, change: int) -> None:
         """Count a durable consumer that has this filter with QoS >= 1. change: +1 or -1."""
@@ -170,7 +117,7 @@ class Router:
         place = self._place(topic_filter)
         place.durable += change
         assert place.durable >= 0, "a durable filter was released more often than taken"
-        self._forget(topic_filter, place)
+        self._changed(topic_filter, place)
 
     def deleted(self, consumer_id: int, filters: Iterable[bytes]) -> None:
         """Clean up after the record of a consumer was deleted. filters: those with QoS >= 1."""
@@ -184,7 +131,7 @@ class Router:
         place = self._place(topic_filter)
         place.followers += change
         assert place.followers >= 0, "a follower was released more often than taken"
-        self._forget(topic_filter, place)
+        self._changed(topic_filter, place)
 
     def attach(self, receiver: Receiver, subscription: Subscription) -> None:
         """Deliver matching messages to a connected receiver."""
@@ -195,7 +142,7 @@ class Router:
         if place.subscribers is None:
             place.subscribers = {}
         place.subscribers[receiver] = (subscription.qos, options_of(subscription))
-        self._changed()
+        self._changed(subscription.filter, place)
 
     def detach(self, session: Receiver, topic_filter: bytes) -> None:
         """Undo ``attach``, if it was called."""
@@ -205,69 +152,69 @@ class Router:
         place = self._places.get(topic_filter)
         if place is not None and place.subscribers is not None:
             place.subscribers.pop(session, None)
-            self._forget(topic_filter, place)
+            self._changed(topic_filter, place)
 
-    def _place(self, topic_filter: bytes) -> _Place:
+    def _place(self, topic_filter: bytes) -> Place:
         place = self._places.get(topic_filter)
         if place is None:
-            place = self._places[topic_filter] = _Place()
+            place = self._places[topic_filter] = Place(self.committer.last)
+            self._filters_added += 1
         return place
 
-    def _forget(self, topic_filter: bytes, place: _Place) -> None:
-        if not (place.durable or place.followers or place.subscribers):
-            self._places.drop(topic_filter)
-        self._changed()
+    def _changed(self, topic_filter: bytes, place: Place) -> None:
+        place.audience = None
+        if self._joined:
+            self._joined.clear()
+        if not place.subscribers:
+            place.subscribers = None
+            if not (place.durable or place.followers):
+                self._places.drop(topic_filter)  # in a route it is empty, and does no harm
 
-    def _changed(self) -> None:
-        self._routes.clear()
+    def last_logged(self, filters: Iterable[bytes]) -> int:
+        """Return an offset above which no entry matches these filters of a durable consumer."""
+        last = 0
+        for topic_filter in filters:
+            place = self._places.get(topic_filter)
+            if place is not None and place.durable and place.last_logged > last:
+                last = place.last_logged
+        return last
 
     # --------------------------------------------------------------------------- routing
 
-    def route(self, topic: bytes) -> Route:
-        """Return the receivers of a topic."""
+    def route(self, topic: bytes) -> Route | None:
+        """Return the route of a topic, None = it is too long, or has too many levels."""
         route = self._routes.get(topic)
         if route is None:
             if not self._allows_name(topic):
-                return _NOWHERE
-            route = self._find(topic)
+                return None
+            route = Route(self.rules.expire_after_ms(topic), self.rules.keeps_latest(topic))
             self._routes.keep(topic, route, len(topic))
+        if route.filters_added != self._filters_added:
+            route.filters_added = self._filters_added
+            route.places = tuple(self._places.match(topic))
         return route
 
-    def route_of(self, topic: bytes, origin: bytes) -> Route:
-        """Return the receivers of a topic for messages of this client."""
+    def audience(self, topic: bytes, origin: bytes = b"") -> Audience | None:
+        """Return the receivers of a message of this client, None = the topic has no route."""
         route = self.route(topic)
-        if origin not in route.local:
-            return route
-        own = self._routes.get((topic, origin))
-        if own is None:
-            own = self._find(topic, origin)
-            self._routes.keep((topic, origin), own, len(topic) + len(origin))
-        return own
+        return None if route is None else self._audience(route.places, origin)
 
-    def _find(self, topic: bytes, origin: bytes | None = None) -> Route:
-        route = Route()
-        receivers: dict[Receiver, tuple[int, Options]] = {}
-        for place in self._places.match(topic):
-            if place.durable:
-                route.log = True
-                route.away |= place.durable > place.followers + _sessions_at(place)
-            for session, (qos, options) in (place.subscribers or {}).items():
-                if options.no_local:
-                    route.local.add(session.client_id)
-                    if session.client_id == origin:
-                        continue  # [MQTT5-3.8.3-3]
-                before = receivers.get(session)
-                if before is not None:  # overlapping filters: once, at the highest QoS
-                    qos = max(qos, before[0])  # noqa: PLW2901 - of both
-                    options = joined((before[1], options))  # noqa: PLW2901
-                receivers[session] = (qos, options)
-        route.away &= topic[:1] != b"$"  # statistics of a broker are of the moment
-        route.expire_after_ms = self.rules.expire_after_ms(topic)
-        route.keeps_latest = self.rules.keeps_latest(topic)
-        for session, (qos, options) in receivers.items():
-            receiving = route.durable if qos and session.durable else route.direct
-            receiving.append((session, qos, options))
-        return route
+    def _audience(self, places: tuple[Place, ...], origin: bytes) -> Audience:
+        if len(places) != 1:
+            audience = self._join(places, None)
+        elif (known := places[0].audience) is not None:
+            audience = known
+        else:
+            audience = places[0].audience = Audience(places)
+        return self._join(places, origin) if origin in audience.local else audience
+
+    def _join(self, places: tuple[Place, ...], origin: bytes | None) -> Audience:
+        audience = self._joined.get((places, origin))
+        if audience is None:
+            audience = Audience(places, origin)
+            receivers = len(audience.durable) + len(audience.direct)
+            self._joined.keep((places, origin), audience, receivers * RECEIVER_BYTES)
+        return audience
 
     def publish(
         self,
@@ -285,42 +232,43 @@ class Router:
         Returns whether it is stored. Then it is acknowledged after the commit of the open batch,
         and not before (P1).
         """
-        route = self._routes.get(topic) or self.route(topic)
-        if route.local:
-            route = self.route_of(topic, origin)
-        stored = False
-        if retain and route.is_allowed:
+        route = self.route(topic)
+        if route is None:
+            self.refuse(topic)
+            self.figures.drop(Drop.PUBLISH_DENIED)
+            return False
+        audience = self._audience(route.places, origin)
+        stored, flags = False, 0
+        if retain:
             stored = self.retained.keep(topic, payload, qos, origin, expires_ms, properties)
-        flags = RETAINED if retain else 0
-        if qos and route.log:
+            flags = RETAINED
+        if qos and audience.log:
             if route.expire_after_ms:
                 expires_ms = self._deadline(route, expires_ms)
             entry = self.committer.append(
                 topic, payload, qos, flags, origin, expires_ms, properties
             )
             stored = True
+            for place in route.places:
+                place.last_logged = entry.offset
             if route.keeps_latest and self.rules.newest is not None:
                 self.rules.newest.note(topic, entry.offset)
-            for session, granted, options in route.durable:
-                session.offer(entry, min(qos, granted), options)
-            if not route.direct:
-                return True
-        elif route.is_empty:
-            if not route.is_allowed:
-                self.refuse(topic)
-            return stored
-        else:
+            for receiver, granted, options in audience.durable:
+                receiver.offer(entry, min(qos, granted), options)
+        elif audience.log or audience.direct:
             entry = Entry(0, topic, payload, qos, flags, origin, expires_ms, properties)
-            if route.log:
-                self._publish_qos0(route, entry)
-        for session, granted, options in route.direct:
-            session.deliver(entry, min(qos, granted), options)
+            if audience.log:
+                self._publish_qos0(route, audience, entry)
+        else:
+            return stored
+        for receiver, granted, options in audience.direct:
+            receiver.deliver(entry, min(qos, granted), options)
         return stored
 
     def has_expired(self, message: Entry) -> bool:
         """Whether the message has expired [MQTT5-3.3.2-5]. Counts it then."""
         if 0 < message.expires_ms <= self.committer.clock.now_ms():
-            self.figures.expired_messages += 1
+            self.figures.drop(Drop.EXPIRED)
             return True
         return False
 
@@ -328,7 +276,7 @@ class Router:
         """Whether the topic has ``keep: latest`` and a newer message. Counts it then."""
         newest = self.rules.newest
         if newest is not None and newest.supersedes(entry):
-            self.figures.superseded += 1
+            self.figures.drop(Drop.SUPERSEDED)
             return True
         return False
 
@@ -352,27 +300,24 @@ class Router:
         over_ms = self.committer.clock.now_ms() + route.expire_after_ms
         return min(expires_ms or over_ms, over_ms)
 
-    def _publish_qos0(self, route: Route, message: Entry) -> None:
+    def _publish_qos0(self, route: Route, audience: Audience, message: Entry) -> None:
         """Deliver a message with QoS 0 to durable sessions. It is logged for those that are away,
         and for those that still read what they missed.
 
         It is not logged while the store is busy with messages that were promised (P11)."""
-        logged = (
-            self.queues_qos0
-            and (route.away or any(session.catches_up for session, _, _ in route.durable))
-            and self.committer.has_spare_room
-        )
+        away = audience.away and message.topic[:1] != b"$"  # statistics are of the moment
+        logged = self.queues_qos0 and (away or any(r.catches_up for r, _, _ in audience.durable))
+        if logged and not self.committer.has_spare_room:
+            logged = False
+            if away:
+                self.figures.drop(Drop.SLOW_CLIENT)
         if logged:
             kept = message
             if route.expire_after_ms:
                 kept = kept._replace(expires_ms=self._deadline(route, kept.expires_ms))
-            self.committer.append(*kept[1:])
-        for session, _, options in route.durable:
+            offset = self.committer.append(*kept[1:]).offset
+            for place in route.places:
+                place.last_logged = offset
+        for session, _, options in audience.durable:
             if not (logged and session.catches_up):
                 session.deliver(message, 0, options)
-
-
-def _sessions_at(place: _Place) -> int:
-    """Count the connected sessions for which QoS 0 would be logged if they were away."""
-    subscribers = place.subscribers or {}
-    return sum(qos > 0 and session.keeps_qos0 for session, (qos, _) in subscribers.items())

@@ -91,13 +91,16 @@ class Newest:
         """
         return self._offsets.get(entry.topic, 0) > entry.offset
 
-    async def look_up(self, store: Store, entries: Iterable[Entry]) -> None:
-        """Look up the newest messages of these entries' topics, if they are not known."""
+    async def look_up(
+        self, store: Store, entries: Iterable[Entry], filters: Sequence[bytes] = ()
+    ) -> None:
+        """Look up the newest messages of these entries' topics, if they are not known. filters: the
+        stored subscriptions that match them."""
         offsets = self._offsets
         topics = {entry.topic for entry in entries if entry.topic not in offsets}
         wanted = [topic for topic in topics if self._applies(topic)]
         if wanted:
-            for topic, offset in zip(wanted, await store.newest(wanted), strict=True):
+            for topic, offset in zip(wanted, await store.newest(wanted, filters), strict=True):
                 self.note(topic, offset)
 
 

@@ -23,22 +23,6 @@ LOOKS_MAX: Final = 1000
 """Topics that are looked at without a pause: one or two milliseconds."""
 
 
-def covers(wide: bytes, narrow: bytes) -> bool:
-    """Whether every topic that matches the filter ``narrow`` matches ``wide`` too."""
-    wide_levels, narrow_levels = wide.split(b"/"), narrow.split(b"/")
-    if narrow_levels[0][:1] == b"$" and wide_levels[0] in {b"+", b"#"}:
-        return False
-    for i, level in enumerate(wide_levels):
-        if level == b"#":
-            return True
-        if i >= len(narrow_levels) or narrow_levels[i] == b"#":
-            return False
-        if level != b"+" and level != narrow_levels[i]:
-            return False
-    # 'a/#' matches 'a' as well, which 'a/+' and 'a' alone do not cover
-    return len(wide_levels) == len(narrow_levels)
-
-
 def remembered(find: Callable[[bytes], T]) -> Callable[[bytes], T]:
     """Make a function of a topic remember its results (never None)."""
     cache: NameCache[bytes, T] = NameCache(FOUND_MAX, FOUND_BYTES_MAX)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Hashable
 from ipaddress import IPv6Address
 from typing import Final
@@ -31,7 +32,8 @@ class Allowance:
     def __init__(self, per_s: float, burst_s: float = BURST_S) -> None:
         self._each_s = 1 / per_s
         self._burst_s = burst_s
-        self._full_at: dict[Hashable, float] = {}
+        self._full_at: OrderedDict[Hashable, float] = OrderedDict()
+        """Not a dict, which finds its first key by scanning over the deleted ones."""
 
     def __len__(self) -> int:
         return len(self._full_at)

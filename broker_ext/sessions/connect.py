@@ -12,7 +12,8 @@ Rule 4. If its client leaves, a CONNECT stops after the current step and takes n
 Rule 5. A client id that connects too often waits in its own line, so other clients do not wait for
         it (``max_connects_per_second``).
 Rule 6. A CONNECT of another user does not wait in the line, and does not use up the allowance
-        (P14).
+        (P14). An anonymous session passes to the authenticated user whose name its client had
+        been sending, or to the first one if it sent none (``may_own``).
 """
 
 from __future__ import annotations
@@ -22,15 +23,24 @@ import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker_ext.history.record import acquire
-from broker_ext.history.resume import Finding, Verdict, is_blank, verdict
-from broker_ext.routing.topics import plain_filter
+from broker_ext.history.resume import (
+    DELETED,
+    EXPIRED,
+    GONE,
+    RESUMES,
+    Finding,
+    Verdict,
+    is_blank,
+    verdict,
+)
 from broker_ext.sessions.allowance import Allowance
-from broker_ext.sessions.peer import End, Peer, Request
+from broker_ext.sessions.client import BrokerParts
+from broker_ext.sessions.denials import denied_of
+from broker_ext.sessions.peer import DISCONNECTED, End, Peer, Request
 from broker_ext.sessions.session import TRANSIENT, Session
-from broker_ext.sessions.subscriber import BrokerParts
 from broker_ext.sessions.wills import Wills
 from broker_ext.wire import NO_WORDS, Connect, ConnectWill, Property, Reason, Words
 from storage.api import (
@@ -38,13 +48,16 @@ from storage.api import (
     RETAINED,
     UNCLAIMED,
     Acquired,
+    Assign,
+    Cause,
     Detach,
     Discard,
     Entry,
     Erase,
     Expired,
-    Snapshot,
+    LostBacklog,
     Will,
+    may_own,
 )
 from storage.committer import Committer
 from storage.errors import Fenced, NotOwner, StoreError
@@ -52,15 +65,25 @@ from storage.errors import Fenced, NotOwner, StoreError
 log = logging.getLogger("amqtt_durable.registry")
 
 TAKEN_OVER: Final = End("taken over", reason=Reason.SESSION_TAKEN_OVER)
-EXPIRED: Final = Words(b"the session has expired")
-FORGOTTEN: Final = End(
-    "forgotten",
+FORGOTTEN: Final = End("forgotten", reason=Reason.ADMINISTRATIVE_ACTION, words=DELETED, resets=True)
+ASSIGNED: Final = End(
+    "assigned",
     reason=Reason.ADMINISTRATIVE_ACTION,
-    words=Words(b"an operator has deleted the session"),
-    resets=True,
+    words=Words(b"an operator has given the session to another user"),
 )
-ASKED_MAX: Final = 16
-"""Subscriptions of a returning session that topic plugins are asked about at a time."""
+
+
+class _Opened(NamedTuple):
+    """The session of a CONNECT that is not answered yet.
+
+    denied: stored filters that the ACL denies now. is_fresh: this CONNECT has made the record.
+    """
+
+    session: Session
+    denied: set[bytes]
+    present: bool = False
+    words: Words = NO_WORDS
+    is_fresh: bool = False
 
 
 class GaveUpError(Exception):
@@ -87,6 +110,7 @@ class Registry:
     def clean_up(self, gone: Expired, words: Words) -> None:
         """Clean up after the stored session of a client that is away was deleted."""
         self.losses.report_reset(gone.client_id, words)
+        self.losses.deleted(gone.lost)
         self.wills.session_ended(gone.client_id)
         self.router.deleted(gone.consumer_id, gone.filters)
 
@@ -96,7 +120,7 @@ class Registry:
         async with self.turn(client_id):
             session = self.owners.get(client_id)
             if session is None:
-                gone = await delete_at_rest(self.committer, client_id)
+                gone = await delete_at_rest(self.committer, client_id, end)
                 if gone is not None:
                     self.clean_up(gone, end.words)
                 return gone is not None
@@ -104,6 +128,21 @@ class Registry:
             self.losses.report_reset(client_id, end.words)
             await self.committer.apply(Erase(()))  # committed after the deletion
             return True
+
+    async def assign(self, client_id: bytes, user: bytes) -> bool:
+        """Give a persistent session to a user (b"" = anonymous), with all that is queued. A client
+        that is connected as somebody else is disconnected. Returns whether there is such a session.
+        Raises GaveUpError, StoreError."""
+        async with self.turn(client_id):
+            session = self.owners.get(client_id)
+            if session is not None and session.durable and session.user != user:
+                session.peer.finish(ASSIGNED)
+            return await assign_at_rest(self.committer, client_id, user)
+
+    def recheck_denied(self) -> None:
+        """Ask again about subscriptions that the ACL has denied (by the clock)."""
+        for client_id in list(self.losses.denied):
+            self.owners[client_id].denials.recheck_if_due()
 
     # ------------------------------------------------------------------------ the line
 
@@ -196,10 +235,10 @@ class Registry:
 
     def _must_own(self, client_id: bytes, user: bytes, stored: bytes | None) -> None:
         """Raise NotOwner as ``_check_owner``. stored: the user of the record, None = there is none,
-        or ``Acquire`` will check."""
+        or ``Acquire`` will check. It also checks the login of an anonymous record."""
         older = self.owners.get(client_id)
-        owner = older.user if older is not None else stored
-        if owner not in {None, user, UNCLAIMED}:
+        owner, login = (stored, b"") if older is None else (older.user, older.login)
+        if owner is not None and not may_own(owner, login, user):
             raise NotOwner(0)
 
     async def _wait_for_allowance(self, client_id: bytes, user: bytes) -> None:
@@ -218,6 +257,8 @@ class Registry:
         if packet.clean_start or expiry_s == 0:
             stored = await self.committer.store.owner(client_id)
         self._must_own(client_id, user, stored)
+        if client_id in self.owners:
+            await self.owners[client_id].peer.drained()
         if _is_gone(connection):
             return
         older = self.owners.get(client_id)
@@ -232,24 +273,19 @@ class Registry:
             older.peer.finish(TAKEN_OVER)
         if will is not None:
             self.wills.store(will)
-        session: Session | None = None
+        opened: _Opened | None = None
         is_accepted = False
         try:
-            if expiry_s == 0 and (packet.clean_start or stored is None):
-                if stored is not None:  # delete the old session first [MQTT-3.1.2-6]
-                    await self._acquire(request, clean=True, create=False)
-                session, present, words = Session(self.parts, request, TRANSIENT), False, NO_WORDS
-            else:
-                session, present, words = await self._durable(request)
+            opened = await self._open(request, is_stored=stored is not None)
             await self._settle_wills(connection, packet, incarnation)
             is_accepted = not _is_gone(connection)
         finally:
             if not is_accepted:  # without a CONNACK there is no will [MQTT-3.1.2-8]
                 self.wills.abandon(incarnation)
-                if session is not None:  # an older record stays as it is
-                    session.end(keeps=not session.is_fresh)
+                if opened is not None:  # an older record stays as it is
+                    opened.session.end(DISCONNECTED, keeps=not opened.is_fresh)
         if is_accepted:
-            self._accept(request, session, present=present, words=words)
+            self._accept(request, opened)
 
     async def _settle_wills(self, connection: Peer, packet: Connect, incarnation: bytes) -> None:
         """Store the will, and delete those that waited for the client to return."""
@@ -260,32 +296,36 @@ class Registry:
             if _is_gone(connection):
                 await self.wills.wait_again(deleted)
 
-    def _accept(self, request: Request, session: Session, *, present: bool, words: Words) -> None:
+    def _accept(self, request: Request, opened: _Opened) -> None:
         """Answer, and start the session."""
         connection, packet = request.connection, request.packet
         if packet.clean_start:
-            # the client has asked for a new session
-            self.losses.resets_to_report.pop(packet.client_id, None)
-        self.owners[packet.client_id] = session
-        connection.session = session
+            self.losses.reported(packet.client_id)
+        connection.session = self.owners[packet.client_id] = opened.session
         self.figures.connects += 1
-        connection.accept(packet, session_present=present, words=words)
-        session.start()
+        connection.accept(packet, session_present=opened.present, words=opened.words)
+        opened.session.start(opened.denied)
 
-    async def _durable(self, request: Request) -> tuple[Session, bool, Words]:
-        """Acquire the stored session, and check its position. Returns the session, Session Present,
-        and the words for CONNACK."""
+    async def _open(self, request: Request, *, is_stored: bool) -> _Opened:
+        """Make the session. is_stored: it has a record; known only if it may be transient."""
+        if request.expiry_s != 0 or (is_stored and not request.packet.clean_start):
+            return await self._durable(request)
+        if is_stored:  # delete the old session first [MQTT-3.1.2-6]
+            await self._acquire(request, clean=True, create=False)
+        return _Opened(Session(self.parts, request, TRANSIENT), set())
+
+    async def _durable(self, request: Request) -> _Opened:
+        """Acquire the stored session, and check its position."""
         connection, packet = request.connection, request.packet
         outcome = await self._acquire(request, clean=packet.clean_start)
         snapshot = outcome.snapshot
         assert snapshot is not None
-        present = outcome.existed
-        if outcome.dropped and not packet.clean_start:
+        if outcome.dropped_id and not packet.clean_start:
             self.losses.report_reset(packet.client_id, EXPIRED)
             self.losses.events.add("expired", packet.client_id)
-        finding = Finding(Verdict.RESUME)
-        revoked: set[bytes] = set()
-        if present and not _is_gone(connection):
+        finding = RESUMES
+        denied: set[bytes] = set()
+        if outcome.existed and not _is_gone(connection):
             finding = verdict(
                 snapshot,
                 outcome.log,
@@ -294,62 +334,59 @@ class Registry:
             )
             try:
                 if finding.verdict is Verdict.RESET:
-                    anew = await self._acquire(request, clean=True, reset=True)
-                    assert anew.snapshot is not None
-                    snapshot, present = anew.snapshot, False
+                    empty = await self._acquire(request, finding, clean=True, reset=True)
+                    assert empty.snapshot is not None
+                    snapshot = empty.snapshot
                 elif self.router.guarded:
-                    revoked = await self._revoked(connection, snapshot)
+                    denied = await denied_of(connection, [s.filter for s in snapshot.subscriptions])
             except BaseException:
                 now_ms = self.committer.clock.now_ms()
                 left = Detach(snapshot.consumer.id, request.incarnation, now_ms)
                 self.committer.submit(left)
                 raise
-        present = present and not is_blank(snapshot)
+        was_reset = is_blank(snapshot)
+        present = outcome.existed and not was_reset
+        self._note(packet.client_id, finding, present=present)
+        words = NO_WORDS
+        if present:
+            words = self.losses.doubts_to_report.get(packet.client_id, NO_WORDS)
+        elif not packet.clean_start:
+            words = self.losses.resets_to_report.get(packet.client_id, GONE if was_reset else words)
+        needs_bind = finding.verdict is Verdict.REBIND
+        session = Session(self.parts, request, snapshot, needs_bind=needs_bind)
+        return _Opened(session, denied, present, words, not (outcome.existed or was_reset))
+
+    def _note(self, client_id: bytes, finding: Finding, *, present: bool) -> None:
+        """Count the finding of a CONNECT, and have it reported."""
         if finding.verdict is Verdict.RESET:
-            self.losses.reset(packet.client_id, finding)
-        elif finding.verdict is Verdict.REBIND:
+            self.losses.reset(client_id, finding)
+            return
+        if finding.error is not None:
+            self.losses.report_doubt(client_id, finding)
+        if finding.verdict is Verdict.REBIND:
             self.figures.rebound += 1
-            self.losses.events.add("unchecked", packet.client_id, why=str(finding.error))
+            self.losses.events.add("unchecked", client_id, why=str(finding.error))
         elif present:
             self.figures.resumed += 1
-        needs_bind = finding.verdict is Verdict.REBIND
-        session = Session(self.parts, request, snapshot, revoked, needs_bind=needs_bind)
-        session.is_fresh = not outcome.existed and snapshot.consumer.next_packet_id != 0
-        words = NO_WORDS
-        if not (present or packet.clean_start):
-            words = self.losses.resets_to_report.get(packet.client_id, NO_WORDS)
-        return session, present, words
 
-    async def _revoked(self, connection: Peer, snapshot: Snapshot) -> set[bytes]:
-        """Return the subscriptions that topic plugins do not permit any more."""
-        may_subscribe = connection.may_subscribe
-        names = [subscription.filter for subscription in snapshot.subscriptions]
-        revoked: set[bytes] = set()
-        for i in range(0, len(names), ASKED_MAX):
-            some = names[i : i + ASKED_MAX]
-            answers = await asyncio.gather(*(may_subscribe(plain_filter(name)) for name in some))
-            revoked.update(name for name, ok in zip(some, answers, strict=True) if not ok)
-        if revoked:
-            log.info(
-                "session %r is not served %d of its subscriptions, which are no longer permitted: "
-                "%r first",
-                snapshot.consumer.client_id,
-                len(revoked),
-                next(name for name in names if name in revoked),
-            )
-        return revoked
-
-    async def _acquire(self, request: Request, **how: bool) -> Acquired:
-        """Write the new incarnation on the record. how: see ``Acquire``."""
-        return await acquire(
+    async def _acquire(
+        self, request: Request, finding: Finding | None = None, **how: bool
+    ) -> Acquired:
+        """Write the new incarnation on the record. finding: of a reset. how: see ``Acquire``."""
+        now_ms = self.committer.clock.now_ms()
+        outcome = await acquire(
             self.router,
             request.packet.client_id,
             request.incarnation,
             request.user,
             expiry_s=request.expiry_s,
             version=request.connection.version,
+            login=request.login,
+            why=finding.cause(now_ms) if finding else Cause("forgotten", 0, "clean-start", now_ms),
             **how,
         )
+        self.losses.deleted(outcome.lost)
+        return outcome
 
     # -------------------------------------------------------------------------- the end
 
@@ -360,13 +397,22 @@ class Registry:
         if self.owners.get(session.client_id) is session:
             del self.owners[session.client_id]
         if session.peer.confirmed:
-            self.losses.resets_to_report.pop(session.client_id, None)
+            self.losses.reported(session.client_id)
         keeps = session.expiry_s != 0 and not end.resets  # [MQTT5-3.1.2.11.2]
-        session.end(keeps=keeps, resets=end.resets)
+        session.end(end, keeps=keeps)
         self.wills.ended(session, end)
 
 
-async def delete_at_rest(committer: Committer, client_id: bytes) -> Expired | None:
+async def assign_at_rest(committer: Committer, client_id: bytes, user: bytes) -> bool:
+    """Give a stored session to a user. Returns whether there is one. Raises StoreError."""
+    if client_id.startswith(b"\0"):  # a sink or a group
+        return False
+    return bool(await committer.apply(Assign(client_id, user)))
+
+
+async def delete_at_rest(
+    committer: Committer, client_id: bytes, end: End = FORGOTTEN
+) -> Expired | None:
     """Delete the stored session of a client that is away. A record stays that reports this to the
     client. Returns None if there is no session, or the client has just returned. Raises
     StoreError."""
@@ -374,12 +420,14 @@ async def delete_at_rest(committer: Committer, client_id: bytes) -> Expired | No
     if snapshot is None or is_blank(snapshot):
         return None
     consumer = snapshot.consumer
+    why = end.cause(committer.clock.now_ms())
     try:
-        await committer.delete(Discard(consumer.id, consumer.incarnation, committer.clock.now_ms()))
+        lost = await committer.delete(Discard(consumer.id, consumer.incarnation, why.at_ms, why))
     except Fenced:
         return None
     filters = tuple(sub.filter for sub in snapshot.subscriptions if sub.qos)
-    return Expired(client_id, filters, consumer.id)
+    assert lost is None or isinstance(lost, LostBacklog)
+    return Expired(client_id, filters, consumer.id, lost=lost)
 
 
 def _is_gone(connection: Peer) -> bool:
@@ -393,7 +441,7 @@ def _will(request: Request, will: ConnectWill | None) -> Will | None:
     if will is None:
         return None
     owner = request.packet.client_id, request.incarnation, request.user
-    flags = RETAINED if will.retain else 0
+    flags = request.connection.will_flags | (RETAINED if will.retain else 0)
     properties = will.properties
     if properties is None:
         return Will(*owner, Entry(0, will.topic, will.payload, will.qos, flags))

@@ -5,7 +5,9 @@ extension to MQTT 5, for clients without a stored session. User Properties say w
     previous-count                       begin with the last N messages that the history still has
 
 Each message from the history has the User Properties ``position`` and ``generation``, which the
-client keeps with its results. The position is checked before SUBACK, as in ``history.subscribe``
+client keeps with its results. SUBACK has them, too: where the reading begins.
+
+The position is checked before SUBACK, as in ``history.subscribe``
 (``broker_ext.history.subscription``). If it cannot be continued, the SUBSCRIBE is refused with 0x83
 and the verdict in the Reason String.
 
@@ -24,9 +26,10 @@ from typing import Final, NamedTuple
 
 from broker_ext.history.reader import Reader
 from broker_ext.history.resume import Finding, Verdict, words_of
-from broker_ext.history.subscription import History, HistorySubscription
+from broker_ext.history.subscription import HistorySubscription
 from broker_ext.routing.options import Options
-from broker_ext.sessions.peer import Grant, refused
+from broker_ext.sessions.client import ENDED
+from broker_ext.sessions.peer import End, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import NO_WORDS, Properties, Property, Reason, Words
 from storage.api import Entry, Position, Subscription
@@ -133,19 +136,19 @@ class Feed:
     def drop(self, topic_filter: bytes) -> bool:
         """Remove a filter, if it has it. Returns whether any is left."""
         if self._subscriptions.pop(topic_filter, None):
-            self.session.router.detach(self, topic_filter)
+            self.session.client.router.detach(self, topic_filter)
             self._reader = self._reader_of_these()
         if not self._subscriptions:
             self.close()
         return bool(self._subscriptions)
 
     def _reader_of_these(self) -> Reader:
-        committer = self.session.router.committer
+        committer = self.session.client.router.committer
         return Reader(committer, self._subscriptions.values(), client_id=self.client_id)
 
     def close(self) -> None:
         for topic_filter in self._subscriptions:
-            self.session.router.detach(self, topic_filter)
+            self.session.client.router.detach(self, topic_filter)
         self._subscriptions.clear()
         self._messages.close()
         self.use_room()
@@ -189,24 +192,27 @@ class Feed:
                 )
         except ResumeRefused as error:
             log.warning("%r cannot go on: %s", self, error)
-            session.stop_reading(Reason.IMPLEMENTATION_SPECIFIC_ERROR, words_for(error))
+            self._disconnect(Reason.IMPLEMENTATION_SPECIFIC_ERROR, words_for(error))
         except StoreError as error:
             log.warning("%r: cannot read (%s); closing", self, error)
-            session.stop_reading(Reason.UNSPECIFIED_ERROR, Words(b"the store does not answer"))
+            self._disconnect(Reason.UNSPECIFIED_ERROR, Words(b"the store does not answer"))
+
+    def _disconnect(self, reason: Reason, words: Words) -> None:
+        self.session.client.close(End("resume refused", reason=reason, words=words))
 
     def _done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             # a bug of ours: the client returns with its position
             log.error("%r failed", self, exc_info=error)
-            self.session.stop_reading(Reason.UNSPECIFIED_ERROR, NO_WORDS)
+            self._disconnect(Reason.UNSPECIFIED_ERROR, NO_WORDS)
 
 
 async def open_feed(
-    session: Subscriber, history: History, grants: list[Grant], ask: Ask
+    session: Subscriber, grants: list[Grant], ask: Ask
 ) -> tuple[Feed | None, list[int], Words]:
     """Make a feed for subscriptions from a position, None = they are refused. Also returns the
     SUBACK reason codes and words for that."""
-    figures = session.router.figures
+    figures, history = session.client.figures, session.client.parts.history
     wanted = [Subscription(g.filter, g.qos, 0, *g[3:5]) for g in grants if not g.code]
     if not wanted:
         return None, refused(grants), NO_WORDS
@@ -221,12 +227,14 @@ async def open_feed(
     except StoreError as error:
         log.warning("%r: the history cannot be read: %s", session, error)
         return None, refused(grants), NO_WORDS
-    if session.sealed:
+    if session.client.state is ENDED:
         messages.close()
         return None, refused(grants), NO_WORDS
     feed = Feed(session, messages, wanted)
     figures.feeds += 1
-    return feed, [], NO_WORDS
+    start = messages.progress()
+    told = (b"position", b"%d" % start.offset), (b"generation", start.generation.encode())
+    return feed, [], Words(b"", told)
 
 
 def _user_property(name: bytes, value: bytes) -> bytes:

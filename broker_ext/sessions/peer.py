@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, Protocol
 
-from broker_ext.delivery.ledger import Flight
+from broker_ext.history.resume import Finding, words_of
 from broker_ext.wire import NO_WORDS, Connect, Reason, Words
-from storage.api import Entry
+from storage.api import Cause, Entry
 
 REFUSED: Final = 0x80
 """SUBACK return code: failure; UNSUBACK has it too in MQTT 5."""
@@ -17,7 +18,7 @@ class End(NamedTuple):
 
     name: for logs. publish_will: the will is published [MQTT-3.1.2-8]. reason, words: for
     DISCONNECT to an MQTT 5 client, 0 = none is sent. resets: the session is deleted although its
-    client did not ask for that, and CONNACK will say so.
+    client did not ask for that, and CONNACK will say so. finding: why, None = an operator did it.
     """
 
     name: str
@@ -25,10 +26,31 @@ class End(NamedTuple):
     reason: int = 0
     words: Words = NO_WORDS
     resets: bool = False
+    finding: Finding | None = None
+
+    def cause(self, now_ms: int) -> Cause:
+        """Return what the store records if this end deletes the session."""
+        if self.finding is not None:
+            return self.finding.cause(now_ms)
+        if self.resets:
+            return Cause("forgotten", 410, "deleted", now_ms)
+        return Cause("forgotten", 0, "session-ended", now_ms)
 
 
 DISCONNECTED: Final = End("disconnect", publish_will=False)
 """The client sent DISCONNECT."""
+NODE_LOST: Final = End("node lost")
+"""The cluster node that relayed the connection is gone. Its will waits, as after a crash."""
+FENCED: Final = End("fenced", publish_will=False, reason=Reason.SESSION_TAKEN_OVER)
+STORE: Final = End("store unavailable", reason=Reason.UNSPECIFIED_ERROR)
+REFUSED_RESUME: Final = End(
+    "resume refused", reason=Reason.IMPLEMENTATION_SPECIFIC_ERROR, resets=True
+)
+
+
+def reset_by(finding: Finding) -> End:
+    """Return the end of a session that cannot continue."""
+    return REFUSED_RESUME._replace(words=words_of(finding), finding=finding)
 
 
 class Grant(NamedTuple):
@@ -58,7 +80,6 @@ class Peer(Protocol):
 
     session: Any
     ended: End | None
-    closed: bool
     congested: bool
     confirmed: bool
     """The client has sent something since its CONNECT was answered."""
@@ -71,10 +92,16 @@ class Peer(Protocol):
     since_ms: int
     """When its CONNECT was answered."""
 
+    @property
+    def closed(self) -> bool: ...
+    @property
+    def will_flags(self) -> int: ...
+    async def drained(self) -> None: ...
     async def authenticate(self, connect: Connect) -> bytes | Reason: ...
     def refusal(self, connect: Connect) -> Reason | None: ...
     def expiry_s(self, connect: Connect) -> int | None: ...
-    async def may_subscribe(self, topic_filter: bytes) -> bool: ...
+    def may_subscribe(self, topic_filter: bytes) -> bool | Awaitable[bool]: ...
+    def may_receive(self, topic: bytes) -> bool | Awaitable[bool]: ...
     def refuse(self, reason: Reason, text: bytes = b"") -> None: ...
     def accept(self, connect: Connect, *, session_present: bool, words: Words) -> None: ...
 
@@ -90,10 +117,8 @@ class Peer(Protocol):
         dup: bool,
         retain: bool,
         identifiers: bytes = b"",
-        flight: Flight | None = None,
     ) -> None: ...
     def acknowledge(self, data: bytes, *, stored: bool) -> None: ...
-    def unsent(self) -> list[int]: ...
     def finish(self, end: End) -> None: ...
 
 
@@ -109,3 +134,8 @@ class Request(NamedTuple):
     user: bytes
     incarnation: bytes
     expiry_s: int | None
+
+    @property
+    def login(self) -> bytes:
+        """The user name that an anonymous client sent, which nobody has verified."""
+        return b"" if self.user else self.packet.username or b""

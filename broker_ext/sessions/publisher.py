@@ -1,10 +1,10 @@
-"""The messages that a client publishes: the first part of its session."""
+"""The messages that a client publishes."""
 
 from __future__ import annotations
 
-from broker_ext.history.record import Record
-from broker_ext.routing.router import Router
-from broker_ext.sessions.peer import Peer
+from collections.abc import Iterable
+
+from broker_ext.sessions.client import Client
 from broker_ext.wire import (
     PACKET_ID,
     PUBACK_HEAD,
@@ -23,20 +23,16 @@ def _answer(qos: int, packet_id: int, reason: int) -> bytes:
 
 
 class Publisher:
-    """A client that publishes.
+    """A client that publishes. inbound: packet ids of QoS 2 messages that are not completed."""
 
-    record: None = its session is transient. inbound: packet ids of QoS 2 messages that are not
-    completed.
-    """
+    __slots__ = ("client_id", "inbound", "peer", "record", "router")
 
-    def __init__(self, router: Router, peer: Peer, client_id: bytes) -> None:
-        self.router = router
-        self.committer = router.committer
-        self.figures = router.figures
-        self.peer = peer
-        self.client_id = client_id
-        self.record: Record | None = None
-        self.inbound: set[int] = set()
+    def __init__(self, client: Client, inbound: Iterable[int]) -> None:
+        self.router = client.router
+        self.peer = client.peer
+        self.client_id = client.id
+        self.record = client.record
+        self.inbound = set(inbound)
 
     def receive(
         self,
@@ -90,17 +86,17 @@ class Publisher:
         it is refused, because it cannot be retained, or because the disk is full. If an earlier
         acknowledgement waits for the disk, this message waits, too, instead of being refused (P11).
         """
-        route = self.router.route_of(topic, self.client_id)
-        if not route.is_allowed:
+        audience = self.router.audience(topic, self.client_id)
+        if audience is None:
             self.router.refuse(topic)
             return Reason.TOPIC_NAME_INVALID
-        is_written = route.log or retain or (qos == 2 and self.record is not None)
+        is_written = audience.log or retain or (qos == 2 and self.record is not None)
         if (retain and not self.router.retained.takes(topic, payload, properties)) or (
-            is_written and self.committer.full and not self.peer.awaiting
+            is_written and self.router.committer.full and not self.peer.awaiting
         ):
-            self.figures.refused_quota += 1
+            self.router.figures.refused_quota += 1
             return Reason.QUOTA_EXCEEDED
-        return Reason.NO_MATCHING_SUBSCRIBERS if route.is_empty else 0
+        return Reason.NO_MATCHING_SUBSCRIBERS if audience.is_empty else 0
 
     def pubrel(self, packet_id: int) -> None:
         """Answer a PUBREL, also one with an unknown packet id [MQTT-4.3.3-2]."""

@@ -15,7 +15,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from broker_ext.routing.router import Sharing
+from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.session import Session
+from broker_ext.sessions.subscriber import Subscriber
 from storage.api import GROUP
 from storage.api.outbox import SESSIONS, Failure, Message
 from storage.committer import Committer
@@ -67,7 +69,8 @@ class Reissued:
         if message.destination.startswith(GROUP):
             session, granted = self.groups.taker(message.destination, body)
         else:
-            session = self.owners.get(message.destination)
+            owner = self.owners.get(message.destination)
+            session = owner.subscriber if owner is not None else None
             granted = _granted(session, body.topic) if session is not None else 0
         if session is None or not session.durable:
             is_known = await self.committer.store.snapshot(message.destination) is not None
@@ -78,10 +81,10 @@ class Reissued:
         committed = asyncio.Event()
         self.committer.after(committed.set)
         await committed.wait()
-        return Failure.UNAVAILABLE if session.sealed else None
+        return Failure.UNAVAILABLE if session.client.state is ENDED else None
 
 
-def _granted(session: Session, topic: bytes) -> int:
+def _granted(session: Subscriber, topic: bytes) -> int:
     """Return the highest QoS of the subscriptions that match."""
     subscriptions = session.subscriptions.values()
     return max((s.qos for s in subscriptions if matches(unshared(s.filter), topic)), default=0)

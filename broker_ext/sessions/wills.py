@@ -30,8 +30,9 @@ from typing import Final, NamedTuple
 
 from sortedcontainers import SortedKeyList
 
+from broker_ext.figures import Drop
 from broker_ext.routing.router import Router
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import NODE_LOST, End
 from broker_ext.sessions.session import Session
 from broker_ext.settings import Settings
 from storage.api import OVERDUE, RETAINED, DelayWill, DropWill, Outcome, StoreWill, Will, WillHeader
@@ -162,7 +163,10 @@ class Wills:
         delay_s = will.delay_s
         if session.expiry_s is not None:
             delay_s = min(delay_s, session.expiry_s)  # [MQTT-3.1.3-9]: the session ends then
-        if end.publish_will and delay_s:
+        if end is NODE_LOST:
+            wait_ms = int(max(delay_s, self.settings.will_recovery_delay_s) * 1000)
+            self._wait(Waiting(self.committer.clock.now_ms() + wait_ms, will, orphan=True))
+        elif end.publish_will and delay_s:
             due_ms = self.committer.clock.now_ms() + delay_s * 1000
             self._wait(Waiting(due_ms, self._remember(will, due_ms)))
         elif end.publish_will:
@@ -201,9 +205,12 @@ class Wills:
             self._is_unreadable = False
             if will is None:
                 log.error("the will of %r is damaged: it is not published", header.client_id)
+                self.figures.drop(Drop.DAMAGED)
             elif await self._is_permitted(will, session):
                 await self._has_room_to_write()
                 self._send(will)
+            else:
+                self.figures.drop(Drop.PUBLISH_DENIED)
             self._delete(header)
 
     def _unreadable(self, will: WillHeader, error: StoreError) -> None:

@@ -191,13 +191,16 @@ async def test_a_subscription_that_is_not_permitted_any_more_is_not_served(
         await publisher.deliver(topic, topic)
     assert await client.payloads(1) == [b"b"]
     await client.quiet()
-    assert "is not served 2 of its subscriptions" in caplog.text
+    assert "subscription $share/g/s and 1 more" in caplog.text
     await client.disconnect()
     broker.revoked = set()
     client = await broker.connect(b"c")
     await publisher.deliver(b"a/1", b"again")
     await publisher.deliver(b"s", b"shared")
-    assert sorted(await client.payloads(3)) == [b"again", b"s", b"shared"]
+    got = await client.publishes(6)
+    own = [b"claimed", b"while it was away", b"a/1", b"again"]
+    assert [p.payload for p in got if p.topic == b"a/1"] == own
+    assert [p.payload for p in got if p.topic == b"s"] == [b"s", b"shared"]
     await client.quiet()
 
 

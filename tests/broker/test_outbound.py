@@ -65,7 +65,13 @@ class Outbound(Window):
     def restore(self, snapshot: Snapshot) -> list[int]:
         self.ledger.next_claim = snapshot.consumer.next_claim
         self.ledger.next_held = snapshot.consumer.next_held
-        return super().restore(snapshot)
+        super().restore(snapshot)
+        return ids(flight for flight in self.flights.values() if flight.sent)
+
+    def release_unsent(self) -> int | None:
+        """What a session does at its end."""
+        self.mark_unsent()
+        return super().release_unsent()
 
     def collect(self) -> Changes:
         """What a record does when a batch is closed."""
@@ -84,15 +90,13 @@ def commit(out: Outbound, changes: Changes | None = None) -> Changes:
     if changes is None:
         changes = out.collect()
     out.ledger.committed(changes)
-    for row in changes.rows:
-        out.ready.extend(row.flights)
     return changes
 
 
 def send_all(out: Outbound) -> list[Flight]:
     """What a session does when it may write: skip what needs no sending, stop at the window."""
     sent = []
-    while out.ready and out.sent < out.size:
+    while out.ready and out.ready[0].is_due and out.sent < out.size:
         flight = out.ready.popleft()
         if flight.state & PAST:
             continue
@@ -124,10 +128,10 @@ def ids(flights: Iterable[Flight]) -> list[int]:
 def test_a_delivery_is_ready_only_when_its_claim_is_committed() -> None:
     out = Outbound(10, 10)
     out.claim(entry(1), 1)
-    assert not out.ready
+    assert not send_all(out)
     changes = out.collect()
     assert changes.claims == [Claim(1, (Delivery(1, 1, 1),))]
-    assert not out.ready
+    assert not send_all(out)
     commit(out, changes)
     assert [f.offset for f in send_all(out)] == [1]
 
@@ -491,7 +495,7 @@ def test_a_held_message_that_was_never_sent_is_claimed_again_before_it_is() -> N
     message = Entry(0, b"t", b"retained", 2)
     out = Outbound(10, 10)
     out.restore(snapshot(left, held={1: message}))
-    assert [flight.dup for flight in out.ready] == [True]
+    assert [flight.dup for flight in out.ready if flight.is_due] == [True]
     assert out.release_unsent() is None
     changes = out.collect()
     assert changes.claims == [

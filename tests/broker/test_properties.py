@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from broker_ext.sessions.subscriber import publish_bytes
+from broker_ext.sessions.sender import publish_bytes
 from broker_ext.wire import Properties, Puback, Publish, Pubrec, encode, read_forwarded
 from broker_ext.wire.properties import Property
 from storage.api import Entry
@@ -352,7 +352,7 @@ async def test_what_is_too_large_for_the_client_is_settled_unsent(
 async def test_dead_letters_of_one_connection_keep_a_bounded_number_of_payloads(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker_ext.sessions.subscriber.DEAD_BYTES_MAX", 1_000)
+    monkeypatch.setattr("broker_ext.sessions.sender.DEAD_BYTES_MAX", 1_000)
     small = Properties(((Property.MAXIMUM_PACKET_SIZE, 200),))
     client = await broker.connect(b"s", version=5, properties=small)
     await client.subscribe(b"t")

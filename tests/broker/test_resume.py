@@ -79,7 +79,7 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
     (snapshot(50, generation=BEFORE), "reset", Verdict.RESET, "generation-changed", 409),
     (
         *(snapshot(50, generation=BEFORE, filters=()), "resume"),
-        *(Verdict.RESET, "generation-changed", 409),
+        *(Verdict.REBIND, "generation-changed", 409),
     ),
     (snapshot(101), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(101), "reset", Verdict.RESET, "position-ahead", 409),

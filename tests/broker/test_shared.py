@@ -304,8 +304,8 @@ async def test_where_no_packet_id_is_free_the_group_waits(
     monkeypatch.setattr("broker_ext.groups.member.PACKET_IDS", 3)
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", *numbered(6))
-    assert session.member is not None
-    assert session.member.places == 0
+    assert session.subscriber.member is not None
+    assert session.subscriber.member.places() == 0
     got = await client.publishes(3, ack=False)
     await client.quiet()
     client.send(*(Puback(p.packet_id) for p in got))
@@ -692,16 +692,18 @@ async def test_what_was_claimed_and_not_sent_goes_to_another_whatever_its_qos(
     async with taking(quick) as takers:
         await publisher.deliver(b"t", b"a", qos=2)
         await takers.have(b"a")
-        session.peer.congested = False
+        session.peer.resume_writing()
+        broker.session(b"member-1").peer.pause_writing()
         gate = broker.store.hang_submit()
         publisher.publish(b"t", b"b", 2)
         await gate.reached.wait()
-        assert session.member is not None
-        assert session.member.flights
+        broker.session(b"member-1").peer.resume_writing()
+        assert session.subscriber.member is not None
+        assert session.subscriber.member.flights
         session.peer.congested = True
         gate.release()
         await publisher.next(Pubrec)
-        assert session.member.ready
+        assert session.subscriber.member.ready
         assert takers.all == [b"a"]
         await slow.cut()
         await takers.have(b"a", b"b")
@@ -1058,7 +1060,7 @@ async def test_members_that_leave_while_the_history_is_read_lose_nothing(
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", *numbered(1000))
     await broker.restart()  # nothing of it is in memory now
-    read = broker.store.hang_read(nth=2)
+    read = broker.store.hang_read()
     only = await broker.connect(b"member-0")
     await read.reached.wait()
     await only.cut()
@@ -1163,7 +1165,7 @@ async def test_a_group_of_another_generation_begins_again_where_so_configured(
     only = await broker.connect(b"member-0")
     assert not only.connack.session_present
     assert await record(broker) is None
-    assert not broker.hub.router.route(b"t").log
+    assert not broker.hub.router.audience(b"t").log
 
 
 async def test_a_group_ahead_of_the_head_begins_again_at_the_head(broker: Broker) -> None:

@@ -356,7 +356,7 @@ async def test_a_subscribe_under_way_when_the_session_is_reset_leaves_no_count_b
     gate = broker.store.hang_submit()
     client.send(Subscribe(1, (SubscribeFilter(b"b", 1),)))
     await gate.reached.wait()
-    broker.session(b"c").reset(
+    broker.session(b"c").client.reset(
         ResumeHistoryUnavailable(1, 1, b"a")
     )  # as when history turns out to be gone (410)
     gate.release()
@@ -568,7 +568,7 @@ async def test_an_unsubscribe_amid_retained_messages_ends_them(
         await client.quiet()
         assert came <= 20
         session: Any = broker.hub.registry.owners[b"s"]
-        assert not session.retained
+        assert not session.subscriber.retained
 
 
 async def test_a_subscribe_of_a_session_that_keeps_up_costs_the_same_however_many_it_has(

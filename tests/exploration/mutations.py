@@ -18,6 +18,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from broker_ext.connections.connection import Connection
+from broker_ext.delivery.ledger import Ledger
 from broker_ext.delivery.window import Window
 from broker_ext.groups import Group, Groups
 from broker_ext.history.cursor import Cursor
@@ -27,8 +28,12 @@ from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Newest
 from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.denials import Denials
+from broker_ext.sessions.gate import Gate
+from broker_ext.sessions.sender import Sender
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber
+from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.sessions.wills import Wills
 from storage.api import Acquire, Advance, Detach, Discard, DropWill, Subscribe, Unsubscribe
 from storage.committer import Committer
@@ -144,8 +149,8 @@ def _not_clean(memory: WatchedMemory, op: Op) -> Op:
 
 
 def _no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, inner in (("subscribe", "_subscribe"), ("unsubscribe", "_unsubscribe")):
-        monkeypatch.setattr(Session, name, getattr(Session, inner))
+    for name in ("subscribe", "unsubscribe"):
+        source(Subscriptions, name, "async with self._changing:", "if True:")(monkeypatch)
 
 
 def _no_line(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,14 +178,6 @@ def _not_first_in_first_out(monkeypatch: pytest.MonkeyPatch) -> None:
         "self._loop.call_later(self._retry_ms / 1000, self._retry, batch); "
         "self._committing = None; self._flush()",
     )(monkeypatch)
-
-
-def _both(*patches: Patch) -> Patch:
-    def patch(monkeypatch: pytest.MonkeyPatch) -> None:
-        for one in patches:
-            one(monkeypatch)
-
-    return patch
 
 
 def _table() -> Iterator[Mutation]:
@@ -227,7 +224,7 @@ def _table() -> Iterator[Mutation]:
         "save_in_flight_at_a_clean_start",
         source(
             Registry,
-            "_take",
+            "_open",
             "await self._acquire(request, clean=True, create=False)",
             "asyncio.ensure_future(self._acquire(request, clean=True, create=False))",
         ),
@@ -240,7 +237,7 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "registry: a session that nobody was told of stays",
         "client_leaves_during_its_first_connect",
-        source(Registry, "_take", "session.is_fresh", "False"),
+        source(Registry, "_take", "opened.is_fresh", "False"),
     )
     yield Mutation(
         "registry: a reset whose CONNACK may be lost is not told again",
@@ -250,23 +247,28 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "session: its end does not seal it",
         "takeover_while_messages_flow",
-        source(Session, "end", "self.sealed = True", "pass"),
+        source(Session, "end", "client.state = ENDED", "pass"),
     )
     yield Mutation(
         "session: SUBSCRIBE does not look whether it is sealed",
         "late_subscribe",
-        source(Session, "_save", "if self.sealed:", "if False:"),
+        source(Subscriptions, "_save", "if self._client.state is ENDED:", "if False:"),
     )
     yield Mutation(
         "session: UNSUBSCRIBE does not look whether it is sealed",
         "contexts_subscribe_beside_the_client",
-        source(Session, "_save", "if self.sealed:", "if False:"),
+        source(Subscriptions, "_save", "if self._client.state is ENDED:", "if False:"),
     )
     yield Mutation(
         "session: when it is sealed, it is still offered messages and saves them",
         "takeover_while_messages_flow",
-        _both(
-            source(Session, "end", "self.router.detach(self, topic_filter)", "pass"),
+        together(
+            source(
+                Subscriptions,
+                "end",
+                "self._client.router.detach(self._subscriber, topic_filter)",
+                "pass",
+            ),
             source(Record, "close", "self.consumer_id = 0", "pass"),
         ),
     )
@@ -284,17 +286,17 @@ def _table() -> Iterator[Mutation]:
         "session: SUBACK does not wait for the commit",
         "subscribes_that_miss_each_other",
         source(
-            Session,
+            Subscriptions,
             "_save",
-            "await self.committer.apply(",
-            "(lambda op: self.committer.submit(op, lambda _: None))(",
+            "await self._client.committer.apply(",
+            "(lambda op: self._client.committer.submit(op, lambda _: None))(",
         ),
     )
     yield Mutation(
         "session: an UNSUBSCRIBE that was not saved is reported done",
         "unsubscribe_whose_save_fails",
         source(
-            Session,
+            Subscriptions,
             "_unsubscribe",
             "return [REFUSED] * len(filters)",
             "return codes",
@@ -303,33 +305,27 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "session: a SUBSCRIBE that was not saved stays counted",
         "subscribes_that_miss_each_other",
-        source(Session, "_subscribe", "self._uncount(gained)", "pass"),
+        source(Subscriptions, "_subscribe", "self._uncount(gained)", "pass"),
     )
     yield Mutation(
         "session: PUBLISH does not wait for the commit of its claim",
         "takeover_while_messages_flow",
-        source(
-            Record,
-            "save",
-            "self._is_indexed = is_checkpoint",
-            "self._is_indexed = is_checkpoint; window and self._owner.saved(changes); "
-            "changes.rows = [] if window else changes.rows",
-        ),
+        source(Ledger, "claim", "flight.is_due = False", "pass"),
     )
     yield Mutation(
         "session: PUBREL does not wait for the commit of 'received'",
         "qos2_both_ways_across_connections",
         source(
-            Subscriber,
+            Sender,
             "pubrec",
             "elif due:",
-            "elif self.peer.write(PUBREL_HEAD + PACKET_ID[packet_id]) or due:",
+            "elif self.pubrel(packet_id) or due:",
         ),
     )
     yield Mutation(
         "session: the cursor stays when unsent deliveries are given back",
         "a_slow_client_with_a_small_window",
-        source(Session, "end", "if cursor is not None:", "if False:"),
+        source(Subscriber, "rewind", "if offset is not None:", "if False:"),
     )
     yield Mutation(
         "session: the cursor passes an entry for which there is no room",
@@ -364,17 +360,17 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "session: what has expired is sent",
         "messages_that_expire",
-        source(Subscriber, "_failure", "if entry.expires_ms and", "if False and"),
+        source(Sender, "_failure", "if entry.expires_ms and", "if False and"),
     )
     yield Mutation(
         "session: QoS 0 that was read while it caught up is read again",
-        "qos_0_for_who_is_away",
+        "queued_qos_0_overtakes_and_the_connection_ends",
         source(Subscriber, "take", "self.cursor.qos0_after = entry.offset", "pass"),
     )
     yield Mutation(
         "session: what it was given with QoS 0 is not noted at its end",
         "qos_0_for_who_is_away",
-        source(Session, "end", "self.cursor.qos0_through", "None"),
+        source(Session, "_save", "self.cursor.qos0_through", "None"),
     )
     yield Mutation(
         "router: who catches up is handed QoS 0 that is logged, too",
@@ -403,6 +399,46 @@ def _table() -> Iterator[Mutation]:
         _not_first_in_first_out,
     )
     yield from _of_groups()
+    yield from _of_order_and_denials()
+
+
+def _of_order_and_denials() -> Iterator[Mutation]:
+    yield Mutation(
+        "order: QoS 0 passes the send queue",
+        "order_across_qos",
+        source(Sender, "send_at_once", "out.ready", "False"),
+    )
+    yield Mutation(
+        "order: QoS 0 passes what a lagging cursor has still to read",
+        "order_across_qos",
+        source(Subscriber, "deliver", "not self.cursor.live", "False"),
+    )
+    yield Mutation(
+        "router: a returning session is not told that its filter had messages",
+        "order_across_qos",
+        source(Router, "publish", "place.last_logged = entry.offset", "pass"),
+    )
+    outages = "outages_of_the_access_server"
+    yield Mutation(
+        "denial: it is taken for that of one topic",
+        outages,
+        source(Gate, "_decide", "if denied:", "if False:"),
+    )
+    yield Mutation(
+        "denial: the paused position lies behind unsent claims",
+        outages,
+        source(Denials, "_pause", "subscriber.rewind()", "pass"),
+    )
+    yield Mutation(
+        "denial: the cursor does not go back afterwards",
+        outages,
+        source(Denials, "allow", "subscriber.cursor.go_back(back)", "pass"),
+    )
+    yield Mutation(
+        "denial: the other subscriptions go back with the cursor",
+        outages,
+        source(Denials, "allow", "[*resumed, *ahead]", "resumed"),
+    )
 
 
 def _of_retained_messages() -> Iterator[Mutation]:
@@ -419,7 +455,7 @@ def _of_retained_messages() -> Iterator[Mutation]:
     )
     yield Mutation(
         "retained: newer entries do not wait for them",
-        scenario,
+        "a_retained_message_in_the_middle_of_a_backlog",
         source(Cursor, "_offer", "if self.retained:", "if False:"),
     )
     yield Mutation(
@@ -430,7 +466,7 @@ def _of_retained_messages() -> Iterator[Mutation]:
     yield Mutation(
         "retained: those that were never sent are not marked",
         scenario,
-        source(Window, "release_unsent", "flight.state |= UNSENT", "pass"),
+        source(Window, "mark_unsent", "flight.state |= UNSENT", "pass"),
     )
 
 
@@ -442,7 +478,7 @@ def _of_groups() -> Iterator[Mutation]:
             Group,
             "assign",
             "self.record.claim(flight)",
-            "self.record.claim(flight); member.deliver(flight)",
+            "self.record.claim(flight); flight.is_due = True; member.sender.send()",
         ),
     )
     yield Mutation(
@@ -488,7 +524,7 @@ def _of_groups() -> Iterator[Mutation]:
     yield Mutation(
         "group: SUBACK does not wait for its record",
         "two_who_make_one_group",
-        source(Session, "_save", "await self.router.groups.prepare(gained)", ""),
+        source(Subscriptions, "_save", "await self._client.router.groups.prepare(gained)", ""),
     )
     yield Mutation(
         "group: what is with a session that ended stays with it",

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from broker_ext.groups import Group
 from broker_ext.routing.topics import filter_of
+from broker_ext.sessions.sender import STALL_S
 from broker_ext.wire import (
     Connack,
     Puback,
@@ -494,6 +495,7 @@ class Ledger:
 
     def _write_publish(self, link: Link, packet: Publish) -> None:
         client_id, payload = link.identity.client_id, packet.payload
+        self._in_order(link, packet)
         self._delivered.setdefault((client_id, payload), 0)
         left_s = (
             packet.properties.get(Property.MESSAGE_EXPIRY_INTERVAL) if packet.properties else None
@@ -533,6 +535,15 @@ class Ledger:
         if packet.dup and not self._was_begun(link, payload) and not self.world.outsiders:
             self.broken(f"P6: {link}: {payload!r} came with DUP, and was never sent before")
         self._count(link, packet)
+
+    def _in_order(self, link: Link, packet: Publish) -> None:
+        """No message comes for the first time after one that was published later."""
+        if packet.dup or not self.world.is_ordered or self.world.loop.time() >= STALL_S:
+            return
+        published = list(self._published)
+        for later in published[published.index(packet.payload) + 1 :]:
+            if (link.identity.client_id, later) in self._delivered:
+                self.broken(f"P6: {link}: {later!r} overtook {packet.payload!r}")
 
     def _at_most_once(self, link: Link, packet: Publish) -> None:
         """P18: with QoS 0, whatever it was published with."""
@@ -733,9 +744,14 @@ class Ledger:
                 self.broken(f"P8: {name!r} is counted {counted} times and stored {stored} times")
             receivers = () if place is None else place.subscribers or ()
             attached = {r for r in receivers if not isinstance(r, Group)}
-            wanted = {s for s in self.sessions if not s.sealed and name in s.subscriptions}
+            wanted = self._served(name)
             if attached != wanted:
                 self.broken(f"P8: {name!r} is delivered to {attached}, not to {wanted}")
+
+    def _served(self, name: bytes) -> set[object]:
+        """The connected sessions that have a subscription, and are not denied it."""
+        having = (s for s in self.sessions if not s.sealed and name in s.subscriptions)
+        return {s.subscriber for s in having if not s.subscriptions[name].denied_ms}
 
     def _look_at_groups(self, names: set[bytes], counts: dict[bytes, int]) -> None:
         """P15: each group has the members it should have, and a record as long as it is needed."""
@@ -753,7 +769,7 @@ class Ledger:
                 self.broken(f"P15: {name!r} is counted {counted} times and stored {stored} times")
             group = shared.groups.get(name)
             here = set() if group is None else {member.session for member in group.members}
-            wanted = {s for s in self.sessions if not s.sealed and name in s.subscriptions}
+            wanted = self._served(name)
             if here != wanted:
                 self.broken(f"P15: {name!r} has the members {here}, not {wanted}")
             record = records.get(name)
@@ -772,7 +788,7 @@ class Ledger:
         known = {s.consumer.id for s in self.world.store.memory.records} | {0}
         for claim in record.claims:
             session = here.get(claim.member)
-            member = session.member if session is not None else None
+            member = session.subscriber.member if session is not None else None
             held = {flight.packet_id for flight in member.flights} if member is not None else ()
             for delivery in claim.deliveries:
                 if delivery.qos == 2 and claim.member not in known:
@@ -926,6 +942,7 @@ def _is_group(snapshot: Snapshot) -> bool:
 def _wants(subscription: Subscription, entry: Entry) -> bool:
     return (
         subscription.qos > 0
+        and not subscription.denied_ms
         and subscription.from_offset < entry.offset
         and matches(subscription.filter, entry.topic)
     )

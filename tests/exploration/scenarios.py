@@ -678,3 +678,53 @@ def the_log_loses_a_record(nodes: Cluster) -> None:
         one.is_dead = True
 
     nodes.event("one dies, and the log loses its last record", may_lose, lose)
+
+
+# ---------------------------------------------------------------- order, and passing denials
+
+
+@scenario(settings=Settings(max_inflight=1))
+def order_across_qos(world: World) -> None:
+    """Live, lagging and on resume."""
+    world.is_ordered = True
+    world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True, claims_max=2)
+    messages = (publish(b"t", qos) for qos in (1, 0, 2, 1, 0, 1, 0))
+    world.link("pub/1", subscribed("dev/1"), *messages, clean=True)
+    world.link("dev/2", over("dev/1"), droppable=True, claims_max=2)
+
+
+@scenario(settings=Settings(max_inflight=1, max_queued_bytes=400))
+def queued_qos_0_overtakes_and_the_connection_ends(world: World) -> None:
+    """Then the cursor goes back over a message that was sent."""
+    world.link("dev/1", subscribe((b"t", 1), (b"u", 0)), settled(), drop())
+    backlog = (publish(b"t", qos) for qos in (1, 1, 0, 1, 1, 1))
+    world.link("pub/1", over("dev/1"), *backlog, settled())
+    world.link("dev/2", asked("pub/1"), publish(b"u", 0), disconnect(), claims_max=3)
+
+
+@scenario(settings=Settings(max_inflight=1))
+def a_retained_message_in_the_middle_of_a_backlog(world: World) -> None:
+    """One read has entries from before and from after the SUBSCRIBE."""
+    world.link("dev/1", subscribe((b"t", 1)), settled(), drop())
+    backlog = (publish(b"t", 1, retain=True) for _ in range(5))
+    world.link("pub/1", over("dev/1"), *backlog, settled())
+    world.link("dev/2", asked("pub/1"), subscribe((b"t", 1)), publish(b"t", 1), claims_max=4)
+
+
+@scenario(guarded=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
+def outages_of_the_access_server(world: World) -> None:
+    """Two subscriptions are denied and allowed again at any moments, beside a takeover."""
+    world.link("dev/1", subscribe((b"t", 2), (b"u", 2)), settled(), claims_max=3)
+    world.link("pub/1", subscribed("dev/1"), *(publish(t, 2) for t in (b"t", b"u") * 3))
+    world.link("dev/2", asked("pub/1"), subscribe((b"t", 2)), droppable=True)
+    world.outage(b"t")
+    world.outage(b"u")
+
+
+@scenario(guarded=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
+def an_outage_under_a_group(world: World) -> None:
+    world.link("a/1", subscribe((b"$share/g/t", 2)), settled(), droppable=True)
+    world.link("b/1", subscribe((b"$share/g/t", 2)), settled())
+    world.link("pub/1", subscribed("a/1"), *(publish(b"t", qos) for qos in (2, 1, 2, 1)))
+    world.link("a/2", asked("pub/1"))
+    world.outage(b"t")

@@ -106,7 +106,7 @@ def offer(world: World, old: Link) -> None:
     """A dispatch in progress reaches it."""
     world.hub.router.publish(b"t", b"late", 1)
     if connected(old).sealed:
-        connected(old).offer(Entry(world.hub.committer.last, b"t", b"late", 1), 1)
+        connected(old).subscriber.offer(Entry(world.hub.committer.last, b"t", b"late", 1), 1)
 
 
 LATE: Final[dict[str, Callable[[World, Link], None]]] = {

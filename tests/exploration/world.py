@@ -84,6 +84,8 @@ class World:
         """Somebody writes to records past the registry: fences do refuse."""
         self.forgets = False
         """Sessions are pruned or expire: they may be deleted, if their clients are told."""
+        self.is_ordered = False
+        """Unless the clock shows a stall, each topic must keep its order across QoS."""
         self.stopped = False
         self._intruders = 0
         self._errors = _Errors(self.ledger)
@@ -91,6 +93,7 @@ class World:
             settings = replace(settings or Settings(), will_recovery_delay_s=0)
             self.hub = Core(self.store, settings, self.clock)
             self.do(self.hub.start())
+            self.do(self.hub.losses.load(self.hub.committer, self.hub.history.generation))
             self.hub.router.guarded = guarded
             if guarded:
                 self.hub.wills.permits = self._permits_will
@@ -186,6 +189,21 @@ class World:
             numbers = tuple(claim.number for claim in record.claims)
             advance = Advance(record.consumer.id, record.consumer.incarnation, settled=numbers)
             self.hub.committer.submit(advance, lambda _: None)
+
+    def outage(self, *names: bytes) -> None:
+        """At some moment topic plugins begin to refuse these names, and later they stop."""
+
+        def end(_: World) -> None:
+            self.forbidden -= set(names)
+            for session in self.hub.registry.owners.values():
+                session.recheck()
+
+        self.event(
+            f"{names} are denied",
+            lambda _: any(link.answers for link in self.links),
+            lambda _: self.forbidden.update(names),
+        )
+        self.event(f"{names} are allowed", lambda _: names[0] in self.forbidden, end)
 
     def stop(self) -> None:
         """The broker stops; whatever comes after that is nobody's."""

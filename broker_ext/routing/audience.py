@@ -1,0 +1,101 @@
+"""The subscribers of one topic filter, and of several filters that match one topic."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Protocol
+
+from broker_ext.routing.options import Options, joined
+from storage.api import Entry
+
+
+class Receiver(Protocol):
+    """A session, a group, a sink or a feed."""
+
+    @property
+    def durable(self) -> bool:
+        """Whether it follows the history."""
+        ...
+
+    @property
+    def keeps_qos0(self) -> bool:
+        """Whether messages with QoS 0 are logged for it while it is away."""
+        ...
+
+    @property
+    def client_id(self) -> bytes:
+        """For No Local."""
+        ...
+
+    def offer(self, entry: Entry, qos: int, options: Options, /) -> None:
+        """Take an entry that is being logged, if there is room. Only a durable receiver is
+        asked."""
+        ...
+
+    def deliver(self, entry: Entry, qos: int, options: Options, /) -> None:
+        """Take a message that is not read from the history."""
+        ...
+
+    @property
+    def catches_up(self) -> bool:
+        """Whether it still reads the messages that it missed, those with QoS 0, too."""
+        ...
+
+
+@dataclass(slots=True, eq=False)
+class Place:
+    """The subscribers of one topic filter.
+
+    last_logged: no entry above this offset matches it. durable: how many durable consumers have it.
+    followers: how many of these are not sessions, and so take nothing with QoS 0 from the history.
+    subscribers: the connected ones. audience: of this filter alone, None = it has changed.
+    """
+
+    last_logged: int
+    durable: int = 0
+    followers: int = 0
+    subscribers: dict[Receiver, tuple[int, Options]] | None = None
+    audience: Audience | None = None
+
+
+class Audience:
+    """The receivers of some filters, each once, with its highest QoS and its options joined (P10).
+
+    origin: the publisher, whose No Local subscriptions are left out.
+    log: a durable consumer needs the message. away: one of them is an offline session.
+    durable: connected receivers that follow the history and have QoS >= 1. direct: connected
+    receivers that get the message from memory. local: client ids of receivers with No Local.
+    """
+
+    __slots__ = ("away", "direct", "durable", "local", "log")
+
+    def __init__(self, places: Iterable[Place], origin: bytes | None = None) -> None:
+        self.log = self.away = False
+        self.local: dict[bytes, None] = {}
+        receivers: dict[Receiver, tuple[int, Options]] = {}
+        for place in places:
+            offline = place.durable - place.followers
+            for receiver, (qos, options) in (place.subscribers or {}).items():
+                if qos and receiver.keeps_qos0:
+                    offline -= 1
+                if options.no_local:
+                    self.local[receiver.client_id] = None
+                    if receiver.client_id == origin:
+                        continue  # [MQTT5-3.8.3-3]
+                if (other := receivers.get(receiver)) is None:
+                    receivers[receiver] = qos, options
+                else:
+                    receivers[receiver] = max(qos, other[0]), joined((other[1], options))
+            self.log |= place.durable > 0
+            self.away |= offline > 0
+        self.durable: list[tuple[Receiver, int, Options]] = []
+        self.direct: list[tuple[Receiver, int, Options]] = []
+        for receiver, (qos, options) in receivers.items():
+            receiving = self.durable if qos and receiver.durable else self.direct
+            receiving.append((receiver, qos, options))
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no receiver gets the message, now or later."""
+        return not (self.log or self.durable or self.direct)

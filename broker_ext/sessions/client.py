@@ -1,0 +1,76 @@
+"""What the parts of a session share: who the client is, its connection, and the session's state."""
+
+from __future__ import annotations
+
+import logging
+from enum import Enum
+from typing import Final, NamedTuple
+
+from broker_ext.history.losses import Losses
+from broker_ext.history.record import Record
+from broker_ext.history.resume import Finding, Verdict
+from broker_ext.history.subscription import History
+from broker_ext.routing.router import Router
+from broker_ext.sessions.peer import FENCED, End, Request, reset_by
+from broker_ext.settings import Settings
+from storage.errors import ResumeHistoryUnavailable
+
+log = logging.getLogger("amqtt_durable.session")
+
+
+class State(Enum):
+    """The life of a session on one connection. It only moves forward."""
+
+    CONNECTING = "connecting"
+    """Its record is acquired and CONNACK is not sent yet, so nothing else is sent either."""
+    ACTIVE = "active"
+    ENDED = "ended"
+    """It has made its last write: nothing is delivered or saved any more (P7)."""
+
+
+# for each delivery: in Python 3.11 a global is several times faster than an enum's attribute
+ACTIVE: Final = State.ACTIVE
+ENDED: Final = State.ENDED
+
+
+class BrokerParts(NamedTuple):
+    """The parts of a broker that its sessions use."""
+
+    router: Router
+    settings: Settings
+    history: History
+    losses: Losses
+
+
+class Client:
+    """One client on one connection. record: of a persistent session, None = it is transient."""
+
+    __slots__ = ("committer", "figures", "id", "parts", "peer", "record", "router", "state")
+
+    def __init__(self, parts: BrokerParts, request: Request, *, durable: bool) -> None:
+        self.parts = parts
+        self.router = parts.router
+        self.committer = parts.router.committer
+        self.figures = parts.router.figures
+        self.peer = request.connection
+        self.id = request.packet.client_id
+        self.state = State.CONNECTING
+        self.record = Record(self.committer, self.figures, request.incarnation) if durable else None
+
+    def close(self, end: End) -> None:
+        """Close the connection, which ends the session."""
+        if self.state is not ENDED:
+            self.peer.finish(end)
+
+    def fenced(self, error: BaseException) -> None:
+        """Close: a write was refused, so another connection owns the record."""
+        if self.state is not ENDED:
+            log.warning("session %r: %s; closing the connection", self.id, error)
+            self.peer.finish(FENCED)
+
+    def reset(self, error: ResumeHistoryUnavailable) -> None:
+        """Delete the session and close (410)."""
+        if self.state is not ENDED:
+            finding = Finding(Verdict.RESET, "history-unavailable", error)
+            self.peer.finish(reset_by(finding))
+            self.parts.losses.reset(self.id, finding)

@@ -1,0 +1,313 @@
+"""Subscriptions that the ACL denies for now: they are paused, and lose nothing for a grace period.
+
+Rule 1. A paused subscription has its own position: ``denied_ms`` is set, and the store keeps its
+        messages above ``from_offset`` while the session's cursor moves on for the others.
+Rule 2. When it is allowed again, the cursor goes back to that position. In the same commit the
+        ``from_offset`` of the others rises to where the cursor was, so they get nothing twice.
+        ``subscribed_at`` keeps the original, for filters that overlap (``history.reader``).
+Rule 3. Deliveries that the history cannot give again are *parked*: those that may have been sent,
+        and copies of retained messages. They stay claimed, outside the send queue.
+Rule 4. When ``denial_grace`` is over, the backlog is dropped and recorded as a loss, and the next
+        period begins. A shared subscription only leaves its group, which has the backlog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Collection, Sequence
+from typing import Final
+
+from broker_ext.delivery.ledger import PAST, Flight
+from broker_ext.events import text_of
+from broker_ext.figures import Drop
+from broker_ext.history.reader import Reader, began
+from broker_ext.routing.topics import plain_filter
+from broker_ext.sessions.client import ACTIVE, ENDED
+from broker_ext.sessions.peer import Peer
+from broker_ext.sessions.subscriber import Subscriber
+from storage.api import HELD, Entry, Subscribe, Subscription
+from storage.rows.names import is_shared
+
+log = logging.getLogger("amqtt_durable.session")
+
+ASKED_MAX: Final = 16
+"""Subscriptions of one session that plugins are asked about at a time."""
+RECHECK_MS_MIN: Final = 1000
+RECHECK_MS_MAX: Final = 30_000
+"""The pause between two questions doubles: a whole fleet asks a server that is in trouble."""
+
+
+async def denied_of(peer: Peer, filters: Sequence[bytes]) -> set[bytes]:
+    """Return the filters that a client may not subscribe to."""
+    denied: set[bytes] = set()
+    for begin in range(0, len(filters), ASKED_MAX):
+        pending: dict[bytes, Awaitable[bool]] = {}
+        for name in filters[begin : begin + ASKED_MAX]:
+            answer = peer.may_subscribe(plain_filter(name))
+            if not isinstance(answer, bool):
+                pending[name] = answer
+            elif not answer:
+                denied.add(name)
+        if pending:
+            answers = await asyncio.gather(*pending.values())
+            denied.update(name for name, ok in zip(pending, answers, strict=True) if not ok)
+    return denied
+
+
+def _has_backlog(subscription: Subscription) -> bool:
+    return subscription.qos > 0 and not is_shared(subscription.filter)
+
+
+class Denials:
+    """The paused subscriptions of one session.
+
+    filters: theirs. changing: held while the session's subscriptions change (P8).
+    """
+
+    __slots__ = ("_changing", "_client", "_due_ms", "_pause_ms", "_subscriber", "_task", "filters")
+
+    def __init__(self, subscriber: Subscriber, changing: asyncio.Lock) -> None:
+        self._subscriber = subscriber
+        self._client = subscriber.client
+        self._changing = changing
+        self.filters = {s.filter: None for s in subscriber.subscriptions.values() if s.denied_ms}
+        self._pause_ms = RECHECK_MS_MIN
+        self._due_ms = 0
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, denied: set[bytes]) -> None:
+        """Apply the answers that the CONNECT got."""
+        if denied or self.filters:
+            self.allow(self.filters.keys() - denied)
+            self._pause(denied)
+            self._schedule()
+            if self._overdue():
+                self.recheck()
+
+    def end(self) -> None:
+        if self.filters:
+            self.filters.clear()
+            self._register()
+        if self._task is not None:
+            self._task.cancel()
+
+    # ---------------------------------------------------------------- pausing and resuming
+
+    async def deny(self, filters: Collection[bytes]) -> None:
+        """Pause these subscriptions."""
+        async with self._changing:
+            self._pause(filters)
+        self._pause_ms = RECHECK_MS_MIN
+        self._schedule()
+
+    def _pause(self, filters: Collection[bytes]) -> None:
+        subscriber, client = self._subscriber, self._client
+        names = sorted(
+            f for f in filters if f in subscriber.subscriptions and f not in self.filters
+        )
+        if not names:
+            return
+        subscriber.rewind()
+        now_ms = client.committer.clock.now_ms()
+        paused = [self._at_cursor(name)._replace(denied_ms=now_ms) for name in names]
+        self.filters |= dict.fromkeys(names)
+        subscriber.retained.forget(names)
+        for name in names:
+            client.router.detach(subscriber, name)
+        self._note("denied", names)
+        self._save(paused)
+
+    def allow(self, filters: Collection[bytes]) -> None:
+        """Resume those of these subscriptions that are paused. The caller holds ``changing``."""
+        subscriber, client = self._subscriber, self._client
+        names = sorted({name for name in filters if name in self.filters})
+        if not names or client.state is ENDED:
+            return
+        subscriber.rewind()
+        resumed = [subscriber.subscriptions[name]._replace(denied_ms=0) for name in names]
+        at = subscriber.cursor.at
+        back = min((s.from_offset for s in resumed if _has_backlog(s)), default=at)
+        ahead: list[Subscription] = []
+        if back < at:
+            flowing = (s for s in subscriber.subscriptions.values() if not s.denied_ms)
+            ahead = [self._at_cursor(s.filter) for s in flowing if _has_backlog(s)]
+            subscriber.cursor.go_back(back)
+        subscriber.retained.restore(resumed, client.committer.last)
+        self.forget(names)
+        self._note("allowed", names)
+        self._save([*resumed, *ahead])
+        if client.state is ACTIVE:
+            for subscription in resumed:
+                client.router.attach(subscriber, subscription)
+            subscriber.send_more()
+
+    def forget(self, filters: Collection[bytes]) -> None:
+        """These subscriptions are resumed or removed: the gate decides on parked ones again."""
+        if not self.filters:
+            return
+        for name in filters:
+            self.filters.pop(name, None)
+        self._register()
+        self._subscriber.out.unpark()
+
+    def _at_cursor(self, name: bytes) -> Subscription:
+        """Return a flowing subscription with the session's progress as its own."""
+        subscriber = self._subscriber
+        subscription = subscriber.subscriptions[name]
+        return subscription._replace(
+            from_offset=max(subscription.from_offset, subscriber.cursor.at),
+            subscribed_at=began(subscription),
+            retained=subscriber.retained.due(name),
+        )
+
+    def _save(self, changed: Sequence[Subscription]) -> None:
+        """Put changed subscriptions into force, and write them in one commit with the cursor."""
+        subscriber, record = self._subscriber, self._client.record
+        subscriber.cursor.hold()
+        for subscription in changed:
+            subscriber.subscriptions[subscription.filter] = subscription
+        if record is not None:
+            record.collect()
+            record.saved_at = at = subscriber.cursor.at
+            owner = record.consumer_id, record.incarnation
+            record.submit(Subscribe(*owner, tuple(changed), exact=True, cursor=at))
+        subscriber.cursor.release()
+
+    def _note(self, kind: str, names: Sequence[bytes]) -> None:
+        why = f"subscription {text_of(names[0])}"
+        if len(names) > 1:
+            why += f" and {len(names) - 1} more"
+        self._client.parts.losses.events.add(kind, self._client.id, why=why)
+
+    # ------------------------------------------------------------------------- deliveries
+
+    def _group_of(self, flight: Flight) -> bytes | None:
+        member = self._subscriber.member
+        return None if member is None else member.group_of(flight)
+
+    def subscriptions_of(self, flight: Flight, entry: Entry) -> list[Subscription]:
+        """Return the subscriptions that a delivery is for."""
+        subscriptions, group = self._subscriber.subscriptions, self._group_of(flight)
+        if group is not None:
+            return [subscriptions[group]] if group in subscriptions else []
+        return [s for s in subscriptions.match(entry.topic) if s.qos or not flight.qos]
+
+    def covers(self, flight: Flight, entry: Entry) -> bool:
+        """Whether a delivery is for paused subscriptions only."""
+        behind = self.subscriptions_of(flight, entry)
+        return bool(behind) and all(s.denied_ms for s in behind)
+
+    def set_aside(self, flight: Flight) -> None:
+        """Take a delivery that ``covers`` has found, and that has left its queue."""
+        out, member = self._subscriber.out, self._subscriber.member
+        assert flight.entry is not None
+        if not flight.qos:
+            self.forbid(flight, flight.entry)
+        elif member is not None and self._group_of(flight) and not (flight.dup and flight.qos == 2):
+            member.hand_back(flight)
+        elif flight.dup or flight.state & HELD:
+            out.park(flight)
+        else:
+            out.discard(flight)  # it lies above the position of the paused subscription
+
+    def forbid(self, flight: Flight, entry: Entry) -> None:
+        """End a delivery that the client may not have. One of a group may go to another member."""
+        subscriber = self._subscriber
+        if flight.dup and flight.qos == 2:
+            # complete the handshake, or the next message with this id would look like a duplicate
+            subscriber.sender.pubrec(flight.packet_id)
+        elif subscriber.member is not None and self._group_of(flight):
+            subscriber.member.forbidden(flight, entry)
+            return
+        else:
+            subscriber.out.discard(flight)
+        self._client.figures.drop(Drop.FORBIDDEN)
+
+    # ----------------------------------------------------------------------- asking again
+
+    def _schedule(self) -> None:
+        self._due_ms = self._client.committer.clock.now_ms() + self._pause_ms
+        self._register()
+
+    def _register(self) -> None:
+        """Tell the broker's timer and the dashboard whether there are paused subscriptions."""
+        client, parts = self._client, self._client.parts
+        if self.filters:
+            since_ms = min(self._subscriber.subscriptions[name].denied_ms for name in self.filters)
+            parts.losses.denied[client.id] = since_ms + int(parts.settings.denial_grace_s * 1000)
+        else:
+            parts.losses.denied.pop(client.id, None)
+
+    def recheck_if_due(self) -> None:
+        if self._due_ms <= self._client.committer.clock.now_ms():
+            self._pause_ms = min(2 * self._pause_ms, RECHECK_MS_MAX)
+            self.recheck()
+
+    def recheck(self) -> None:
+        """Ask about the paused subscriptions now."""
+        if self.filters and self._task is None and self._client.state is not ENDED:
+            self._schedule()
+            self._task = asyncio.ensure_future(self._recheck())
+
+    async def _recheck(self) -> None:
+        try:
+            asked = list(self.filters)
+            denied = await denied_of(self._client.peer, asked)
+            async with self._changing:
+                self.allow([name for name in asked if name not in denied])
+                if overdue := self._overdue():
+                    await self._drop_backlog(overdue)
+        except Exception:
+            # of a plugin, or of the store: all stays as it is until the next attempt
+            log.exception("session %r: denied subscriptions were not checked", self._client.id)
+        finally:
+            self._task = None
+
+    def _overdue(self) -> list[Subscription]:
+        """Return the paused subscriptions whose grace period is over."""
+        client = self._client
+        since_ms = client.committer.clock.now_ms() - client.parts.settings.denial_grace_s * 1000
+        paused = (self._subscriber.subscriptions[name] for name in self.filters)
+        return [s for s in paused if s.denied_ms <= since_ms]
+
+    async def _drop_backlog(self, overdue: list[Subscription]) -> None:
+        subscriber, client = self._subscriber, self._client
+        head = client.committer.head
+        messages = await self._count_backlog([s for s in overdue if _has_backlog(s)], head)
+        client.figures.drop(Drop.FORBIDDEN, messages)
+        parked = subscriber.out.parked.copy()
+        subscriber.out.unpark()
+        for flight in parked:
+            entry = flight.entry
+            if entry is None or flight.state & PAST:
+                continue
+            if all(s in overdue for s in self.subscriptions_of(flight, entry)):
+                messages += 1
+                self.forbid(flight, entry)
+        now_ms = client.committer.clock.now_ms()
+        emptied = [
+            s._replace(from_offset=max(s.from_offset, head), subscribed_at=None, denied_ms=now_ms)
+            for s in overdue
+        ]
+        self._save(emptied)
+        self._register()
+        if messages:
+            client.parts.losses.grace_ended(client.id, overdue, head, messages)
+        subscriber.send_more()
+
+    async def _count_backlog(self, paused: list[Subscription], head: int) -> int:
+        """Count the messages up to ``head`` that only these subscriptions wait for."""
+        client = self._client
+        wanted = [subscription._replace(denied_ms=0) for subscription in paused]
+        reader = Reader(client.committer, wanted, client_id=client.id)
+        is_flowing = self._subscriber.cursor.reader.accepts
+        after = min((subscription.from_offset for subscription in paused), default=head)
+        messages = 0
+        while after < head:
+            entries, after, _ = await reader.next(after)
+            messages += sum(
+                entry.offset <= head and reader.granted(entry) > 0 and not is_flowing(entry.topic)
+                for entry in entries
+            )
+        return messages

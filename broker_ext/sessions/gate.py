@@ -1,0 +1,154 @@
+"""The ACL check of each delivery, right before it is sent.
+
+It covers all of them: live messages, the backlog, redeliveries, retained messages and those of
+groups. One question is open at a time, so messages keep their order. A delivery that waits for its
+answer is still first in its queue, so it counts as unsent if the connection ends.
+
+A "no" may be an outage of the server behind a plugin. So before a stored message is dropped, the
+gate asks about the subscriptions that it matches. If one is denied, that subscription is paused
+(``sessions.denials``). If all are allowed, and the topic is denied a second time, the message is
+skipped and counted, or goes to another member of its group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Coroutine
+from typing import Final, NamedTuple
+
+from broker_ext.delivery.ledger import PAST, Flight
+from broker_ext.sessions.client import ENDED
+from broker_ext.sessions.denials import Denials, denied_of
+from broker_ext.sessions.peer import End
+from broker_ext.sessions.subscriber import Subscriber
+from broker_ext.wire import Reason
+from storage.api import Entry
+
+log = logging.getLogger("amqtt_durable.session")
+
+PLUGIN_FAILED: Final = End("topic plugin failed", reason=Reason.UNSPECIFIED_ERROR)
+TOPICS_LOGGED_MAX: Final = 10
+"""Denied topics that are logged for one connection, once each."""
+
+
+class _Question(NamedTuple):
+    """A delivery that was not permitted at once."""
+
+    queue: deque[Flight]
+    flight: Flight
+    entry: Entry
+    answer: bool | Awaitable[bool]
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the delivery still waits: it may have been acknowledged or given back."""
+        return bool(self.queue) and self.queue[0] is self.flight and not self.flight.state & PAST
+
+
+async def _resolved(answer: bool | Awaitable[bool]) -> bool:
+    return answer if isinstance(answer, bool) else await answer
+
+
+async def _raising(error: Exception) -> bool:
+    raise error
+
+
+class Gate:
+    """The gate of one session."""
+
+    __slots__ = ("_denials", "_logged", "_peer", "_permitted", "_question", "_subscriber", "_task")
+
+    def __init__(self, subscriber: Subscriber, denials: Denials) -> None:
+        self._subscriber = subscriber
+        self._peer = subscriber.client.peer
+        self._denials = denials
+        self._question: _Question | None = None
+        self._permitted: Flight | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._logged: tuple[bytes, ...] = ()
+
+    @property
+    def is_asking(self) -> bool:
+        return self._question is not None
+
+    def permits(self, queue: deque[Flight], entry: Entry) -> bool:
+        """Whether the first delivery of a queue may be sent now. If not, the gate ``is_asking`` and
+        will call ``send_more``, or it has taken the delivery out of the queue."""
+        flight = queue[0]
+        if flight is self._permitted:
+            self._permitted = None
+            return True
+        if self._question is not None:
+            return False
+        if self._denials.filters and self._denials.covers(flight, entry):
+            self._denials.set_aside(queue.popleft())
+            return False
+        try:
+            answer = self._peer.may_receive(entry.topic)
+        except Exception as error:  # noqa: BLE001 - not raised to the publisher, who is the caller
+            answer = _raising(error)
+        if answer is True:
+            return True
+        if answer is False and flight.owner is None:  # nothing is stored that could be kept
+            self._skip(queue.popleft(), entry)
+            return False
+        self._question = _Question(queue, flight, entry, answer)
+        if self._task is None:
+            self._task = asyncio.ensure_future(self._ask())
+        return False
+
+    async def _ask(self) -> None:
+        """Decide one question after the other, until sending raises no new one."""
+        client = self._subscriber.client
+        try:
+            while self._question is not None and client.state is not ENDED:
+                await self._decide(self._question)
+                self._question = None
+                self._subscriber.send_more()
+        except Exception:
+            # no answer is no permission; the client reconnects, and the plugin is asked again
+            log.exception("a topic plugin failed for client %r", client.id)
+            self._task = None
+            client.close(PLUGIN_FAILED)
+        finally:
+            self._task = None
+
+    async def _decide(self, question: _Question) -> None:
+        queue, flight, entry, answer = question
+        is_permitted = await _resolved(answer)
+        if not is_permitted and flight.owner is not None:
+            behind = self._denials.subscriptions_of(flight, entry)
+            denied = await denied_of(self._peer, [s.filter for s in behind if not s.denied_ms])
+            if denied:
+                await self._denials.deny(denied)
+                return
+            is_permitted = await _resolved(self._peer.may_receive(entry.topic))
+        if not question.is_open:
+            return
+        if is_permitted:
+            self._permitted = flight
+        else:
+            self._skip(queue.popleft(), entry)
+
+    def _skip(self, flight: Flight, entry: Entry) -> None:
+        if len(self._logged) < TOPICS_LOGGED_MAX and entry.topic not in self._logged:
+            self._logged += (entry.topic,)
+            log.info("%r is not allowed to receive %r", self._subscriber.client_id, entry.topic)
+        self._denials.forbid(flight, entry)
+
+    def end(self) -> None:
+        """Cancel the open question."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task.add_done_callback(self._abandon)
+
+    def _abandon(self, _: object) -> None:
+        """Release an answer that the task may never have begun to await."""
+        answer = self._question.answer if self._question is not None else None
+        self._question = self._task = None
+        if isinstance(answer, Coroutine):
+            answer.close()
+        elif isinstance(answer, asyncio.Future):
+            answer.cancel()

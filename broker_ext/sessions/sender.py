@@ -1,0 +1,347 @@
+"""The send queues of a session: every PUBLISH to its client is written here, in order.
+
+Rule 1. A delivery enters its queue when it is claimed. It is sent when it is first, its claim is
+        committed (P2), window and socket have room, and the ACL permits it.
+Rule 2. QoS 0 takes its place in the same queue, so messages keep their order across QoS. While the
+        session reads a backlog, live QoS 0 is *deferred* until the cursor has passed everything
+        that was published before it.
+Rule 3. QoS 0 overtakes if the queue has not moved for STALL_S, the store cannot write (P11), or
+        ``max_queued_bytes`` of it wait. It is dropped if the socket is full.
+Rule 4. Shared subscriptions have a queue of their own, which goes first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final, Protocol
+
+from broker_ext.delivery.ledger import PAST, Flight
+from broker_ext.delivery.window import Window, qos0_bytes
+from broker_ext.figures import Drop
+from broker_ext.history.record import FETCH_MAX
+from broker_ext.routing.options import Options
+from broker_ext.sessions.client import ACTIVE, Client
+from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
+from storage.api import HELD, RETAINED, Entry
+from storage.api.outbox import DeadLetter, Failure
+from storage.errors import ResumeHistoryUnavailable
+
+log = logging.getLogger("amqtt_durable.session")
+
+STALL_S: Final = 1.0
+"""Well above a commit, and above the round trip of a mobile network."""
+DEAD_BYTES_MAX: Final = 16 << 20
+"""Payloads in the dead letters of one connection. A client that takes only small packets could have
+every message stored twice. Beyond this size dead letters have no payload."""
+
+
+def publish_bytes(entry: Entry, qos: int, identifiers: bytes) -> int:
+    """Return the size of a PUBLISH packet of MQTT 5, without topic alias."""
+    properties = len(identifiers) + len(entry.properties) + (5 if entry.expires_ms else 0)
+    rest = 2 + len(entry.topic) + (2 if qos else 0) + properties + len(entry.payload)
+    rest += len(variable_length(properties))
+    return 1 + len(variable_length(rest)) + rest
+
+
+class Permission(Protocol):
+    """The ACL check of each delivery (``sessions.gate``)."""
+
+    @property
+    def is_asking(self) -> bool: ...
+    def permits(self, queue: deque[Flight], entry: Entry) -> bool: ...
+
+
+class Sender:
+    """Sends to one client.
+
+    gate: None = there is no ACL. shared: the queue of its groups. deferred: QoS 0 deliveries, each
+    with the last offset before it. Queues that most sessions never need are None until then.
+    """
+
+    __slots__ = (
+        "_checks_each",
+        "_client",
+        "_dead_bytes",
+        "_has_moved",
+        "_is_behind",
+        "_out",
+        "_overtaking",
+        "_stall_timer",
+        "deferred",
+        "gate",
+        "packet_bytes_max",
+        "shared",
+    )
+
+    def __init__(self, client: Client, out: Window) -> None:
+        self._client = client
+        self._out = out
+        self.packet_bytes_max = client.peer.packet_bytes_max
+        self.gate: Permission | None = None
+        self.shared: deque[Flight] | None = None
+        self.deferred: deque[tuple[int, Flight]] | None = None
+        self._overtaking: deque[Flight] | None = None
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self._has_moved = False
+        self._is_behind = False
+        self._dead_bytes = 0
+        self._checks_each = bool(
+            self.packet_bytes_max
+            or client.parts.settings.max_delivery_attempts
+            or client.router.rules.newest
+        )
+
+    def send_at_once(self, entry: Entry, qos: int, options: Options) -> bool:
+        """Send a message that is not stored, if nothing is ahead of it. False: it has to queue."""
+        client, out = self._client, self._out
+        if (
+            out.ready
+            or out.qos0_bytes
+            or self.gate is not None
+            or client.peer.congested
+            or client.state is not ACTIVE
+            or (qos and (out.sent >= out.size or self.shared is not None))
+        ):
+            return False
+        if entry.expires_ms and client.router.has_expired(entry):
+            return True
+        if self.packet_bytes_max and self._is_too_large(entry, qos, options):
+            return True
+        client.figures.delivered += 1
+        client.peer.publish(
+            entry,
+            qos,
+            out.begin(qos) if qos else 0,
+            dup=False,
+            retain=options.retain and entry.flags & RETAINED != 0,
+            identifiers=options.identifiers,
+        )
+        return True
+
+    def send(self) -> None:
+        """Send from the queues, as far as possible."""
+        if self._client.state is not ACTIVE:
+            return
+        if self._overtaking:
+            self._send(self._overtaking)
+        if self.shared:
+            self._send(self.shared)
+        ready = self._out.ready
+        if ready:
+            self._send(ready)
+        if self._checks_each and self._client.record is not None:
+            self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
+
+    def _send(self, queue: deque[Flight]) -> None:
+        out, gate, peer, figures = self._out, self.gate, self._client.peer, self._client.figures
+        while queue and not peer.congested:
+            flight = queue[0]
+            if flight.state & PAST:  # acknowledged or withdrawn meanwhile
+                queue.popleft()
+                continue
+            qos, entry = flight.qos, flight.entry
+            if not flight.is_due or (qos and out.sent >= out.size):
+                return
+            if entry is None:
+                self._fetch(queue)
+                return
+            if gate is not None and not gate.permits(queue, entry):
+                if gate.is_asking:
+                    return
+                continue
+            queue.popleft()
+            if (entry.expires_ms or self._checks_each) and not self._may_send(flight, entry):
+                continue
+            if qos:
+                self._has_moved = True
+                out.note_sent(flight)
+                if flight.offset >= 0:  # else it is in memory only, and may go to another member
+                    flight.entry = None
+            else:
+                out.discard(flight)
+            figures.delivered += 1
+            options = flight.options
+            peer.publish(
+                entry,
+                qos,
+                flight.packet_id,
+                dup=flight.dup,
+                retain=entry.flags & RETAINED != 0 and (options.retain or flight.state & HELD != 0),
+                identifiers=options.identifiers,
+            )
+
+    def _fetch(self, queue: deque[Flight]) -> None:
+        """Read the messages of the next deliveries, which an earlier connection left."""
+        owner = queue[0].owner
+        some = (f for f in islice(queue, FETCH_MAX) if f.owner is owner)
+        left = [f for f in some if f.entry is None and not f.state & PAST]
+        held = next((f for f in left if f.state & HELD), None)
+        record = self._client.record
+        if held is not None and record is not None:  # the snapshot had them all, so it is lost
+            self._client.reset(ResumeHistoryUnavailable(record.saved_at, held.offset))
+        elif owner is not None:
+            owner.read(left)
+
+    @property
+    def _is_asking(self) -> bool:
+        return self.gate is not None and self.gate.is_asking
+
+    # ------------------------------------------------------------------------------ QoS 2
+
+    def pubrec(self, packet_id: int) -> None:
+        """Handle a PUBREC. Raises MalformedPacket if it does not fit its packet id."""
+        due = self._out.pubrec(packet_id)
+        if due is None:
+            self.pubrel(packet_id)
+        elif due:
+            self._client.committer.commit_with_next()
+
+    def pubrel(self, packet_id: int) -> None:
+        self._client.peer.write(PUBREL_HEAD + PACKET_ID[packet_id])
+
+    # ------------------------------------------------------------------------------ QoS 0
+
+    @property
+    def takes_qos0(self) -> bool:
+        """Whether there is room for another QoS 0 message."""
+        client = self._client
+        is_full = self._out.qos0_bytes >= client.parts.settings.max_queued_bytes
+        return not (is_full or client.peer.congested)
+
+    def add_live_qos0(self, flight: Flight, queue: deque[Flight] | None) -> None:
+        """Add a QoS 0 message that was just published. queue: None = defer it."""
+        client, out = self._client, self._out
+        if not self.takes_qos0:
+            client.figures.drop(Drop.SLOW_CLIENT)
+            return
+        if queue is None:
+            if self.deferred is None:
+                self.deferred = deque()
+            self.deferred.append((client.committer.last, flight))
+            out.qos0_bytes += qos0_bytes(flight)
+        else:
+            out.add_qos0(flight, queue)
+            self.send()
+        if not out.qos0_bytes:
+            return
+        is_full = out.qos0_bytes >= client.parts.settings.max_queued_bytes
+        if is_full or client.committer.failing_since is not None:
+            self._overtake()
+        elif self._stall_timer is None:
+            self._watch_for_stall()
+
+    def release_deferred(self, through: int) -> None:
+        """Queue the deferred messages that wait only for entries up to this offset."""
+        deferred, out = self.deferred, self._out
+        while deferred and deferred[0][0] <= through:
+            _, flight = deferred.popleft()
+            out.qos0_bytes -= qos0_bytes(flight)
+            out.add_qos0(flight, out.ready)
+
+    def _watch_for_stall(self) -> None:
+        self._has_moved = False
+        self._stall_timer = asyncio.get_running_loop().call_later(STALL_S, self._check_stall)
+
+    def _check_stall(self) -> None:
+        self._stall_timer = None
+        if not self._out.qos0_bytes:
+            return
+        if self._has_moved:
+            self._watch_for_stall()
+        else:
+            self._overtake()
+
+    def _overtake(self) -> None:
+        """Move all QoS 0 messages ahead of the other deliveries."""
+        self.release_deferred(self._client.committer.last)
+        for queue in (self.shared, self._out.ready):
+            if queue:
+                self._move_ahead(queue, {f for f in queue if f.is_due and not f.qos})
+        self.send()
+
+    def expedite(self, retained: Iterable[Flight]) -> None:
+        """Let retained QoS 0 messages pass those of other topics. The store has them as sent, so
+        they would be lost if the connection ended while they waited for the window."""
+        first: dict[bytes, Flight] = {}
+        for flight in self._out.ready:
+            if flight.entry is not None:
+                first.setdefault(flight.entry.topic, flight)
+            elif not flight.state & PAST:
+                break  # its topic is not read yet
+        self._move_ahead(self._out.ready, set(retained).intersection(first.values()))
+
+    def _move_ahead(self, queue: deque[Flight], flights: set[Flight]) -> None:
+        if self._overtaking is None:
+            self._overtaking = deque()
+        for _ in range(len(queue)):
+            flight = queue.popleft()
+            (self._overtaking if flight in flights else queue).append(flight)
+
+    # ----------------------------------------------------------- messages that are not sent
+
+    def _may_send(self, flight: Flight, entry: Entry) -> bool:
+        """Whether to send a delivery. If not, it is settled, and may become a dead letter."""
+        failure = self._failure(flight, entry)
+        if failure is None:
+            return True
+        if failure and flight.qos and flight.owner is not None:
+            now_ms = self._client.committer.clock.now_ms()
+            self._dead_bytes += len(entry.payload)
+            erase = self._dead_bytes > DEAD_BYTES_MAX
+            flight.owner.add_dead_letter(DeadLetter(entry, failure, now_ms, flight.attempts, erase))
+        self._out.discard(flight)
+        return False
+
+    def _failure(self, flight: Flight, entry: Entry) -> Failure | None:
+        """Return why a delivery is not sent, None = it is. Failure.NONE: and there is no dead
+        letter.
+
+        A delivery that may have been sent before is sent again, even if it has expired: it must be
+        completed [MQTT5-3.3.2-5, MQTT5-4.4.0-1].
+        """
+        client = self._client
+        if 0 < client.parts.settings.max_delivery_attempts <= flight.attempts:
+            client.figures.drop(Drop.NEVER_ACKNOWLEDGED)
+            log.warning(
+                "session %r: %s %d was not acknowledged in %d attempts: a dead letter",
+                client.id,
+                "held message" if flight.state & HELD else "entry",
+                max(flight.offset, 0),
+                flight.attempts,
+            )
+            return Failure.UNDELIVERABLE
+        if not flight.dup:
+            if entry.expires_ms and client.router.has_expired(entry):
+                return Failure.NONE
+            is_backlog = self._is_behind and flight.offset > 0 and not flight.state
+            if is_backlog and client.router.is_superseded(entry):
+                return Failure.NONE  # only a client that keeps up gets every message
+        if self.packet_bytes_max and self._is_too_large(entry, flight.qos, flight.options):
+            return Failure.TOO_LARGE
+        return None
+
+    def _is_too_large(self, entry: Entry, qos: int, options: Options) -> bool:
+        """Whether a message is too large for the client [MQTT5-3.1.2-24]. Counts it then."""
+        if publish_bytes(entry, qos, options.identifiers) <= self.packet_bytes_max:
+            return False
+        self._client.figures.drop(Drop.TOO_LARGE)
+        return True
+
+    def end(self) -> int | None:
+        """Drop the QoS 0 messages that wait. If some came from the history, returns the offset
+        before the first: the next connection can read them again."""
+        self.gate = None
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
+        if not self._out.qos0_bytes:
+            return None
+        self.release_deferred(self._client.committer.last)
+        queued = (*(self._overtaking or ()), *(self.shared or ()), *self._out.ready)
+        offsets = [f.offset for f in queued if f.is_due and not f.qos]
+        self._client.figures.drop(Drop.SLOW_CLIENT, sum(offset <= 0 for offset in offsets))
+        return min((offset - 1 for offset in offsets if offset > 0), default=None)

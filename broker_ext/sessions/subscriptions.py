@@ -1,0 +1,282 @@
+"""SUBSCRIBE and UNSUBSCRIBE of one session.
+
+Changes apply one at a time, in order, and are saved before they are answered (P8). A SUBSCRIBE that
+changes nothing is answered without a write: most devices send one at every connect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from broker_ext.history.record import Record
+from broker_ext.routing.audience import Receiver
+from broker_ext.sessions.client import ENDED
+from broker_ext.sessions.denials import Denials
+from broker_ext.sessions.feed import FEEDS_MAX, STORED_SESSION, Ask, Feed, open_feed
+from broker_ext.sessions.peer import REFUSED, Grant, refused
+from broker_ext.sessions.subscriber import Subscriber
+from broker_ext.wire import NO_WORDS, Reason, Words
+from storage.api import (
+    RetainedDue,
+    Subscribe,
+    Subscription,
+    Unsubscribe,
+)
+from storage.errors import Fenced, StoreError
+from storage.rows.filters import Filters
+from storage.rows.names import unshared
+
+log = logging.getLogger("amqtt_durable.session")
+
+FILTERS_AT_ONCE: Final = 256
+"""Filters of one SUBSCRIBE or UNSUBSCRIBE that are handled without a pause."""
+
+
+def _filters(names: Iterable[bytes]) -> Filters[bytes]:
+    filters: Filters[bytes] = Filters()
+    for name in names:
+        filters[name] = name
+    return filters
+
+
+class Subscriptions:
+    """Changes the subscriptions of one session, in the store and in the router."""
+
+    __slots__ = ("_changing", "_client", "_counted", "_feeds", "_subscriber", "denials")
+
+    def __init__(self, subscriber: Subscriber) -> None:
+        self._subscriber = subscriber
+        self._client = subscriber.client
+        self._feeds: list[Feed] = []
+        self._counted = {s.filter for s in subscriber.subscriptions.values() if s.qos}
+        """The filters that the router counts as durable for this session."""
+        self._changing = asyncio.Lock()
+        self.denials = Denials(subscriber, self._changing)
+        subscriber.feeds = self._feeds
+
+    # -------------------------------------------------------------------------- SUBSCRIBE
+
+    async def subscribe(self, grants: list[Grant]) -> list[int]:
+        """Make subscriptions. Returns the SUBACK reason codes."""
+        if self.can_subscribe_now(grants):
+            return self.subscribe_now(grants)
+        codes: list[int] = []
+        async with self._changing:
+            self.denials.allow([grant.filter for grant in grants if not grant.code])
+            for begin in range(0, len(grants), FILTERS_AT_ONCE):
+                some = grants[begin : begin + FILTERS_AT_ONCE]
+                if self._client.record is None:
+                    codes += self.subscribe_now(some)
+                    await asyncio.sleep(0)  # others have a turn
+                else:
+                    codes += await self._subscribe(some, self._client.record)
+        return codes
+
+    def can_subscribe_now(self, grants: list[Grant]) -> bool:
+        """Whether a SUBSCRIBE is small, has nothing to save, and waits for no other change."""
+        if len(grants) > FILTERS_AT_ONCE or self._changing.locked() or self.denials.filters:
+            return False
+        return self._client.record is None or all(map(self._changes_nothing, grants))
+
+    def _changes_nothing(self, grant: Grant) -> bool:
+        name, qos, code, options, identifier, gives = grant
+        if code:
+            return True
+        had = self._subscriber.subscriptions.get(name)
+        if had is None or (had.qos, had.options, had.identifier) != (qos, options, identifier):
+            return False
+        return not (gives and self._client.router.retained.may_have(name))
+
+    def subscribe_now(self, grants: list[Grant], feed: Feed | None = None) -> list[int]:
+        """Make subscriptions that ``can_subscribe_now``. feed: reads the history for them."""
+        if self._client.state is ENDED:
+            return refused(grants)
+        if self._client.record is not None:
+            return [grant.code or grant.qos for grant in grants]
+        if feed is not None or self._feeds:
+            self._forget([grant.filter for grant in grants if not grant.code])
+        due = self._retained_now
+        return self._grant(self._asked(grants, due), grants, due, feed or self._subscriber)
+
+    @property
+    def _retained_now(self) -> RetainedDue:
+        """The retained messages that belong to a SUBSCRIBE of now."""
+        return RetainedDue(self._client.committer.last, self._client.router.retained.newest)
+
+    def _asked(self, grants: list[Grant], due: RetainedDue) -> dict[bytes, Subscription]:
+        """Return the subscriptions that may be granted, as they are stored."""
+        asked: dict[bytes, Subscription] = {}
+        for name, qos, code, options, identifier, gives in grants:
+            if not code:
+                left = self._subscriber.retained.due(name)  # of an earlier SUBSCRIBE
+                if gives:
+                    left = due if self._client.router.retained.may_have(name) else None
+                subscription = Subscription(name, qos, due.behind, options, identifier, left)
+                had = self._subscriber.subscriptions.get(name)
+                if had is not None and had.qos:  # messages that it missed are still to be sent
+                    subscription = subscription._replace(
+                        from_offset=had.from_offset, subscribed_at=had.subscribed_at
+                    )
+                asked[name] = subscription
+        return asked
+
+    async def _subscribe(self, grants: list[Grant], record: Record) -> list[int]:
+        subscriber, committer = self._subscriber, self._client.committer
+        due = self._retained_now
+        asked = self._asked(grants, due)
+        if not asked:
+            return refused(grants)
+        gained = [f for f, s in asked.items() if s.qos and f not in self._counted]
+        overlaps_qos0 = bool(gained) and len(self._counted) < len(subscriber.subscriptions)
+        for topic_filter in gained:
+            self._counted.add(topic_filter)
+            self._client.router.count(topic_filter, 1)  # from now on what matches is logged
+        with subscriber.held(gained):
+            record.collect()  # what was claimed of retained messages that are replaced
+            subscriber.saving = _filters(map(unshared, gained)) if overlaps_qos0 else None
+            unprotect = committer.protect(due.behind)
+            try:
+                op = Subscribe(record.consumer_id, record.incarnation, tuple(asked.values()))
+                if not await self._save(op, gained):
+                    self._uncount(gained)
+                    return refused(grants)
+                self._uncount([f for f, s in asked.items() if not s.qos])
+                if overlaps_qos0:
+                    # an older subscription with QoS 0 may have got some of these messages, and it
+                    # is not known which: so none of them is read for the new one
+                    subscriber.cursor.qos0_after = committer.last
+                return self._grant(asked, grants, due, subscriber)
+            finally:
+                unprotect()
+                subscriber.saving = None
+
+    async def _save(self, op: Subscribe | Unsubscribe, gained: Iterable[bytes] = ()) -> bool:
+        """Store a change. Returns whether that succeeded. gained: filters that are new."""
+        try:
+            await self._client.router.groups.prepare(gained)
+            if self._client.state is ENDED:
+                return False
+            await self._client.committer.apply(op)
+        except Fenced as error:
+            self._client.figures.fenced += 1
+            self._client.fenced(error)
+            return False
+        except StoreError as error:
+            what = type(op).__name__.upper()
+            log.log(
+                self._client.committer.log_level,
+                "session %r: %s not saved: %s",
+                self._client.id,
+                what,
+                error,
+            )
+            return False
+        return True
+
+    def _grant(
+        self,
+        asked: dict[bytes, Subscription],
+        grants: list[Grant],
+        due: RetainedDue,
+        receiver: Receiver,
+    ) -> list[int]:
+        """Put subscriptions into force, with their retained messages. Returns the reason codes."""
+        reads_qos0 = self._subscriber.cursor.catches_up and not self._subscriber.saving
+        gives = {grant.filter for grant in grants if grant.gives}
+        for name, subscription in asked.items():
+            if name not in gives:
+                self._subscriber.retained.change(subscription)
+            elif subscription.retained or self._client.router.retained.may_have(name):
+                is_new = name not in self._subscriber.subscriptions
+                self._subscriber.retained.add(
+                    subscription, due, is_new=is_new, reads_qos0=reads_qos0
+                )
+            self._subscriber.subscriptions[name] = subscription
+            if self._client.state is not ENDED:
+                self._client.router.attach(receiver, subscription)
+        return [grant.code or grant.qos for grant in grants]
+
+    def _uncount(self, filters: Iterable[bytes]) -> None:
+        """Count filters that the record does not have any more with QoS >= 1."""
+        for topic_filter in filters:
+            if topic_filter in self._counted:
+                self._counted.discard(topic_filter)
+                self._client.router.count(topic_filter, -1)
+
+    def suback_sent(self) -> None:
+        """Begin to send what follows a SUBACK: retained messages [MQTT-3.3.1-6], and feeds."""
+        if self._subscriber.retained:
+            self._subscriber.cursor.live = False
+            self._subscriber.cursor.pump()
+        for feed in self._feeds:
+            feed.start()
+
+    # ------------------------------------------------------------------------ UNSUBSCRIBE
+
+    async def unsubscribe(self, filters: list[bytes]) -> list[int]:
+        """Remove subscriptions. Returns the UNSUBACK reason codes: 0x11 = there was none, 0x80 = it
+        could not be saved, so nothing has changed."""
+        codes: list[int] = []
+        async with self._changing:
+            for begin in range(0, len(filters), FILTERS_AT_ONCE):
+                codes += await self._unsubscribe(filters[begin : begin + FILTERS_AT_ONCE])
+        return codes
+
+    async def _unsubscribe(self, filters: list[bytes]) -> list[int]:
+        codes: list[int] = []
+        there = {f for f in filters if f in self._subscriber.subscriptions}
+        for topic_filter in filters:  # a filter that is named twice is there once
+            codes.append(0 if topic_filter in there else Reason.NO_SUBSCRIPTION_EXISTED)
+            there.discard(topic_filter)
+        record = self._client.record
+        if record is None:
+            self._forget(filters)
+            return codes
+        with self._subscriber.held():
+            op = Unsubscribe(record.consumer_id, record.incarnation, tuple(filters))
+            if not await self._save(op):
+                return [REFUSED] * len(filters)
+            self._forget(filters)
+            self._uncount(filters)
+        return codes
+
+    def _forget(self, filters: Sequence[bytes]) -> None:
+        """Remove subscriptions that are saved as removed."""
+        for topic_filter in filters:
+            self._client.router.detach(self._subscriber, topic_filter)
+            self._subscriber.subscriptions.drop(topic_filter)
+            self._feeds[:] = [feed for feed in self._feeds if feed.drop(topic_filter)]
+        self._subscriber.retained.forget(filters)
+        self.denials.forget(filters)
+
+    # --------------------------------------------------- positions that clients keep
+
+    async def read_history(self, grants: list[Grant], ask: Ask) -> tuple[list[int], Words]:
+        """Make subscriptions that read from the client's own position (``sessions.feed``). Returns
+        the SUBACK reason codes and words."""
+        if self._client.record is not None:
+            return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), STORED_SESSION
+        if len(self._feeds) >= FEEDS_MAX:
+            return refused(grants, Reason.QUOTA_EXCEEDED), NO_WORDS
+        feed, codes, words = await open_feed(self._subscriber, grants, ask)
+        if feed is not None:
+            codes = self.subscribe_now(grants, feed)
+            self._feeds.append(feed)
+        return codes, words
+
+    # -------------------------------------------------------------------------------- end
+
+    def end(self) -> None:
+        """Stop routing to the session."""
+        self.denials.end()
+        for topic_filter in self._subscriber.subscriptions:
+            self._client.router.detach(self._subscriber, topic_filter)
+        while self._feeds:
+            self._feeds.pop().close()
+
+    def deleted(self) -> None:
+        """Stop logging for the session: the deletion of its record is committed."""
+        self._uncount(list(self._counted))
