@@ -65,6 +65,7 @@ HEADS_MAX: Final = 32_768
 HEADS_BYTES_MAX: Final = 2 << 20
 """Limits of the cache of PUBLISH headers: their number, and the bytes of their topics."""
 
+_CONNACKS: Final = {present: encode(Connack(present)) for present in (False, True)}
 _heads: NameCache[tuple[int, bytes, int], bytes] = NameCache(HEADS_MAX, HEADS_BYTES_MAX)
 
 
@@ -266,7 +267,7 @@ class Connection(asyncio.Protocol):
         made = "new" if session.durable else "transient"
         self._note("connected", session="resumed" if session_present else made)
         if self.mqtt5 is None:
-            self.send(Connack(session_present))
+            self.channel.write(_CONNACKS[session_present])
         else:
             self.send(self.mqtt5.connack(connect, session_present, words))
         self.guard.connected(session)

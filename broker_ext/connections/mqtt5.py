@@ -354,6 +354,8 @@ def with_words(
     words: Words, pairs: tuple[tuple[int, PropertyValue], ...] = ()
 ) -> Properties | None:
     """Return properties, then a Reason String and User Properties; None = none at all."""
+    if words is NO_WORDS and not pairs:
+        return None
     if words.text:
         pairs = (*pairs, (Property.REASON_STRING, words.text))
     pairs = (*pairs, *((Property.USER_PROPERTY, pair) for pair in words.pairs))

@@ -356,6 +356,8 @@ def _write_suback(packet: Suback, version: int) -> bytes:
     head = packet_id(packet.packet_id)
     head += _write_properties(packet.properties, kinds.SUBACK, version)
     reasons = packet.reasons
+    if max(reasons, default=0) <= 2:  # all are granted
+        return head + reasons
     if version < 5:
         reasons = bytes(min(reason, 0x80) for reason in reasons)  # the only failure there was
     return head + b"".join(_write_reason(kinds.SUBACK, reason, version) for reason in reasons)

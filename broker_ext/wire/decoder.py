@@ -8,7 +8,6 @@ Rule 5. A CONNECT comes out alone. What follows it stays bytes until its client 
         a packet takes up to 30 times its bytes: what a stranger sends must cost little.
 """
 
-from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
@@ -17,7 +16,16 @@ from broker_ext.wire.errors import MalformedPacket, ProtocolError
 from broker_ext.wire.fields import REMAINING_BYTES_MAX
 from broker_ext.wire.kinds import CONNECT, PUBLISH
 from broker_ext.wire.names import TopicNames
-from broker_ext.wire.packets import Packet, Puback, Pubcomp, Publish, Pubrec, Pubrel
+from broker_ext.wire.packets import (
+    Disconnect,
+    Packet,
+    Pingreq,
+    Puback,
+    Pubcomp,
+    Publish,
+    Pubrec,
+    Pubrel,
+)
 from broker_ext.wire.reasons import Reason
 
 PACKET_BYTES_MAX: Final = REMAINING_BYTES_MAX + 5
@@ -33,6 +41,8 @@ _ACKS: Final[dict[int, type[Puback | Pubrec | Pubrel | Pubcomp]]] = {
     0x62: Pubrel,
     0x70: Pubcomp,
 }
+
+_BODILESS: Final[dict[int, Packet]] = {0xC0: Pingreq(), 0xE0: Disconnect()}
 
 _ACK: Final = Struct(">2sH")
 
@@ -116,10 +126,7 @@ class Decoder:
             data = bytes(pending)
             pending.clear()
         try:
-            if self.version:
-                done = self._read(data, 0, packets)
-            else:
-                done = self._read_connect(data, packets)
+            done = self._read(data, packets) if self.version else self._read_connect(data, packets)
         except MalformedPacket as error:
             # without its traceback, which would keep the whole chunk alive
             self.error = error.with_traceback(None)
@@ -157,24 +164,24 @@ class Decoder:
         return packet
 
     def _read(  # noqa: C901, PLR0912, PLR0915 - a call for each packet would double its cost
-        self, data: bytes, pos: int, packets: list[Packet]
+        self, data: bytes, packets: list[Packet]
     ) -> int:
-        """Read all whole packets from `pos` on; return where the first one that is not begins.
+        """Read all whole packets; return where the first one that is not begins.
 
         The common PUBLISH and acknowledgement are read here. Whatever is odd goes to `_read_one`,
         which reads anything or says what is wrong, so this loop only has to notice.
         """
-        if data[pos : pos + 2] == PUBACK_HEAD:
-            pos = _read_pubacks(data, pos, packets)
+        pos, end = 0, len(data)
+        if data[:2] == PUBACK_HEAD:
+            if end == 4 and (packet_id := data[2] << 8 | data[3]):  # a device with one in flight
+                packets.append(tuple.__new__(Puback, (packet_id, 0, None)))
+                return end
+            pos = _read_pubacks(data, packets)
         append = packets.append
         new = tuple.__new__  # a named tuple's own __new__ is a Python function
-        known = self._names.known.get
-        acks = _ACKS.get
+        known = self._names.known
         bytes_max = self._bytes_max
         properties = self.version == 5  # then their length follows, and is 0 on this path
-        # a new topic; in MQTT 5 it may be empty, which is for the careful reader to judge
-        admit: Callable[[bytes], bytes | None] = known if properties else self._names.admit
-        end = len(data)
         while True:
             body = pos + 2
             if body > end:
@@ -206,7 +213,7 @@ class Decoder:
                     at = topic_at + (data[body] << 8 | data[body + 1])
                     payload_at = at + 2
                     if payload_at <= stop:
-                        topic = known(data[topic_at:at]) or admit(data[topic_at:at])
+                        topic = known.get(data[topic_at:at]) or self._admit(data[topic_at:at])
                         packet_id = data[at] << 8 | data[at + 1]
                         if properties:
                             if payload_at < stop and not data[payload_at]:
@@ -223,7 +230,7 @@ class Decoder:
                             pos = stop
                             continue
             elif length == 2:
-                ack = acks(first)
+                ack = _ACKS.get(first)
                 if ack is not None:
                     packet_id = data[body] << 8 | data[body + 1]
                     if packet_id:
@@ -234,7 +241,7 @@ class Decoder:
                 topic_at = body + 2
                 at = topic_at + (data[body] << 8 | data[body + 1])
                 if at <= stop:
-                    topic = known(data[topic_at:at]) or admit(data[topic_at:at])
+                    topic = known.get(data[topic_at:at]) or self._admit(data[topic_at:at])
                     if properties:
                         if at < stop and not data[at]:
                             at += 1
@@ -246,6 +253,10 @@ class Decoder:
                         continue
             append(self._read_one(first, data[body:stop]))
             pos = stop
+
+    def _admit(self, topic: bytes) -> bytes | None:
+        """Check a new topic. None: it is empty, which is for the careful reader to judge."""
+        return self._names.admit(topic) if topic else None
 
     def _find_end(self, data: bytes | bytearray) -> tuple[int, int]:
         """Return where the first packet of `data` ends, and where its body begins, if it is one
@@ -291,6 +302,8 @@ class Decoder:
 
     def _read_one(self, first: int, body: bytes) -> Packet:
         """Read any packet of an established connection."""
+        if not body and self._server and first in _BODILESS:
+            return _BODILESS[first]
         self._check_first(first)
         return read_packet(first, body, self.version, self._names, server=self._server)
 
@@ -331,12 +344,12 @@ def packet_kinds(data: bytes | bytearray) -> list[int]:
     return kinds
 
 
-def _read_pubacks(data: bytes, pos: int, packets: list[Packet]) -> int:
+def _read_pubacks(data: bytes, packets: list[Packet]) -> int:
     """Read PUBACKs up to the first other packet; return where that begins. A client that gets many
     messages acknowledges many at once."""
     append, new = packets.append, tuple.__new__
-    whole = len(data) - (len(data) - pos) % _ACK.size
-    for head, packet_id in _ACK.iter_unpack(memoryview(data)[pos:whole]):
+    pos, whole = 0, len(data) - len(data) % _ACK.size
+    for head, packet_id in _ACK.iter_unpack(memoryview(data)[:whole]):
         if head != PUBACK_HEAD or not packet_id:
             break
         append(new(Puback, (packet_id, 0, None)))

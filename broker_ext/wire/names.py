@@ -40,6 +40,8 @@ def valid_filter(filter: bytes) -> bool:  # noqa: A002 - the specification's nou
     """
     if not filter:
         return False
+    if b"#" not in filter and b"+" not in filter:
+        return True
     *parents, last = filter.split(b"/")
     if any(b"#" in level or (b"+" in level and level != b"+") for level in parents):
         return False
@@ -51,7 +53,7 @@ class TopicNames:
 
     Equal topics come back as the same object, whose hash is already computed, so every look-up
     by topic behind the codec is cheaper; and a known topic is not checked again.
-    It holds at most NAMES_MAX names and NAMES_BYTES_MAX bytes, then starts anew (P12): forgetting
+    It holds at most NAMES_MAX names and NAMES_BYTES_MAX bytes, then starts over (P12): forgetting
     everything needs no bookkeeping for each message, and costs one check for each topic in use.
     """
 
