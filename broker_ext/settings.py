@@ -142,7 +142,9 @@ class Settings:
     max_queued_messages: int = _option(
         1000, "Messages queued in memory for one clean session. Further ones are dropped.", 1
     )
-    max_queued_bytes: Bytes = _option(16 << 20, "Payload bytes of these messages.", 1)
+    max_queued_bytes: Bytes = _option(
+        16 << 20, "Payload bytes of these messages, and of QoS 0 messages for any one client.", 1
+    )
     max_retained_messages: int = _option(
         100_000, "Retained messages. 0: nothing is retained, and MQTT 5 clients are told so.", 0
     )
@@ -200,7 +202,7 @@ class Settings:
         " They arrive at most once, and take as much disk as QoS 1.",
     )
     checkpoint_interval_s: Seconds = _option(
-        5.0, "How often the positions of idle sessions are saved.", 0.1
+        5.0, "How often the position of a session that only skipped messages is saved.", 0.1
     )
     retain_for_s: Seconds = _option(
         0.0, "Time that a message stays in the history after every session has had it.", 0

@@ -108,6 +108,7 @@ def serve(  # noqa: PLR0913 - each is an option
         Path | None,
         typer.Option(help="Encrypt messages at rest with the keys in this file (see `keygen`)."),
     ] = None,
+    seal_topics: SealTopicsOption = False,
     admin: Annotated[
         str | None,
         typer.Option(
@@ -167,6 +168,7 @@ def serve(  # noqa: PLR0913 - each is an option
         store=store,
         durability=durability,
         key_file=key_file,
+        seal_topics=seal_topics,
         admin=admin,
         cluster={"servers": cluster, "name": name, "address": address},
     )
