@@ -22,7 +22,6 @@ from broker_ext.broker import Broker
 from broker_ext.cluster.settings import host_and_port
 from broker_ext.connections.channel import WRITE_HIGH_BYTES
 from broker_ext.connections.connection import Connection
-from broker_ext.connections.guarded import connection_of
 from broker_ext.connections.tls import accept_tls
 from broker_ext.connections.transport import Transport
 from broker_ext.entrance import Entrance, bind
@@ -232,7 +231,7 @@ class Listeners:
             _break_cycle(below)
 
         guard = PluginGuard(self._plugins, self._context, view, on_left)
-        connection = connection_of(self._hub.reception, transport, guard, peername=_peername(view))
+        connection = Connection(self._hub.reception, transport, guard, peername=_peername(view))
         guard.attach(connection)
         if has_place:
             run_now(server.acquire_connection())
