@@ -41,7 +41,7 @@ def _serve(data: str, port: int, store: str, fate: Fate, log: str, keys: str) ->
     points.arm(fate.point, fate.nth)
     if fate.is_short:
         points.fill_the_disk_now_and_then(Path(data), port)
-    sealed = ["--key-file", keys] if keys else []
+    sealed = ["--key-file", keys, "--seal-topics"] if keys else []
     app(["serve", "--data", data, "--bind", f"{HOST}:{port}", "--store", store, *sealed])
 
 
