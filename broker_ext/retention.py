@@ -29,10 +29,10 @@ from typing import Final
 from broker_ext.compaction import SPARE, Compaction
 from broker_ext.figures import Drop
 from broker_ext.history.census import Census, Holding
-from broker_ext.history.resume import Finding, Verdict, words_of
+from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
 from broker_ext.sessions.connect import GaveUpError, Registry
-from broker_ext.sessions.subscriber import REFUSED_RESUME
+from broker_ext.sessions.peer import reset_by
 from storage.api import Erase, Holder, LogState, Queued
 from storage.errors import EntryDamaged, ResumeHistoryUnavailable, StoreError
 from storage.rows.filters import Filters
@@ -291,8 +291,7 @@ class Retention:
         error = ResumeHistoryUnavailable(holder.after, lost_through)
         finding = Finding(Verdict.RESET, option, error)
         with contextlib.suppress(GaveUpError):  # a CONNECT hangs: the next run tries again
-            end = REFUSED_RESUME._replace(words=words_of(finding))
-            if await self._registry.forget(holder.client_id, end):
+            if await self._registry.forget(holder.client_id, reset_by(finding)):
                 self._registry.losses.reset(holder.client_id, finding)
 
     # --------------------------------------------------------------------------- the middle

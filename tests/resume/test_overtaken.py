@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from broker_ext.history.reader import READ_ENTRIES_MAX
 from broker_ext.sessions import subscriber
 from broker_ext.wire import Puback, Publish
 from storage.api import Acquire, Acquired, Prune
@@ -323,18 +324,18 @@ async def test_a_read_error_closes_and_the_client_resumes_where_it_was(backend: 
     async with behind(backend) as broker:
         client = await broker.connect(b"c")
         gate = broker.store.hang_read()
-        assert in_order(await client.publishes(ROOM), 1, ROOM)
+        assert in_order(await client.publishes(READ_ENTRIES_MAX), 1, READ_ENTRIES_MAX)
         await client.quiet()  # its acknowledgements have arrived
         gate.release(StoreUnavailable("no answer"))
         await client.closed()
         assert broker.ends[-1] == (b"c", "store unavailable")
         snapshot = await broker.snapshot(b"c")
         assert snapshot is not None
-        assert snapshot.consumer.cursor == ROOM
+        assert snapshot.consumer.cursor == READ_ENTRIES_MAX
         again = await broker.connect(b"c")
         assert again.connack.session_present
-        got = await again.publishes(BACKLOG - ROOM)
-        assert in_order(got, ROOM + 1, BACKLOG)
+        got = await again.publishes(BACKLOG - READ_ENTRIES_MAX)
+        assert in_order(got, READ_ENTRIES_MAX + 1, BACKLOG)
         assert not any(p.dup for p in got)
         assert broker.hub.figures.resets == {}
 
@@ -372,7 +373,7 @@ async def test_the_saved_position_never_passes_what_was_read(backend: Backend) -
     async with behind(backend) as broker:
         client = await broker.connect(b"c")
         gate = broker.store.hang_read()
-        assert in_order(await client.publishes(ROOM), 1, ROOM)
+        assert in_order(await client.publishes(READ_ENTRIES_MAX), 1, READ_ENTRIES_MAX)
         await gate.reached.wait()
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"%d" % (BACKLOG + 1))
@@ -381,13 +382,15 @@ async def test_the_saved_position_never_passes_what_was_read(backend: Backend) -
         await broker.hub.committer.drain()
         snapshot = await broker.snapshot(b"c")
         assert snapshot is not None
-        assert snapshot.consumer.cursor == ROOM
+        assert snapshot.consumer.cursor == READ_ENTRIES_MAX
         await broker.crash()
         gate.release()
         await broker.start()
         again = await broker.connect(b"c")
         assert again.connack.session_present
-        assert in_order(await again.publishes(BACKLOG + 1 - ROOM), ROOM + 1, BACKLOG + 1)
+        assert in_order(
+            await again.publishes(BACKLOG + 1 - READ_ENTRIES_MAX), READ_ENTRIES_MAX + 1, BACKLOG + 1
+        )
 
 
 async def test_a_prune_beside_a_slow_consumer_ends_in_a_refusal_not_in_a_gap(

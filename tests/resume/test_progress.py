@@ -56,7 +56,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
 # ------------------------------------------------------------------------------ it does move
 
 
-async def test_a_quiet_session_keeps_up_by_the_timer(backend: Backend) -> None:
+async def test_a_quiet_session_pins_nothing_without_saving(backend: Backend) -> None:
     """It matches nothing of what is published, and holds none of it back."""
     async with running(backend) as broker:
         quiet = await broker.subscriber(b"quiet", b"nothing")
@@ -69,15 +69,13 @@ async def test_a_quiet_session_keeps_up_by_the_timer(backend: Backend) -> None:
             await busy.quiet()
             broker.clock.advance(ms=1)
             await prune(broker)
-            assert (await broker.store.log()).floor == (await broker.store.log()).head, (
-                "a quiet session pins nothing"
-            )
             broker.hub._checkpoint()
             await prune(broker)
             assert (await broker.store.log()).floor == 20 * (round_ + 1)
             snapshot = await broker.snapshot(b"quiet")
             assert snapshot is not None
-            assert snapshot.consumer.cursor == 20 * (round_ + 1)
+            assert snapshot.consumer.cursor == 0
+            assert snapshot.loss is None
         await quiet.quiet()
 
 

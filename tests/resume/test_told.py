@@ -207,8 +207,8 @@ async def test_a_session_that_was_subscribed_is_there_after_a_crash(backend: Bac
             assert (await broker.connect(client_id)).connack.session_present
 
 
-async def test_a_session_whose_subscribe_a_restore_took_is_not_there() -> None:
-    """``on_generation_change: resume``: its client would wait for messages in vain."""
+async def test_a_session_without_subscriptions_resumes_after_a_restore() -> None:
+    """``on_generation_change: resume``: it may hold the packet ids of a QoS 2 publisher."""
     async with running() as broker:
         client = await broker.connect(b"c")
         await client.quiet()
@@ -217,5 +217,5 @@ async def test_a_session_whose_subscribe_a_restore_took_is_not_there() -> None:
         await broker.stop()
         faults.restore(broker.store.inner, "f" * 32)  # type: ignore[arg-type]
         await broker.start()
-        assert not (await broker.connect(b"c")).connack.session_present
+        assert (await broker.connect(b"c")).connack.session_present
         assert (await broker.connect(b"other")).connack.session_present
