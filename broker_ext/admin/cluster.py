@@ -61,10 +61,11 @@ async def cluster(broker: Broker) -> ClusterStatus:
     }
 
 
-async def cluster_move(broker: Broker, *, node: str) -> Moved:
+async def cluster_move(broker: Broker, *, node: str, apply_limits: bool = False) -> Moved:
     """Have another node own the sessions.
 
-    The owner closes its connections gracefully and restarts as a standby.
+    The owner closes its connections gracefully and restarts as a standby. apply_limits: put the
+    limits of that node in force even where they are stricter, which may delete messages.
     """
     known = _cluster_of(broker)
     nodes = known.nodes()
@@ -76,7 +77,9 @@ async def cluster_move(broker: Broker, *, node: str) -> Moved:
         if not chosen.may_take_over:
             why = chosen.trouble or f"it is {chosen.role}, and {chosen.behind} records behind"
             raise Refused(409, f"node {node} cannot take over now: {why}")
-        await known.move(node)
+        await known.move(node, apply_limits=apply_limits)
+    elif apply_limits:
+        raise Refused(409, f"node {node} is the owner, and limits change only at a takeover")
     return {"owner": owner_of(nodes)}
 
 

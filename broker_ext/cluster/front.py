@@ -1,145 +1,109 @@
-"""The listeners of a node that does not own the cell: they pass clients on to the node that does.
+"""The listeners of a standby, which forward its clients to the owner.
 
-What a client sends goes on as it is, TLS included: so the owner meets the client itself, with its
-certificate. Before it goes one line that says who comes (``Passed``).
-
-Rule 1. Nothing is read from a client until the owner is connected, and never faster than it reads.
-Rule 2. A client that cannot be passed on is closed at once, so that it tries again.
+Rule 1. Forwarded clients are disconnected as soon as another owner is heard.
+Rule 2. Missing heartbeats alone end nothing: the tunnel has pings of its own.
+Rule 3. Without a tunnel a new client waits for HOLD_S, which covers a failover, and is then closed.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final
 
+from broker_ext.cluster.peers import Purpose, dial
+from broker_ext.cluster.tunnel import Origin, Tunnel
 from broker_ext.entrance import Entrance, bind
+from broker_ext.validation import Bind
 from storage.log.beats import Beat
+from storage.log.tasks import Tasks
 
-GREETING_BYTES_MAX: Final = 1024
-CONNECT_S: Final = 5.0
+HOLD_S: Final = 2.0
+LOOK_S: Final = 0.05
+AGAIN_S: Final = 0.25
+LEAVE_S: Final = 1.0
+NO_OWNER: Final = "no connection to an owner"
 
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-class Passed(NamedTuple):
-    """A client that another node passes on. key: of the owner. listener: where it has connected."""
-
-    key: str
-    listener: str
-    host: str
-    port: int
-
-    def greeting(self) -> bytes:
-        """What goes before the bytes of the client: their number in 2 bytes, and a list in JSON."""
-        text = json.dumps(self).encode()
-        return len(text).to_bytes(2, "big") + text
-
-    @classmethod
-    def read(cls, text: bytes) -> Passed:
-        """Raises ValueError."""
-        found = json.loads(text)
-        if not isinstance(found, list) or [type(one) for one in found] != [str, str, str, int]:
-            raise ValueError("it is no greeting of a node")
-        return cls(*found)
-
-
-class _End(asyncio.Protocol):
-    """One of the two connections of a client that is passed on."""
-
-    other: _End | None = None
-    transport: Any = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport
-
-    def data_received(self, data: bytes) -> None:
-        assert self.other is not None, "nothing is read before"
-        self.other.transport.write(data)
-
-    def eof_received(self) -> bool:
-        return False  # closes this end, and with it the other one
-
-    def pause_writing(self) -> None:
-        if self.other is not None:
-            self.other.transport.pause_reading()
-
-    def resume_writing(self) -> None:
-        if self.other is not None:
-            self.other.transport.resume_reading()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        del exc
-        if self.other is not None:
-            self.other.transport.close()
-
-
-class _Client(_End):
-    """The end of the client. owner: the other one, which is connected."""
-
-    def __init__(self, owner: _End, clients: set[_Client]) -> None:
-        self.other = owner
-        self._clients = clients
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        assert self.other is not None
-        self.other.other = self
-        self._clients.add(self)
-        if self.other.transport.is_closing():
-            self.transport.abort()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        self._clients.discard(self)
-
-
 class Front:
-    """owner: the last beat of the node that owns the cell, None = nobody does."""
+    """owner: returns its last heartbeat, None = none is heard. trouble: why clients cannot be
+    forwarded, "" = they can."""
 
     def __init__(self, owner: Callable[[], Beat | None]) -> None:
+        self.trouble = NO_OWNER
         self._owner = owner
-        self._told = b""
-        """Mark of the last owner that did not take a client."""
         self._entrances: list[Entrance] = []
-        self._clients: set[_Client] = set()
+        self._tunnel: Tunnel | None = None
+        self._is_up = asyncio.Event()
+        self._following, self._forwarding = Tasks(), Tasks()
+        self._following.spawn(self._follow())
 
     async def listen(self, listener: str, host: str | None, port: int) -> None:
-        """Pass on who connects there. Raises OSError."""
+        """Forward the clients that connect there. Raises OSError."""
         sockets = await bind(host, port)
-        self._entrances.append(Entrance(sockets, partial(self._pass_on, listener)))
+        self._entrances.append(Entrance(sockets, partial(self._forward, listener)))
 
-    async def _pass_on(self, listener: str, client: socket.socket) -> None:
-        """Connect a client to the owner. Raises OSError."""
-        owner = self._owner()
-        if owner is None:
-            raise ConnectionError("no node owns the cell")
-        host, port = client.getpeername()[:2]
-        loop = asyncio.get_running_loop()
-        try:
-            async with asyncio.timeout(CONNECT_S):
-                _, end = await loop.create_connection(_End, *owner.address)
-        except OSError as error:  # a time-out is one
-            if owner.mark != self._told:
-                log.warning("node %s does not take clients: %s", owner.node, error or "no answer")
-            self._told = owner.mark
-            raise
-        end.transport.write(Passed(owner.key.hex(), listener, host, port).greeting())
-        try:
-            await loop.connect_accepted_socket(lambda: _Client(end, self._clients), client)
-        except BaseException:
-            end.transport.abort()
-            raise
+    async def _forward(self, listener: str, client: socket.socket) -> None:
+        """Raises OSError."""
+        async with asyncio.timeout(HOLD_S):
+            await self._is_up.wait()
+        if self._tunnel is None or not self._tunnel.is_open:
+            raise ConnectionError(self.trouble)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._tunnel.forward(client, Origin(listener, *client.getpeername()[:2]))
+
+    async def _follow(self) -> None:
+        mark = b""
+        while True:
+            owner = self._owner()
+            if owner is not None and owner.mark != mark:
+                mark = owner.mark
+                await self._forwarding.cancel()
+                self._forwarding.spawn(self._keep_tunnel(owner))
+            await asyncio.sleep(LOOK_S)
+
+    async def _keep_tunnel(self, owner: Beat) -> None:
+        while True:
+            try:
+                self._tunnel = Tunnel(*await dial(owner, Purpose.TUNNEL))
+            except OSError as error:
+                where, why = Bind(*owner.address), str(error) or "no answer"
+                trouble = f"clients cannot be forwarded to node {owner.node} at {where}: {why}"
+                if trouble != self.trouble:
+                    log.warning("%s", trouble)
+                self.trouble = trouble
+            else:
+                log.info("standby: clients are forwarded to node %s", owner.node)
+                self.trouble = ""
+                self._is_up.set()
+                try:
+                    await self._tunnel.run()
+                finally:
+                    self._is_up.clear()
+                    self._tunnel, self.trouble = None, NO_OWNER
+            await asyncio.sleep(AGAIN_S)
+
+    async def leave(self) -> None:
+        """Close, but let the owner know before the clients do: one that reconnected first would
+        take its own session over, which publishes its will."""
+        if self._tunnel is not None:
+            self._tunnel.close()
+        for _ in range(int(LEAVE_S / LOOK_S)):
+            if self._tunnel is None:
+                break
+            await asyncio.sleep(LOOK_S)
+        await self.close()
 
     async def close(self) -> None:
-        """Close the listeners, and let go of the clients."""
+        """Close the listeners, and disconnect the clients. Idempotent."""
         for entrance in self._entrances:
             entrance.close()
-        for client in list(self._clients):
-            client.transport.abort()
+        await self._following.cancel()
+        await self._forwarding.cancel()
         for entrance in self._entrances:
             await entrance.wait_closed()

@@ -43,7 +43,7 @@ class Cluster(Protocol):
 
     @property
     def trouble(self) -> str:
-        """Why this node cannot write, or could not take over; "" = it can."""
+        """Why this node cannot serve clients, or could not take over; "" = it can."""
         ...
 
     def nodes(self) -> list[NodeState]:
@@ -54,8 +54,10 @@ class Cluster(Protocol):
         """The servers of the log. Raises StoreUnavailable."""
         ...
 
-    async def move(self, node: str) -> None:
-        """Have another node own the sessions. Raises StoreUnavailable."""
+    async def move(self, node: str, *, apply_limits: bool = False) -> None:
+        """Have another node own the sessions, perhaps with its stricter limits.
+
+        Raises StoreUnavailable."""
         ...
 
 

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
+from urllib.parse import urlsplit
 
-from broker_ext.validation import read_values
+from broker_ext.validation import Bytes, Seconds, check_number, read_values
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """servers: of NATS, perhaps with a password. name: of this node. credentials: a file for NATS.
-
-    address: HOST or HOST:PORT where other nodes reach it; "" = where it reaches NATS from.
-    server_reference: HOST or HOST:PORT where devices reach it; "" = other nodes pass them on.
-    ca_file: of who signs the certificates of the servers.
-    """
+    """The manual's page `cluster` explains them. servers: may hold a password."""
 
     servers: tuple[str, ...] = field(repr=False)
     name: str
@@ -24,6 +21,41 @@ class ClusterSettings:
     server_reference: str = ""
     credentials: str = ""
     ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+    handshake_first: bool = False
+    bootstrap: bool = True
+    log_name: str = "0"
+    log_max_bytes: Bytes | None = None
+    log_max_age: Seconds = 86_400.0
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        if bool(self.cert_file) != bool(self.key_file):
+            raise ValueError("a client certificate needs a cert_file and a key_file")
+        check_log_name(self.log_name)
+        check_number("log_max_age", self.log_max_age, 1, None)
+        check_number("the port of address", host_and_port(self.address)[1], 0, 65_535)
+        for number, server in enumerate(self.servers, start=1):
+            if not _is_url(server):
+                raise ValueError(
+                    f"server {number} is not nats://[USER:PASSWORD@]HOST[:PORT] or tls://...;"
+                    " special characters in a password must be percent-encoded"
+                )
+
+
+def check_log_name(name: str) -> None:
+    """Raise ValueError unless it can be a part of a stream's name and of a subject."""
+    if not re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name):
+        raise ValueError("log_name must have 1 to 32 letters, digits, - or _")
+
+
+def _is_url(server: str) -> bool:
+    try:
+        url = urlsplit(server)
+        return bool(url.hostname) and url.port != 0 and url.scheme in ("nats", "tls")
+    except ValueError:  # its text may hold a part of the password
+        return False
 
 
 def cluster_settings(configured: Mapping[str, Any]) -> ClusterSettings:
@@ -34,12 +66,12 @@ def cluster_settings(configured: Mapping[str, Any]) -> ClusterSettings:
         given["servers"] = list(server_urls(given["servers"]))
     try:
         given = read_values(known, given)
+        if missing := [name for name in ("servers", "name") if not given.get(name)]:
+            raise ValueError(f"{missing[0]} is missing")  # noqa: TRY301 - it gets the prefix
+        given["servers"] = tuple(s if "://" in s else f"nats://{s}" for s in given["servers"])
+        return ClusterSettings(**given)
     except ValueError as error:
         raise ValueError(f"cluster: {error}") from None
-    for name in ("servers", "name"):
-        if not given.get(name):
-            raise ValueError(f"cluster: {name} is missing")
-    return ClusterSettings(**given)
 
 
 def host_and_port(text: str) -> tuple[str, int]:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
+
+VERSION: Final = 2
+"""Of heartbeats, and of everything that nodes send to each other directly."""
 
 SILENT_BEATS: Final = 6
 """An owner that was not heard for so long, and wrote nothing, is taken to be gone. If it is not, it
@@ -19,15 +22,34 @@ NAMESAKE_BEATS: Final = 20
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-class Beat(msgspec.Struct, array_like=True, frozen=True):
-    """What a node says of itself, a few times a second.
+Value: TypeAlias = bool | int | float | str | None
+Limits: TypeAlias = dict[str, tuple[Value, str]]
+"""Option -> the value in force, and the node whose configuration it comes from."""
+
+
+class Profile(msgspec.Struct, omit_defaults=True):
+    """What the broker of a node adds to its heartbeats.
+
+    certificate: SHA-256 of that of its peer listener. options: those that are not at their
+    defaults. limits: of an owner. forwarding_trouble: why a standby cannot forward clients.
+    """
+
+    certificate: bytes = b""
+    options: dict[str, Value] = {}
+    listeners: tuple[str, ...] = ()
+    limits: Limits = {}
+    forwarding_trouble: str = ""
+
+
+class _Envelope(msgspec.Struct, array_like=True, frozen=True):
+    """The part of a heartbeat that never changes, so that nodes of any versions see each other.
 
     node: "" = an operator. mark: of this run of the node. applied: number of the last record that
-    its copy has. owns: number of the record that made it the owner, 0 = it is not. leaves: it
-    stops, so nobody needs to wait for its silence. address: where it takes the clients that other
-    nodes pass on, and key: what they have to show there.
-    heir: the node that is to be the owner next: an operator says so, then the owner that leaves.
-    trouble: why it cannot take over. now_ms: its clock. A newer version may add fields at the end.
+    its replica has. owns: number of the record that made it the owner, 0 = it is not. leaves: it
+    stops, so nobody needs to wait for its silence. address: of its peer listener, and key: what
+    other nodes have to show there. heir: the next owner: an operator says so, then the owner that
+    leaves. trouble: why it cannot take over. now_ms: its clock. version: of what follows; the
+    first one ended before this field.
     """
 
     node: str
@@ -40,9 +62,34 @@ class Beat(msgspec.Struct, array_like=True, frozen=True):
     heir: str = ""
     trouble: str = ""
     now_ms: int = 0
+    version: int = 1
 
 
-read_beat: Final = msgspec.msgpack.Decoder(Beat).decode
+class Beat(_Envelope, frozen=True):
+    """What a node says of itself, a few times a second.
+
+    serial: counts the heartbeats of a run, since each arrives through every server. store: id and
+    generation of its replica, "" = it is empty. store_format: of its rows.
+    applies_limits: the operator wants the heir's own limits in force.
+    """
+
+    serial: int = 0
+    store: str = ""
+    store_format: int = 0
+    applies_limits: bool = False
+    profile: Profile = msgspec.field(default_factory=Profile)
+
+
+_read_envelope: Final = msgspec.msgpack.Decoder(_Envelope).decode
+_read_whole: Final = msgspec.msgpack.Decoder(Beat).decode
+
+
+def read_beat(said: bytes) -> Beat:
+    """Read a heartbeat; of another version, only its envelope. Raises msgspec.DecodeError."""
+    envelope = _read_envelope(said)
+    if envelope.version == VERSION:
+        return _read_whole(said)
+    return Beat(*msgspec.structs.astuple(envelope))
 
 
 @dataclass(slots=True)
@@ -59,8 +106,19 @@ class Others:
     def __init__(self, name: str) -> None:
         self._name = name
         self._nodes: dict[str, Node] = {}
+        self._serials: dict[bytes, int] = {}
         self._namesakes = 0
         """Beats of other runs of this node, or of another one with its name."""
+
+    def is_new(self, beat: Beat) -> bool:
+        """Whether a heartbeat is neither a repetition nor overtaken by a later one."""
+        if not beat.serial:
+            return True
+        last = self._serials.pop(beat.mark, 0)
+        self._serials[beat.mark] = max(last, beat.serial)
+        if len(self._serials) > NODES_MAX:
+            del self._serials[next(iter(self._serials))]
+        return beat.serial > last
 
     def age(self) -> None:
         """This node has heard itself."""

@@ -13,7 +13,8 @@ Rule 2. An answer that does not come says nothing. The node looks at the log unt
         its record is there.
 Rule 3. A node takes over with one record, behind all others. It has applied them by then, so it
         has every session, delivery and position of the owner before it.
-Rule 4. A copy that does not fit the log is told so, and never mended.
+Rule 4. A replica that is empty, or only outdated, is replaced by a snapshot of the owner's. One
+        that may hold something that the cluster lacks is refused, and left as it is.
 
 Time is counted in beats, and a node hears its own: where it does not hear them it is cut off
 itself, and knows nothing of the silence of others.
@@ -25,29 +26,30 @@ import asyncio
 import logging
 import os
 import uuid
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from threading import Event
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from storage.api import Batch, LogState, Opened, Outcome, TakeOver
+from storage.api import Batch, Opened, Outcome, TakeOver
 from storage.clock import Clock
 from storage.disk.store import DurableStore
 from storage.errors import (
-    CopyUnfit,
     Ousted,
-    SealKeyMissing,
     StoreError,
     StoreUnavailable,
-    StoreUnusable,
 )
 from storage.kv import WriteTxn
 from storage.log.api import Log
-from storage.log.beats import SILENT_BEATS, Beat, Node, Others, read_beat
-from storage.log.records import FORMAT, digest, pack, read_head, unpack
+from storage.log.beats import SILENT_BEATS, VERSION, Beat, Node, Others, Profile, read_beat
+from storage.log.follower import UNFIT_LOOKS, Follower, Outdated, store_of
+from storage.log.records import Head, digest, pack, read_head
+from storage.log.tasks import Tasks
+from storage.rows import meta
 from storage.rows.meta import Applied, read_applied
 
 T = TypeVar("T")
@@ -56,11 +58,14 @@ BEAT_S: Final = 0.2
 CUT_OFF_LOOKS: Final = 3
 """An owner that gets no answer of the log for so many looks, and hears none of the other nodes, is
 cut off: they may have taken over, so it lets go of its clients. A look comes every SILENT_BEATS."""
+WROTE_BEATS: Final = 2
+"""An owner that is not heard gets so many more beats when a record of it turns up. They are few,
+because after an election in NATS the last records of a dead owner turn up late."""
+FETCH_AGAIN_S_MAX: Final = 60.0
+STARTING: Final = "it is starting"
 AGAIN_S: Final = 0.05
 STUCK_S: Final = 1.5
 """An append that takes longer is worth a line in the log."""
-UNFIT_LOOKS: Final = 50
-"""How often a log may seem to end before a copy does, while its engine chooses another leader."""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -70,6 +75,9 @@ class Copy:
 
     ousted: called once, when this node may not write any more, or cannot know whether it may.
     moved: called when an operator wants another node to be the owner: ``close`` this one.
+    took_over: called right before ``open`` returns.
+    fetch: closes the replica, and replaces it with a snapshot of the owner's. Raises
+        StoreUnavailable. None = an outdated replica is refused.
     """
 
     def __init__(
@@ -81,6 +89,8 @@ class Copy:
         *,
         ousted: Callable[[StoreError], None],
         moved: Callable[[], None] = lambda: None,
+        took_over: Callable[[Opened], None] = lambda _: None,
+        fetch: Callable[[Beat], Awaitable[None]] | None = None,
         address: tuple[str, int] = ("", 0),
         beat_s: float = BEAT_S,
     ) -> None:
@@ -88,7 +98,12 @@ class Copy:
         self.node = node
         self.others = Others(node)
         self.key = os.urandom(16)
-        """For connections that other nodes pass on to this one."""
+        """For connections of other nodes to this one."""
+        self.profile = Profile()
+        self.may_bootstrap = True
+        """Whether this node may begin a new log with an empty store."""
+        self.predecessor: Beat | None = None
+        """The last heartbeat of the latest other owner, if that was heard."""
         self.owns = 0
         """Number of the record that made this node the owner; 0 = it is not."""
         self._owned = 0
@@ -97,23 +112,25 @@ class Copy:
         self._clock = clock
         self._ousted: Callable[[StoreError], None] | None = ousted
         self._moved = moved
-        self._heir = ""
-        """The node that is to be the owner next."""
-        self.trouble = ""
-        """Why this node cannot take over or, as the owner, cannot write."""
+        self._took_over = took_over
+        self._fetch = fetch
+        self._move = Beat("", b"", 0)
+        """The operator's request that this owner follows."""
+        self._trouble = STARTING
+        self._beat_trouble = ""
+        self._unheard = 0
+        """Heartbeats that this node has sent since it last heard itself."""
+        self._serials = count(1)
+        self.replica = Follower(disk, shared, node, beat_s, self._saw, self._report)
         self._address = address
         self._beat_s = beat_s
         self._mark = os.urandom(8)
-        self._at = Applied()
-        """The last record that was read, while another node writes."""
         self._logged = 0
         """Number of the last record that this node appended."""
+        self._committed = 0
+        """That of the last one that ended a batch."""
         self._closing = Event()
         self._is_appending = False
-        self._pieces: list[bytes] = []
-        """Of a batch whose last record was not read yet."""
-        self._batches: list[tuple[Batch, Applied]] = []
-        """That were read to their last record, which stands beside them, and are not applied."""
         self._heard = asyncio.Event()
         self._silence = 0
         """Beats of this node since the owner was heard, or wrote something."""
@@ -123,12 +140,29 @@ class Copy:
         """Mark of the last owner that said that it leaves."""
         self._is_alone = True
         """No other node was heard since the last look."""
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks(lambda: self._oust(Ousted("a part of the node has failed")))
         self._loop = asyncio.get_running_loop()
 
     def __getattr__(self, name: str) -> Any:
         """Reads are those of the local replica."""
         return getattr(self.disk, name)
+
+    @property
+    def trouble(self) -> str:
+        """Why this node cannot take over or, as the owner, cannot write; "" = it can."""
+        if self._unheard > SILENT_BEATS:
+            return self._beat_trouble or "NATS does not answer"
+        return self._trouble
+
+    @property
+    def applied(self) -> int:
+        """Number of the last record that this node has."""
+        return max(self.replica.at.sequence, self._committed)
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether it has caught up with another owner."""
+        return not (self.owns or self.trouble) and self.others.owner() is not None
 
     # ------------------------------------------------------------------------- life cycle
 
@@ -139,39 +173,25 @@ class Copy:
         Raises CopyUnfit, and what opening the copy raises.
         """
         del now_ms
-        self._at, _ = await self.disk.open_copy()
+        await self.replica.open()
         try:
             await self._log.listen(self._hear)
-            self._spawn(self._beat_on())
+            self._tasks.spawn(self._beat_on())
             opened = await self._succeed()
         except BaseException as error:
-            self.trouble = str(error)
+            self._trouble = str(error)
             await self.close()
             raise
-        self._spawn(self._watch())
+        self._took_over(opened)
+        self._tasks.spawn(self._watch())
         return opened
-
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        """Run it until this node closes. Without it the node would go on blindly."""
-
-        def ended(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                log.critical("a part of the node has failed", exc_info=error)
-                self._oust(Ousted("a part of the node has failed"))
-
-        task = asyncio.ensure_future(work)
-        task.add_done_callback(ended)
-        self._tasks.append(task)
 
     async def close(self) -> None:
         """Finish what was submitted, and say that another node may take over. Idempotent."""
         if self._closing.is_set():
             return
         self._closing.set()
-        tasks, self._tasks = self._tasks, []
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.cancel()
         await self.disk.close()
         with suppress(StoreUnavailable):
             await self._log.beat(msgspec.msgpack.encode(self._beat(leaves=True)))
@@ -182,167 +202,85 @@ class Copy:
 
     async def _succeed(self) -> Opened:
         """Follow the owner, and the one after it, until it is this node's turn."""
-        told, is_compared = "", False
+        is_compared = False
         while True:
             self._heard.clear()
             try:
                 if not is_compared:
-                    await self._compare()
+                    await self.replica.compare()
                     is_compared = True
-                before = self._at.sequence
-                await self._read_on()
-                owner = self.others.owner()
-                if owner is not None and self._at.sequence == before != owner.applied:
-                    await self._read_to_the_end()  # or what it needs next is there no more
+                owner = self.others.owner() if self._silence < WROTE_BEATS else None
+                await self.replica.catch_up(owner.applied if owner else None)
                 if self._silence >= SILENT_BEATS:
                     return await self._take_over()
-                told = ""
+                self._trouble = ""
             except Ousted:
-                self._silence = 0  # another one was faster: it will be heard
+                self._trouble = ""  # another one was faster
+            except Outdated as why:
+                await self._replace(str(why))
+                is_compared = False
             except StoreUnavailable as error:
-                if str(error) != told:
-                    log.warning("the log cannot be followed now: %s", error)
-                told = str(error)
+                self._report(f"the log cannot be followed now: {error}")
             await self._heard.wait()
 
-    async def _compare(self) -> None:
-        """Raise CopyUnfit if the log has another record in the place of the last one applied."""
-        at = self._at
-        found = await self._log.entry(at.sequence) if at.sequence else None
-        if found is not None and digest(found) != at.digest:
-            raise self._unfit(f"the log has another record {at.sequence}")
+    def _report(self, trouble: str) -> None:
+        if trouble != self._trouble:
+            log.warning("%s", trouble)
+        self._trouble = trouble
 
-    async def _read_on(self) -> None:
-        while records := await self._log.read_on(self._at.sequence):
-            for record in records:
-                await self._take(record)
-            await self._apply()
-
-    async def _read_to_the_end(self) -> None:
-        """Apply every record there is now. Raises CopyUnfit where that cannot be."""
-        looks = 0
-        while True:
-            await self._read_on()
-            first, last = await self._log.ends()
-            at = self._at.sequence
-            if at == last:
-                return
-            if at + 1 < first:
-                raise self._unfit(f"its last record is {at}, and the log begins with {first}")
-            if at > last:
-                looks += 1
-                if looks == UNFIT_LOOKS:
-                    raise self._unfit(f"it has record {at}, and the log ends with {last}")
-                await asyncio.sleep(self._beat_s)
-            elif (record := await self._log.entry(at + 1)) is not None:
-                await self._take(record)
-                await self._apply()
-
-    async def _take(self, record: bytes) -> None:
-        """Look at the next record of the log; ``_apply`` applies it."""
-        number = self._at.sequence + 1
-        try:
-            head = read_head(record)
-        except ValueError:  # this member of the engine may be the only one that has it so
-            record = await self._log.entry(number) or record
-            try:
-                head = read_head(record)
-            except ValueError as error:
-                raise self._unfit(f"record {number} of the log cannot be read: {error}") from error
-        at = Applied(number, digest(record))
-        if at.digest == self._at.digest:  # it is there twice: both of two tries arrived
-            self._at = at
-            return
-        if head.format > FORMAT:
-            raise self._too_old(f"record {number} has format {head.format}, and it knows {FORMAT}")
-        if head.before != self._at.digest:
-            raise self._unfit(f"record {at.sequence} of the log follows another one than it has")
-        if self._pieces and read_head(self._pieces[0]).mark != head.mark:
-            self._pieces.clear()  # their writer did not finish
-        self._pieces.append(record)
-        self._at = at
+    def _saw(self, head: Head, taken_over_at: int) -> None:
+        """A record was read: its writer was alive not long ago."""
+        if taken_over_at:
+            self._owned = taken_over_at
+            if self.predecessor is not None and self.predecessor.owns < taken_over_at:
+                self.predecessor = None
         if head.mark != self._left:
-            self._silence = 0
-        if not head.goes_on:
-            pieces, self._pieces = self._pieces, []
-            await self._gather(await self._unpack(pieces, at.sequence), at)
+            self._silence = min(self._silence, 0 if taken_over_at else SILENT_BEATS - WROTE_BEATS)
 
-    async def _unpack(self, pieces: list[bytes], number: int) -> Batch:
-        """The batch that ends with a record. If this node lacks its key, wait until it has it."""
+    async def _replace(self, why: str) -> None:
+        """Fetch a snapshot, however long it takes (rule 4). Raises CopyUnfit."""
+        if self._fetch is None:
+            raise self.replica.unfit(why)
+        self._report(f"the replica waits for a snapshot from an owner: {why}")
+        pause_s = 1.0
         while True:
+            self._heard.clear()
+            owner = self.others.owner()
+            if owner is None or owner.store_format < meta.FORMAT:
+                await self._heard.wait()
+                continue
+            if owner.store_format > meta.FORMAT:
+                raise self.replica.too_old(
+                    f"the store format is {meta.FORMAT}, not {owner.store_format}"
+                )
+            if self.replica.store not in ("", owner.store):
+                raise self.replica.unfit("the cluster began with another store")
             try:
-                return unpack(pieces, self.disk.keyring)
-            except ValueError as error:
-                raise self._too_old(f"record {number} has what it does not know") from error
-            except SealKeyMissing as error:
-                if self.disk.keyring is None:
-                    raise
-                if self.trouble != str(error):
-                    log.error("the copy stands still at record %d: %s", number, error)  # noqa: TRY400
-                self.trouble = str(error)
-                await asyncio.sleep(1)
-
-    async def _gather(self, batch: Batch, at: Applied) -> None:
-        """Have a batch applied, with others if it can be."""
-        for op in batch.ops:
-            if type(op) is TakeOver:
-                await self._apply()  # all before it, to compare what is there then
-                self._must_fit(op, at, await self.disk.log())
-                self._owned = at.sequence
-                log.info("node %s owns the cell (record %d)", op.node.decode(), at.sequence)
-        self._batches.append((batch, at))
-
-    async def _apply(self) -> None:
-        """Commit what another node has logged, in one transaction, however long it takes."""
-        if not self._batches:
-            return
-        batches, ends = zip(*self._batches, strict=True)
-        self._batches.clear()
-        while True:
-            try:
-                await self.disk.follow(batches, ends[-1])
+                await self._fetch(owner)
+                break
             except StoreUnavailable as error:
-                self.trouble = str(error)
-                log.warning("the copy cannot take record %d: %s", ends[-1].sequence, error)
-                await asyncio.sleep(1)
-            except Exception as error:
-                # its owner could: the copies differ, or one of us has a bug
-                reason = f"records up to {ends[-1].sequence} cannot be applied"
-                raise self._unfit(reason) from error
-            else:
-                self.trouble = ""
-                return
-
-    def _must_fit(self, op: TakeOver, at: Applied, state: LogState) -> None:
-        """Raise CopyUnfit if whoever takes over has another store than this one."""
-        fits = (op.db_id, op.boot, op.head) == (state.db_id, state.boot + 1, state.head)
-        if at.sequence == 1 and op.node != self.node.encode():
-            fits = state.boot == 0 and op.boot == 1  # both were empty
-        if not fits:
-            raise self._unfit("it belongs to another store, or began when that was in use already")
-
-    def _unfit(self, reason: str) -> CopyUnfit:
-        return CopyUnfit(
-            str(self.disk.directory),
-            f"it does not fit the log: {reason}. Nothing was changed. If another node owns the"
-            " sessions, put a backup of it in this place; else see `amqtt-durable docs cluster`",
-        )
-
-    def _too_old(self, reason: str) -> StoreUnusable:
-        where = str(self.disk.directory)
-        return StoreUnusable(where, f"use the version of the other nodes; of this one, {reason}")
+                self._report(str(error))
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, FETCH_AGAIN_S_MAX)
+        await self.replica.open()
 
     # ------------------------------------------------------------------------- taking over
 
     async def _take_over(self) -> Opened:
         """Raises Ousted if another node was faster."""
-        await self._read_to_the_end()
+        await self.replica.read_to_the_end()
         if self._silence < SILENT_BEATS:
             raise Ousted("another node was faster")
-        await self._compare()  # the log may have lost a record, and got another one in its place
+        # the log may have lost a record, and got another one in its place
+        await self.replica.compare()
         state = await self.disk.log()
         generation, minted = state.generation, ""
-        if self._at.sequence == 0:
+        if self.replica.at.sequence == 0:
+            is_store_near = any(node.beat.store for node in self.others.near())
+            if not self.replica.store and (is_store_near or not self.may_bootstrap):
+                raise StoreUnavailable(
+                    "it is empty; the node with the store or `bootstrap` begins it"
+                )
             generation = uuid.uuid4().hex
             minted = "a log begins with this store" if state.boot else "created"
         if self._owner_ms:  # so that nothing expires because the clocks of two nodes differ
@@ -359,12 +297,14 @@ class Copy:
         )
         done: asyncio.Future[list[Outcome] | BaseException] = self._loop.create_future()
         self.disk.submit(
-            Batch([], [op]), partial(_settle, done), partial(self._log_behind, self._at)
+            Batch([], [op]),
+            partial(_settle, done),
+            partial(self._log_behind, self.replica.at, upgrades=self.replica.upgrades),
         )
         result = await done
         if isinstance(result, BaseException):
             raise result
-        self.owns = self._logged
+        self.owns, self.replica.store, self._trouble = self._logged, store_of(op), ""
         return cast("Opened", result[0])
 
     # ----------------------------------------------------------------------------- writing
@@ -377,11 +317,14 @@ class Copy:
         """Append a batch that was applied and is not committed. In the writer's thread."""
         self._log_behind(read_applied(txn), batch, txn)
 
-    def _log_behind(self, at: Applied, batch: Batch, txn: WriteTxn) -> None:
+    def _log_behind(
+        self, at: Applied, batch: Batch, txn: WriteTxn, *, upgrades: bool = False
+    ) -> None:
         size, keyring = self._log.record_bytes_max, self.disk.keyring
-        for record in pack(batch, at.digest, self._mark, size, keyring):
+        for record in pack(batch, at.digest, self._mark, size, keyring, upgrades=upgrades):
             at = self._append(at, record)
         at.write(txn)
+        self._committed = at.sequence
 
     def _append(self, at: Applied, record: bytes) -> Applied:
         """Append a record behind another one, whatever answers are lost (rule 2). Raises Ousted."""
@@ -391,7 +334,7 @@ class Copy:
         while not self._log.append(at.sequence, record):
             if not is_told and self._clock.monotonic() - begun_s > STUCK_S:
                 is_told = True
-                self.trouble = "the log takes no records"
+                self._trouble = "the log takes no records"
                 log.error("the log takes no records: nothing is acknowledged until it does")
             try:
                 found = self._log.look(at.sequence + 1)
@@ -412,7 +355,7 @@ class Copy:
                 raise error
         self._is_appending = False
         if is_told:
-            self.trouble = ""
+            self._trouble = ""
             seconds = self._clock.monotonic() - begun_s
             log.warning("the log takes records again after %.1f s", seconds)
         self._logged = at.sequence + 1
@@ -434,24 +377,33 @@ class Copy:
     # ------------------------------------------------------------------------------- beats
 
     def _beat(self, *, leaves: bool = False) -> Beat:
-        applied = max(self._at.sequence, self._logged)
         return Beat(
             self.node,
             self._mark,
-            applied,
+            self.applied,
             self.owns,
             leaves,
             self._address,
             self.key,
-            heir=self._heir,
+            heir=self._move.heir,
             trouble=self.trouble,
             now_ms=self._clock.now_ms(),
+            version=VERSION,
+            serial=next(self._serials),
+            store=self.replica.store,
+            store_format=meta.FORMAT,
+            applies_limits=self._move.applies_limits,
+            profile=self.profile,
         )
 
     async def _beat_on(self) -> None:
         while True:
-            with suppress(StoreUnavailable):
+            self._unheard += 1
+            try:
                 await self._log.beat(msgspec.msgpack.encode(self._beat()))
+                self._beat_trouble = ""
+            except StoreUnavailable as error:
+                self._beat_trouble = str(error)
             await asyncio.sleep(self._beat_s)
 
     def _hear(self, said: bytes) -> None:
@@ -460,33 +412,41 @@ class Copy:
             beat = read_beat(said)
         except (msgspec.DecodeError, ValueError):
             return
+        if not self.others.is_new(beat):
+            return
         if beat.mark == self._mark:
+            self._unheard = 0
             self._silence += 1
             self.others.age()
             self._heard.set()
             return
         if not beat.node:
-            if self.owns and not self._heir and beat.heir != self.node:
-                self._heir = beat.heir
+            is_meant = self.owns and beat.owns in (0, self.owns)  # or it comes late
+            if is_meant and not self._move.heir and beat.heir != self.node:
+                self._move = beat
                 self._moved()
             return
         self.others.hear(beat)
         self._is_alone = False
         if beat.owns and beat.owns >= self._owned:  # a former owner may not know that it is none
             self._silence = SILENT_BEATS if beat.leaves and beat.heir in ("", self.node) else 0
+            self.predecessor = beat
             owner_ms = beat.now_ms - int(self._clock.monotonic() * 1000)
             self._owner_ms = max(self._owner_ms, owner_ms)  # of the beat that came fastest
             if beat.leaves:
                 self._left = beat.mark
             self._heard.set()
 
-    async def move(self, node: str) -> None:
-        """Ask the owner to leave, and this node to follow it. Raises StoreUnavailable."""
-        await self._log.beat(msgspec.msgpack.encode(Beat("", os.urandom(8), 0, heir=node)))
+    async def move(self, node: str, *, applies_limits: bool = False) -> None:
+        """Ask the owner to hand over to a node. Raises StoreUnavailable."""
+        owns = max(one.beat.owns for one in self.known())
+        request = Beat("", b"", 0, owns, heir=node, version=VERSION, applies_limits=applies_limits)
+        await self._log.beat(msgspec.msgpack.encode(request))
 
     def known(self) -> list[Node]:
         """This node, the others that are there or were a moment ago, and those in trouble."""
-        return [Node(self._beat()), *self.others.near()]
+        others = [Node(one.beat, max(one.silent, self._unheard)) for one in self.others.near()]
+        return [Node(self._beat()), *others]
 
     async def _watch(self) -> None:
         """As the owner: look whether this node still is, and whether it can know."""

@@ -1,8 +1,11 @@
-"""The log as a stream of NATS JetStream, with a copy on three members of a NATS cluster.
+"""The log as a stream of NATS JetStream, replicated on three servers.
 
 Appends state the sequence number that they follow (``Nats-Expected-Last-Sequence``), and are
-acknowledged by a majority. There is no consumer: records are asked for by their numbers, so nothing
-has to be made anew when a member dies. Beats are plain messages beside the stream.
+acknowledged by a majority. There is no consumer: records are fetched by their numbers, so nothing
+has to be recreated when a server dies. Heartbeats are plain messages, sent through every server.
+
+The stream has no ``max_age``. Replicas commit without fsync, so after a power cut the log may be
+the only place that has the last commits, however long the outage lasts. The owner trims it instead.
 """
 
 from __future__ import annotations
@@ -10,14 +13,11 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import ssl
 from base64 import b64decode
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import partial
-from pathlib import Path
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, TypeVar
-from urllib.parse import unquote, urlparse
 
 from nats.aio.client import Client
 from nats.aio.msg import Msg
@@ -27,118 +27,97 @@ from nats.js.errors import APIError, NotFoundError
 
 from storage.errors import StoreUnavailable, StoreUnusable
 from storage.log.api import LogEnds
-from storage.log.requests import Credentials, Login, Requests
-from storage.log.servers import check
+from storage.log.links import TICK_S, Links
+from storage.log.login import Login
+from storage.log.servers import QUESTION, check
+from storage.log.tasks import abandon
 
 T = TypeVar("T")
 
 REPLICAS: Final = 3
 LOG_BYTES_MAX: Final = 10 << 30
-LOG_AGE_MAX_S: Final = 24 * 3600
-"""A copy that was away for longer needs a backup of another one."""
-
-ANSWER_S: Final = 1.0
-"""How long an answer may take before the log is looked at, or asked again."""
-CONNECT_S: Final = 5.0
-"""How long all servers are tried before a node says that it waits for them."""
-AGAIN_S: Final = 0.05
-"""Pause before the next server is tried."""
-REFUSAL: Final = "Authorization Violation"
-READ_RECORDS: Final = 256
-READ_BYTES: Final = 8 << 20
+RECORD_BYTES_MAX: Final = 256 << 10
+"""A record must not hold up heartbeats, ours or NATS's: this takes 0.1 s at 20 Mbit/s."""
 HEADERS_BYTES: Final = 1024
 """Of the largest message, kept for what is sent beside a record."""
+
+ANSWER_S: Final = 1.0
+SLOWEST_BYTES_PER_S: Final = 64 << 10
+"""A request has ANSWER_S plus the time that its bytes take at this rate, before it is repeated."""
+ANSWER_S_MAX: Final = 30.0
+INFO_TICKS: Final = 5
+CONNECT_S: Final = 5.0
+"""How long a node tries before it says that it waits for NATS."""
+
+READ_RECORDS: Final = 256
+LEADER_READ_RECORDS: Final = 32
+DIRECT_S: Final = 0.4
+LEADER_READS_S: Final = 5.0
+"""Direct get is cheap, but NATS hands it to any replica, also a silent one. When one is unanswered
+for DIRECT_S, the leader is asked instead for this long."""
 VERSION_LEAST: Final = (2, 11)
 """The first one that is asked for many records at once."""
+
+_EXPECTED: Final = "Nats-Expected-Last-Sequence"
+_NOTE: Final = "amqtt-durable"
+_NO_PEERS, _NO_MESSAGE, _NO_REPLICAS = 10005, 10037, 10074
+_NOT_ENABLED: Final = (10039, 10076)
 
 log = logging.getLogger("amqtt_durable.cluster")
 
 
 async def connect(
     servers: Sequence[str],
-    cell: int = 0,
+    cell: int | str = 0,
     *,
     node: str = "",
-    credentials: Path | None = None,
-    ca_file: Path | None = None,
     must_sync: bool = True,
+    bytes_max: int | None = None,
+    **login: Any,
 ) -> JetStream:
     """Connect to a NATS cluster, however long that takes.
 
-    must_sync: refuse servers that acknowledge before their disk has a message, if they say so.
-    servers: addresses of some members, or of all. credentials: a file as `nsc` makes it. ca_file:
-    who signs the members' certificates, where those are not publicly known.
-    Raises StoreUnusable when this client, or the stream that is there, cannot be used.
+    cell: name of the log. must_sync: refuse servers that acknowledge before their disk has a
+    message, if they say so. bytes_max: of the log; None = as it is, or LOG_BYTES_MAX for a new one.
+    login: fields of ``Login``. Raises StoreUnusable if NATS refuses, or the stream is unsuitable.
     """
-    options: dict[str, Any] = {"name": f"amqtt-durable {node}".strip()}
-    login = _login(servers[0], credentials, ca_file)
-    if login.credentials is not None:
-        options |= {
-            "user_jwt_cb": login.credentials.jwt,
-            "signature_cb": login.credentials.sign,
-        }
-    if login.tls is not None:
-        options["tls"] = login.tls
-    if login.password is not None:
-        options |= {"user": login.user, "password": login.password}
-    elif login.user is not None:
-        options["token"] = login.user
-    told = False
-    where = ", ".join(server.rpartition("@")[2] for server in servers)  # without passwords
-    while True:
-        client = Client()
-        try:
-            async with asyncio.timeout(CONNECT_S):  # it would try for ever
-                await client.connect(
-                    servers=list(servers),
-                    connect_timeout=2,
-                    reconnect_time_wait=0,
-                    max_reconnect_attempts=-1,
-                    ping_interval=2,
-                    error_cb=partial(_failed, client, where),
-                    **options,
-                )
-            found = JetStream(client, cell, login)
-            await found.prepare(must_sync=must_sync)
-        except (Error, OSError, StoreUnavailable) as error:
-            await _end(client)
-            if not told:
-                log.warning("waiting for NATS at %s: %s", where, error or "no answer")
-            told = True
-            await asyncio.sleep(ANSWER_S)
-        except BaseException:
-            await _end(client)
-            raise
-        else:
-            return found
-
-
-def _login(server: str, credentials: Path | None, ca_file: Path | None) -> Login:
-    """What all servers are shown. Raises StoreUnusable."""
-    address = urlparse(server)
+    found = JetStream(servers, Login(**login), node, Subjects(str(cell)), bytes_max)
+    loop = asyncio.get_running_loop()
+    tell_s, told = loop.time() + CONNECT_S, ""
     try:
-        return Login(
-            ssl.create_default_context(cafile=ca_file) if ca_file is not None else None,
-            Credentials(credentials) if credentials is not None else None,
-            address.username and unquote(address.username),
-            address.password and unquote(address.password),
-        )
-    except (OSError, ValueError) as error:  # its text may hold a part of the file
-        raise StoreUnusable(str(credentials or ca_file), "it cannot be read") from error
+        while True:
+            found.links.check_refusals()
+            try:
+                await found.prepare(must_sync=must_sync)
+            except StoreUnavailable as error:
+                if loop.time() >= tell_s and told != str(error):
+                    where = ", ".join(link.where for link in found.links.all)
+                    log.warning("waiting for NATS at %s: %s", where, error)
+                    told = str(error)
+                await asyncio.sleep(TICK_S if told else TICK_S / 5)
+            else:
+                return found
+    except BaseException:
+        await found.close()
+        raise
 
 
-async def _failed(client: Client, where: str, error: Exception) -> None:
-    """Wait before the client tries the next server, which it does by itself. Raises StoreUnusable
-    if a server refuses this node from the beginning."""
-    is_refusal = isinstance(error, ssl.SSLCertVerificationError) or REFUSAL in str(error)
-    if is_refusal and not client.is_reconnecting:
-        raise StoreUnusable(where, f"NATS refuses this node: {error}") from error
-    await asyncio.sleep(AGAIN_S)
+class Subjects:
+    """The stream of a log, and every subject that a node uses."""
 
-
-async def _end(client: Client) -> None:
-    with suppress(Error, OSError):
-        await client.close()
+    def __init__(self, name: str) -> None:
+        stream = self.stream = f"CELL-{name}"
+        self.log, self.beat = f"cell.{name}.log", f"cell.{name}.beat"
+        self.info = f"$JS.API.STREAM.INFO.{stream}"
+        self.get = f"$JS.API.STREAM.MSG.GET.{stream}"
+        self.direct = f"$JS.API.DIRECT.GET.{stream}"
+        self.create = f"$JS.API.STREAM.CREATE.{stream}"
+        self.update = f"$JS.API.STREAM.UPDATE.{stream}"
+        self.purge = f"$JS.API.STREAM.PURGE.{stream}"
+        self.optional = [self.update, self.purge, QUESTION]
+        needed = [self.log, self.beat, self.info, self.get, self.direct, self.create]
+        self.published = needed + self.optional
+        self.subscribed = [self.beat, "_INBOX.>"]
 
 
 class Member(NamedTuple):
@@ -149,42 +128,67 @@ class Member(NamedTuple):
 
 
 class JetStream:
-    """storage.log.api.Log. Made by ``connect``."""
+    """storage.log.api.Log. Made by ``connect``.
 
-    def __init__(self, client: Client, cell: int, login: Login) -> None:
-        self._client = client
-        self._login = login
-        self._requests: Requests | None = None
-        """Of the thread that commits or, while another node writes, of the one that reads on."""
-        self._leader = self._wanted = ""
-        """The server that leads the stream; and the one that led it when ``_requests`` was made."""
-        self._stream = f"CELL-{cell}"
-        self._subject = f"cell.{cell}.log"
-        self._beats = f"cell.{cell}.beat"
+    note: what an owner has left with ``configure``, as of the last ``ends``.
+    """
+
+    def __init__(
+        self,
+        servers: Sequence[str],
+        login: Login,
+        node: str,
+        subjects: Subjects,
+        bytes_max: int | None,
+    ) -> None:
         self.record_bytes_max = 0
+        self.note = ""
+        self._subjects = subjects
+        self._bytes_max = bytes_max
+        self._loop = asyncio.get_running_loop()
+        self._heard: Callable[[bytes], None] = lambda _: None
+        self._leader: str | None = None
+        """The server that leads the stream; None = it has to be asked for."""
+        self._direct_from_s = 0.0
+        self._leader_reads = 1
+        name = f"amqtt-durable {node}".strip()
+        self.links = Links(servers, login, name, self._subscribe, subjects.optional)
+
+    # ------------------------------------------------------------------------- setting up
+
+    async def _subscribe(self, client: Client) -> None:
+        """Also tries each subject, so that a missing permission shows now, not at a failover."""
+
+        async def told(message: Msg) -> None:
+            if message.data:
+                self._heard(message.data)
+
+        subjects = self._subjects
+        await client.subscribe(subjects.beat, cb=told)
+        inbox = await client.subscribe(client.new_inbox())
+        await inbox.unsubscribe()
+        for subject in (subjects.beat, subjects.info, subjects.get, subjects.direct):
+            await client.publish(subject)
+        await client.publish(subjects.log, headers={_EXPECTED: str(1 << 59)})  # never stored
 
     async def prepare(self, *, must_sync: bool) -> None:
-        """See that the stream is there, and is one that keeps what it takes."""
-        client = self._client
+        """See that the stream is there, and keeps what it takes. Raises StoreUnavailable,
+        StoreUnusable."""
+        client = self.links.clients()[0]
         version = client.connected_server_version
         if (version.major, version.minor) < VERSION_LEAST:
             least = ".".join(map(str, VERSION_LEAST))
             raise self._unusable(f"nats-server is {version}, and {least} is needed")
-        self.record_bytes_max = await check(client, must_sync=must_sync) - HEADERS_BYTES
-        manager = client.jsm(timeout=5)
         try:
-            try:
-                info = await manager.stream_info(self._stream)
-            except NotFoundError:
-                info = await manager.add_stream(self._config(REPLICAS))
+            config = await self._find_or_create(client)
+            payload_bytes_max = await check(client, must_sync=must_sync)
         except APIError as error:
-            if error.err_code == 10074:  # replicas > 1 not supported in non-clustered mode
-                info = await manager.add_stream(self._config(1))
-            elif error.code == 503 or error.err_code == 10005:  # no peers: the cluster still forms
-                raise StoreUnavailable(f"JetStream: {error.description}") from error
-            else:
-                raise self._unusable(f"JetStream says: {error.description}") from error
-        config = info.config
+            raise self._refused(error, client.greeting) from error
+        except (Error, OSError) as error:
+            if client.denied:
+                raise self._unusable(f"NATS refuses this node: {client.denied}") from error
+            raise StoreUnavailable("JetStream: no answer") from error
+        self.record_bytes_max = min(payload_bytes_max - HEADERS_BYTES, RECORD_BYTES_MAX)
         if config.storage != StorageType.FILE.value:
             raise self._unusable("its storage is not `file`")
         if not config.allow_direct:
@@ -192,159 +196,258 @@ class JetStream:
         if (config.num_replicas or 1) < REPLICAS:
             log.warning(
                 "stream %s has num_replicas %d: what is acknowledged is lost with that disk;"
-                " a NATS cluster of three members can have three",
-                self._stream,
+                " a NATS cluster of three servers can have three",
+                self._subjects.stream,
                 config.num_replicas or 1,
             )
 
-    def _config(self, replicas: int) -> StreamConfig:
-        return StreamConfig(
-            name=self._stream,
-            subjects=[self._subject],
-            num_replicas=replicas,
+    async def _find_or_create(self, client: Client) -> StreamConfig:
+        manager = client.jsm(timeout=ANSWER_S)
+        with suppress(NotFoundError):
+            return (await manager.stream_info(self._subjects.stream)).config
+        config = StreamConfig(
+            name=self._subjects.stream,
+            subjects=[self._subjects.log],
             storage=StorageType.FILE,
             discard=DiscardPolicy.OLD,
-            max_bytes=LOG_BYTES_MAX,
-            max_age=LOG_AGE_MAX_S,
+            max_bytes=self._bytes_max or LOG_BYTES_MAX,
             allow_direct=True,
         )
+        try:
+            return (await manager.add_stream(config, num_replicas=REPLICAS)).config
+        except APIError as error:
+            if error.err_code != _NO_REPLICAS:  # a single server
+                raise
+        return (await manager.add_stream(config, num_replicas=1)).config
+
+    def _refused(self, error: APIError, greeting: dict[str, Any]) -> Exception:
+        words = error.description or "no leader"
+        if error.err_code in _NOT_ENABLED or not (error.err_code or greeting.get("jetstream")):
+            return self._unusable("JetStream is not enabled on the server, or for this account")
+        if "insufficient storage" in words:
+            size = self._bytes_max or LOG_BYTES_MAX
+            return self._unusable(
+                f"NATS has no room for a log of {size} bytes: lower `cluster.log_max_bytes`"
+            )
+        if error.code in (None, 503) or error.err_code == _NO_PEERS:  # the servers are starting
+            return StoreUnavailable(f"JetStream: {words}")
+        return self._unusable(f"JetStream says: {words}")
 
     def _unusable(self, reason: str) -> StoreUnusable:
-        return StoreUnusable(f"stream {self._stream}", reason)
+        return StoreUnusable(f"stream {self._subjects.stream}", reason)
+
+    async def configure(self, note: str) -> None:
+        """As the owner: set the size of the stream, turn its expiry off, and leave a note for the
+        next owner. Raises StoreUnavailable."""
+        config = (await self._info())["config"]
+        wanted = config | {
+            "max_age": 0,
+            "max_bytes": self._bytes_max or config["max_bytes"],
+            "metadata": config.get("metadata", {}) | {_NOTE: note},
+        }
+        if wanted != config:
+            await self._ask(self._subjects.update, wanted)
+
+    async def trim(self, below: int, before_ms: int) -> None:
+        """Delete the records below a number that are older than a time. Raises StoreUnavailable."""
+        since = datetime.fromtimestamp(max(before_ms, 0) / 1000, UTC).isoformat()
+        if young := await self._ask(self._subjects.get, {"start_time": since}):
+            below = min(below, young["message"]["seq"])
+        if below > (await self.ends()).first:
+            await self._ask(self._subjects.purge, {"seq": below})
+
+    # --------------------------------------------------------------- reaching the leader
+
+    async def _info(self) -> dict[str, Any]:
+        """The leader's description of the stream. The question is repeated each tick through
+        another server, so a new leader is found at once. Raises StoreUnavailable."""
+        failure = StoreUnavailable("JetStream: no answer")
+        answer: asyncio.Future[dict[str, Any]] = self._loop.create_future()
+
+        async def ask(client: Client) -> None:
+            nonlocal failure
+            try:
+                found = await _request(client, self._subjects.info, b"")
+            except StoreUnavailable as error:
+                failure = error
+                return
+            if "cluster" in found and not found["cluster"].get("leader"):
+                failure = StoreUnavailable("JetStream: no leader")  # says one that is cut off
+            elif not answer.done():
+                answer.set_result(found)
+
+        asking: list[asyncio.Task[None]] = []
+        try:
+            for tick in range(INFO_TICKS):
+                clients = self.links.clients(self._leader or "")
+                asking.append(asyncio.ensure_future(ask(clients[tick % len(clients)])))
+                await asyncio.wait([answer], timeout=TICK_S)
+                if answer.done():
+                    found = answer.result()
+                    self._leader = found.get("cluster", {}).get("leader", "")
+                    self.note = found["config"].get("metadata", {}).get(_NOTE, "")
+                    return found
+        finally:
+            abandon(*asking)
+        raise failure
+
+    async def _at_leader(self, work: Callable[[Client], Coroutine[Any, Any, T]], size: int) -> T:
+        """Make requests that move about ``size`` bytes. A slow answer is waited for, but not one
+        of a server that has lost the lead. Raises StoreUnavailable."""
+        leader = self._leader
+        client = self.links.clients(leader or "")[0]
+
+        async def deposed() -> None:
+            while client.is_connected and self._leader == leader:
+                await asyncio.sleep(TICK_S)
+                with suppress(StoreUnavailable):
+                    await self._info()
+
+        answer = asyncio.ensure_future(work(client))
+        tasks: list[asyncio.Task[Any]] = [answer]
+        try:
+            await asyncio.wait(tasks, timeout=TICK_S)
+            if not answer.done():
+                tasks.append(asyncio.ensure_future(deposed()))
+                limit_s = ANSWER_S + size / SLOWEST_BYTES_PER_S
+                await asyncio.wait(tasks, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+            if not answer.done() or answer.exception():
+                self._leader = None
+            if not answer.done():
+                raise StoreUnavailable("JetStream: no answer")
+            return answer.result()
+        finally:
+            abandon(*tasks)
+
+    async def _ask(self, subject: str, question: dict[str, Any], size: int = 0) -> dict[str, Any]:
+        if self._leader is None:
+            await self._info()
+        body = json.dumps(question).encode()
+        return await self._at_leader(lambda client: _request(client, subject, body), size)
+
+    def _wait_for(self, work: Coroutine[Any, Any, T]) -> T:
+        """From the thread that commits. Raises StoreUnavailable."""
+        with _unanswered():
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result(ANSWER_S_MAX)
+
+    # ---------------------------------------------------------------------------- records
 
     def append(self, before: int, record: bytes) -> bool:
-        headers = b"Nats-Expected-Last-Sequence: %d\r\n" % before
+        subject, headers = self._subjects.log, {_EXPECTED: str(before)}
+        work = self._at_leader(lambda at: _request(at, subject, record, headers), len(record))
         try:
-            answer = json.loads(self._call(lambda it: it.request(self._subject, record, headers)))
-        except (StoreUnavailable, ValueError):
+            return self._wait_for(work).get("seq") == before + 1
+        except StoreUnavailable:
             return False
-        return bool(answer.get("seq") == before + 1)
 
     def look(self, number: int) -> bytes | None:
-        return _record(self._call(lambda it: it.request(*self._get(number))))
+        return self._wait_for(self.entry(number))
 
-    def _call(self, request: Callable[[Requests], T]) -> T:
-        """Wait for an answer in this thread. Raises StoreUnavailable."""
-        if self._requests is None or self._wanted != self._leader:
-            self._connect_to_leader()
-        assert self._requests is not None
-        try:
-            return request(self._requests)
-        except OSError as error:
-            self._requests.close()
-            self._requests = None
-            raise StoreUnavailable("JetStream: no answer") from error
-
-    def _connect_to_leader(self) -> None:
-        """Connect to the server that leads the stream: each other one would have to pass on what
-        it gets. To any, if that cannot be. Raises StoreUnavailable."""
-        if self._requests is not None:
-            self._requests.close()
-        self._requests, self._wanted = None, self._leader
-        name = str(self._client.options["name"])
-        for address in self._client.servers:
-            with suppress(OSError, ValueError):
-                found = Requests(address, self._login, name, self._client.new_inbox(), ANSWER_S)
-                if self._requests is not None:
-                    self._requests.close()
-                self._requests = found
-                if found.server == self._wanted:
-                    return
-        if self._requests is None:
-            raise StoreUnavailable("JetStream: no server can be reached")
+    async def entry(self, number: int) -> bytes | None:
+        return _record(await self._ask(self._subjects.get, {"seq": number}, RECORD_BYTES_MAX))
 
     async def ends(self) -> LogEnds:
-        found = await self._ask(f"$JS.API.STREAM.INFO.{self._stream}", b"")
-        if "cluster" in found:
-            self._leader = found["cluster"].get("leader") or ""
-            if not self._leader:  # a member that is cut off answers, too
-                raise StoreUnavailable("JetStream: no leader")
-        state = found["state"]
+        state = (await self._info())["state"]
         last = state["last_seq"]
         return LogEnds(state["first_seq"] or last + 1, last)
 
     async def members(self) -> list[Member]:
         """Who has the log. Raises StoreUnavailable."""
-        found = (await self._ask(f"$JS.API.STREAM.INFO.{self._stream}", b"")).get("cluster") or {}
-        replicas = found.get("replicas") or []
-        return [
-            Member(found.get("leader") or "", "leader"),
-            *(
-                Member(
-                    one["name"],
-                    "away" if one.get("offline") else "current" if one.get("current") else "behind",
-                )
-                for one in replicas
-            ),
-        ]
-
-    async def entry(self, number: int) -> bytes | None:
-        return _record(await self._answer(*self._get(number)))
-
-    def _get(self, number: int) -> tuple[str, bytes]:
-        """Subject and text of a question for a record."""
-        return f"$JS.API.STREAM.MSG.GET.{self._stream}", json.dumps({"seq": number}).encode()
-
-    async def _ask(self, subject: str, question: bytes) -> dict[str, Any]:
-        """The leader's answer. Raises StoreUnavailable."""
-        return _read(await self._answer(subject, question))
-
-    async def _answer(self, subject: str, question: bytes) -> bytes:
-        try:
-            answer = await self._client.request(subject, question, timeout=ANSWER_S)
-        except (Error, OSError, TimeoutError) as error:
-            reason = "no leader" if isinstance(error, NoRespondersError) else "no answer"
-            raise StoreUnavailable(f"JetStream: {reason}") from error
-        return answer.data
+        found = (await self._info()).get("cluster", {})
+        members = [Member(found.get("leader", ""), "leader")]
+        for one in found.get("replicas") or []:
+            state = "current" if one.get("current") else "behind"
+            members.append(Member(one["name"], "away" if one.get("offline") else state))
+        return members
 
     async def read_on(self, after: int) -> list[bytes]:
-        return await asyncio.to_thread(self._read_on, after)
+        if self._loop.time() >= self._direct_from_s:
+            try:
+                return await self._read_directly(after)
+            except StoreUnavailable:
+                self._direct_from_s = self._loop.time() + LEADER_READS_S
+        return await self._read_from_leader(after)
 
-    def _read_on(self, after: int) -> list[bytes]:
-        asked = {"seq": after + 1, "batch": READ_RECORDS, "max_bytes": READ_BYTES}
-        subject = f"$JS.API.DIRECT.GET.{self._stream}"
-        answers = self._call(lambda it: it.request_many(subject, json.dumps(asked).encode()))
+    async def _read_directly(self, after: int) -> list[bytes]:
+        client = self.links.clients()[0]
+        asked = {"seq": after + 1, "batch": READ_RECORDS, "max_bytes": RECORD_BYTES_MAX}
         found: list[bytes] = []
-        for headers, record in answers:
-            if b"\r\nNats-Sequence: %d\r\n" % (after + 1 + len(found)) not in headers:
-                break  # the log has forgotten what comes next
-            found.append(record)
+        ended = asyncio.Event()
+
+        async def answered(answer: Msg) -> None:
+            if (answer.headers or {}).get("Nats-Sequence") == str(after + 1 + len(found)):
+                found.append(answer.data)
+            else:  # a status ends the batch; or the log no longer has the next record
+                ended.set()
+
+        with _unanswered():
+            inbox = await client.subscribe(client.new_inbox(), cb=answered)
+            try:
+                body = json.dumps(asked).encode()
+                await client.publish(self._subjects.direct, body, reply=inbox.subject)
+                async with asyncio.timeout(DIRECT_S):
+                    await ended.wait()
+            finally:
+                with suppress(Error):
+                    await inbox.unsubscribe()
         return found
+
+    async def _read_from_leader(self, after: int) -> list[bytes]:
+        """The leader gives one record for each request. Small ones are asked for together."""
+        last = min((await self.ends()).last, after + self._leader_reads)
+
+        async def fetch(client: Client) -> list[dict[str, Any]]:
+            bodies = (b'{"seq":%d}' % number for number in range(after + 1, last + 1))
+            return await asyncio.gather(*(_request(client, self._subjects.get, b) for b in bodies))
+
+        self._leader_reads = 1  # if it fails
+        found: list[bytes] = []
+        for answer in await self._at_leader(fetch, RECORD_BYTES_MAX):
+            if (record := _record(answer)) is None:
+                break
+            found.append(record)
+        fitting = RECORD_BYTES_MAX // max([1, *map(len, found)])
+        self._leader_reads = max(min(fitting, 4 * len(found) or 4, LEADER_READ_RECORDS), 1)
+        return found
+
+    # ------------------------------------------------------------------------- heartbeats
 
     async def beat(self, beat: bytes) -> None:
-        if not self._client.is_connected:
-            raise StoreUnavailable("NATS: not connected")
-        try:
-            await self._client.publish(self._beats, beat)
-        except (Error, OSError) as error:
-            raise StoreUnavailable(f"NATS: {error}") from error
+        for client in self.links.clients():
+            with suppress(Error, OSError):  # the other servers carry it
+                await client.publish(self._subjects.beat, beat)
 
     async def listen(self, heard: Callable[[bytes], None]) -> None:
-        async def told(message: Msg) -> None:
-            heard(message.data)
-
-        await self._client.subscribe(self._beats, cb=told)
+        self._heard = heard
 
     async def close(self) -> None:
-        with suppress(Error, OSError, TimeoutError):
-            await self._client.flush(timeout=1)
-        await _end(self._client)
-        if self._requests is not None:
-            self._requests.close()
+        await self.links.close()
 
 
-def _read(answer: bytes) -> dict[str, Any]:
-    """What JetStream says, {} = there is no such record. Raises StoreUnavailable."""
-    if not answer:
+@contextmanager
+def _unanswered() -> Iterator[None]:
+    try:
+        yield
+    except (Error, OSError) as error:
+        reason = "no leader" if isinstance(error, NoRespondersError) else "no answer"
+        raise StoreUnavailable(f"JetStream: {reason}") from error
+
+
+async def _request(
+    client: Client, subject: str, body: bytes, headers: dict[str, str] | None = None
+) -> dict[str, Any]:
+    """What JetStream answers, {} = there is no such record. Raises StoreUnavailable."""
+    with _unanswered():
+        answer = await client.request(subject, body, ANSWER_S_MAX, headers=headers)
+    if not answer.data:  # only a status
         raise StoreUnavailable("JetStream: no leader")
-    found: dict[str, Any] = json.loads(answer)
+    found: dict[str, Any] = json.loads(answer.data)
     if "error" not in found:
         return found
-    if found["error"].get("err_code") == 10037:  # no message found
+    if found["error"].get("err_code") == _NO_MESSAGE:
         return {}
     raise StoreUnavailable(f"JetStream: {found['error'].get('description')}")
 
 
-def _record(answer: bytes) -> bytes | None:
-    found = _read(answer)
-    return b64decode(found["message"]["data"]) if found else None
+def _record(answer: dict[str, Any]) -> bytes | None:
+    return b64decode(answer["message"].get("data", "")) if answer else None

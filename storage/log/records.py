@@ -1,10 +1,12 @@
 """A batch as a record of the log, and back.
 
     u8   FORMAT
-    u8   1 = the batch goes on in the next record, 2 = it is sealed, 3 = both
+    u8   flags: 1 = the batch goes on in the next record, 2 = it is sealed, 4 = rule 6
     16s  digest of the record before
     8s   mark of the node that wrote it, a new one for each of its runs
     16s  digest of everything else in this record (the first ones of SHA-256)
+    u16  format of the store, which is the layout of the blocks and the meaning of the operations.
+         Records of FORMAT 1 lack it, and are of store format 12
     ...  its piece of the batch: in MessagePack, [stored_ms, blocks, [[kind, fields], ..]], and that
          compressed (LZ4), because many messages of one device are much alike
 
@@ -25,6 +27,8 @@ Rule 3. Nodes of the version before have written records, and are still there du
 Rule 4. The owner has made the blocks of history, and every copy stores the same bytes.
 Rule 5. A sealed batch is bound to the digest of the record before: in another place it does not
         open. A node with keys takes batches that are not sealed, too: they may be older than they.
+Rule 6. Replicas that were upgraded at different records hold the same messages in different rows.
+        So the first takeover in a new store format is marked, and the others fetch a snapshot.
 """
 
 from __future__ import annotations
@@ -43,17 +47,22 @@ from cryptography.exceptions import InvalidTag
 from storage import api
 from storage.api import Batch, Op, outbox
 from storage.errors import SealKeyMissing, SealKeyWrong
+from storage.rows import meta
 from storage.sealing.cipher import Xaes
 from storage.sealing.keys import Key, Keyring
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""Every format begins with the same fields, up to the record's own digest."""
 
 _HEAD: Final = Struct(">BB16s8s")
 _DIGEST_BYTES: Final = 16
 _GOES_ON: Final = 1
 _SEALED: Final = 2
+_UPGRADES: Final = 4
+_STORE_FORMAT_OF_1: Final = 12
 _LOG: Final = "the log of the cluster"
 HEAD_BYTES: Final = _HEAD.size + _DIGEST_BYTES
+_PIECE_AT: Final = HEAD_BYTES + 2
 
 NUMBERED: Final = (
     "TakeOver",
@@ -81,18 +90,22 @@ NUMBERED: Final = (
     "Purge",
     "Trim",
     "Drop",
+    "RecordLoss",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)
 
 
 class Head(NamedTuple):
-    """What a record says of itself. goes_on: rule 1. before: digest of the record before it."""
+    """What a record says of itself. goes_on: rule 1. before: digest of the record before it.
+    upgrades: rule 6."""
 
     format: int
     goes_on: bool
     before: bytes
     mark: bytes
+    store_format: int
+    upgrades: bool
 
 
 class _Kind:
@@ -194,7 +207,13 @@ def _missing(key_id: str, reason: str) -> SealKeyMissing:
 
 
 def pack(
-    batch: Batch, before: bytes, mark: bytes, bytes_max: int, keyring: Keyring | None = None
+    batch: Batch,
+    before: bytes,
+    mark: bytes,
+    bytes_max: int,
+    keyring: Keyring | None = None,
+    *,
+    upgrades: bool = False,
 ) -> Iterator[bytes]:
     """The records of a batch that was applied, in their order.
 
@@ -202,14 +221,14 @@ def pack(
     """
     ops = [((kind := _OF[type(op)]).number, kind.written(op)) for op in batch.ops]
     body: bytes = lz4.block.compress(_encode((batch.stored_ms, batch.blocks, ops)))
-    sealed = 0
+    flags = _UPGRADES if upgrades else 0
     if keyring is not None:
-        body, sealed = _seals_of(keyring).seal(body, before), _SEALED
-    room = bytes_max - HEAD_BYTES
+        body, flags = _seals_of(keyring).seal(body, before), flags | _SEALED
+    room = bytes_max - _PIECE_AT
     for begin in range(0, len(body), room):
         end = begin + room
-        head = _HEAD.pack(FORMAT, sealed | (end < len(body)), before, mark)
-        piece = body[begin:end]
+        head = _HEAD.pack(FORMAT, flags | (end < len(body)), before, mark)
+        piece = meta.FORMAT.to_bytes(2, "big") + body[begin:end]
         before = _digest(head, piece)
         yield b"".join((head, before, piece))
 
@@ -219,14 +238,18 @@ def read_head(record: bytes) -> Head:
     if digest(record) != _digest(record[: _HEAD.size], record[HEAD_BYTES:]):
         raise ValueError("it is damaged")
     number, flags, before, mark = _HEAD.unpack_from(record)
-    return Head(number, bool(flags & _GOES_ON), before, mark)
+    store_format = int.from_bytes(record[HEAD_BYTES:_PIECE_AT], "big")
+    if number == 1:
+        store_format = _STORE_FORMAT_OF_1
+    return Head(number, bool(flags & _GOES_ON), before, mark, store_format, bool(flags & _UPGRADES))
 
 
 def unpack(pieces: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
     """The batch that these records hold. Raises ValueError: a newer version wrote them;
     SealKeyMissing, SealKeyWrong."""
-    body = b"".join(piece[HEAD_BYTES:] for piece in pieces)
-    _, flags, before, _ = _HEAD.unpack_from(pieces[0])
+    number, flags, before, _ = _HEAD.unpack_from(pieces[0])
+    begin = HEAD_BYTES if number == 1 else _PIECE_AT
+    body = b"".join(piece[begin:] for piece in pieces)
     if flags & _SEALED:
         if keyring is None:
             raise _missing(_split(body)[0], "name the keys with seal_key_file or seal_key_env")

@@ -1,7 +1,7 @@
 """The settings of the NATS servers that the promises of a node depend on.
 
-The servers tell them to an account that may ask (the page `cluster` has the two lines of their
-configuration). Otherwise nobody can know them.
+The servers tell them to an account that may ask (`cluster-init` writes the export and
+the import for that). Otherwise nobody can know them.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ from storage.errors import StoreUnusable
 QUESTION: Final = "$SYS.REQ.SERVER.PING.VARZ"
 ANSWERS_S: Final = 0.15
 """All that are there answer within some 30 ms."""
-PAYLOAD_BYTES: Final = 8 << 20
-"""A commit that is larger than a message of NATS needs several, one after the other."""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -55,7 +53,7 @@ async def ask(client: Client) -> list[ServerSettings]:
 
 
 async def check(client: Client, *, must_sync: bool) -> int:
-    """Refuse servers that lose what they acknowledged, and say what else is not as it should be.
+    """Refuse servers that lose what they acknowledged.
 
     must_sync: not even a power failure may take what is acknowledged. Returns how large a message
     may be. Raises StoreUnusable.
@@ -70,10 +68,4 @@ async def check(client: Client, *, must_sync: bool) -> int:
         )
     if not found:
         log.info("the NATS servers do not tell whether they have `sync_interval: always`")
-    payload_bytes_max = min([client.max_payload, *(one.payload_bytes_max for one in found)])
-    if payload_bytes_max < PAYLOAD_BYTES:
-        log.warning(
-            "the NATS servers have `max_payload` %d: large commits are faster with 8MB",
-            payload_bytes_max,
-        )
-    return payload_bytes_max
+    return min([client.max_payload, *(one.payload_bytes_max for one in found)])

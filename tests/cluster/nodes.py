@@ -176,9 +176,9 @@ class Nodes:
         store = open_store(STORES[name], self.folder / name)
         log = await connect(self.engine.servers)
         copy = Copy(store, log, SystemClock(), name, ousted=print)
-        copy._at, _ = await store.open_copy()
+        await copy.replica.open()
         try:
-            await copy._read_to_the_end()
+            await copy.replica.read_to_the_end()
             assert await store.check() == []
 
             def everything(txn: ReadTxn) -> dict[Space, frozenset[tuple[bytes, bytes]]]:

@@ -105,7 +105,7 @@ async def test_a_stream_that_is_deleted_and_made_anew_is_no_log_of_any_copy(site
     two = await sites.join("two")
     await equal(one, two)
     await two.stop()
-    await sites.log._client.jsm().delete_stream(sites.stream)
+    await sites.log.links.clients()[0].jsm().delete_stream(sites.stream)
     two = await sites.join("two", beat_s=0.05)  # makes a stream
     with pytest.raises(CopyUnfit, match="the log ends with 0"):
         await two.opening
@@ -121,7 +121,7 @@ async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(sites: Site
     await equal(one, two)
     await two.stop()
     await one.database.append_each(*[message()] * 5)
-    await sites.log._client.jsm().purge_stream(sites.stream, keep=2)
+    await sites.log.links.clients()[0].jsm().purge_stream(sites.stream, keep=2)
     with pytest.raises(CopyUnfit, match="its last record is 1, and the log begins with 5"):
         await (await sites.join("two")).opening
 

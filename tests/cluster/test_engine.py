@@ -80,7 +80,7 @@ async def server(folder: Path, config: str, sync: str = "always") -> AsyncIterat
 
 
 async def logs(log: JetStream) -> None:
-    """A record goes there and back, by both connections that a node has."""
+    """A record goes there and back."""
     try:
         end = (await log.ends()).last
         assert await asyncio.to_thread(log.append, end, b"record")
@@ -134,7 +134,7 @@ async def test_a_node_waits_for_servers_that_still_form_a_cluster(
 ) -> None:
     add_stream = JetStreamManager.add_stream
 
-    async def refuse(*_: object) -> None:
+    async def refuse(*_: object, **__: object) -> None:
         monkeypatch.setattr(JetStreamManager, "add_stream", add_stream)
         raise APIError(
             code=400, err_code=10005, description="no suitable peers for placement, peer offline"
@@ -176,5 +176,4 @@ async def test_settings_that_cost_something_are_named(
     async with server(tmp_path, ACCOUNTS) as port:
         await logs(await connect([f"nats://broker:secret@127.0.0.1:{port}"]))
     told = " ".join(record.message for record in caplog.records)
-    assert "`max_payload` 1048576" in told
     assert "num_replicas 1" in told

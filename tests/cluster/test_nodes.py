@@ -64,7 +64,7 @@ async def happened(nodes: Nodes, of: str, kind: str, node: str) -> None:
 async def get(nodes: Nodes, node: str, path: str) -> tuple[int, str]:
     """What the site of a node answers."""
     log = (nodes.folder / f"{node}.log").read_text()
-    site = re.findall(r"the page for operators is at (\S+)", log)[-1]
+    site = re.findall(r"the dashboard is at (\S+)", log)[-1]
     async with aiohttp.ClientSession() as session, session.get(site + path) as answer:
         return answer.status, await answer.text()
 

@@ -6,7 +6,6 @@ With ``--long``, where root may make network namespaces.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shutil
 import subprocess
@@ -120,7 +119,7 @@ class Ear:
     async def lead(self, server: str) -> None:
         """Have a member lead the log."""
         subject = "$JS.API.STREAM.LEADER.STEPDOWN.CELL-0"
-        wanted = json.dumps({"placement": {"preferred": server}}).encode()
+        wanted = {"placement": {"preferred": server}}
         while await self.leader() != server:
             with suppress(StoreUnavailable):
                 await self.log._ask(subject, wanted)
@@ -159,7 +158,7 @@ async def test_an_owner_that_is_cut_off_ends_and_comes_back_as_a_standby(
     run(cut)
     await ear.beat(lambda beat: beat.node == "here" and beat.owns)
     log = hosts.folder / "there.log"
-    while "gives up the cell" not in log.read_text():  # noqa: ASYNC110 - another process
+    while "gives up the sessions" not in log.read_text():  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.1)
     run(heal)
     last = await ear.beat(lambda beat: beat.node == "there" and beat.mark != first.mark)

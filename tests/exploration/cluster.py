@@ -17,10 +17,10 @@ from threading import Event
 from typing import Any, Final, TypeVar
 
 from storage.api import Batch, Entry, LogState, Op, Outcome, Retain
-from storage.disk.identity import new_identity
+from storage.disk.identity import Witness, new_identity
 from storage.disk.store import DurableStore
 from storage.disk.thread import Worker
-from storage.engine.history import fetch
+from storage.engine.reading import fetch
 from storage.errors import CopyUnfit, Ousted, StoreUnavailable
 from storage.kv import ReadTxn, Space, WriteTxn
 from storage.log.api import LogEnds
@@ -125,6 +125,7 @@ class Disk(DurableStore):
     def __init__(self, rows: Rows) -> None:
         super().__init__(Path("/nowhere"))
         self.thread = Thread(rows)
+        self._witness = Witness(self._file, self._sidecar, is_synced=True)
 
     async def _connect(self, file: Path, *, create: bool) -> None: ...
 
@@ -415,7 +416,7 @@ class Cluster:
         return (
             node.is_dead
             or node.opening.done()
-            or (node.copy._at.sequence == len(self.records) and not is_busy)
+            or (node.copy.replica.at.sequence == len(self.records) and not is_busy)
         )
 
     def _look(self) -> None:

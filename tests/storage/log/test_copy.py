@@ -179,9 +179,9 @@ async def test_records_of_a_newer_version_are_refused(
 ) -> None:
     one, two, _ = sites
     await two.stop()
-    monkeypatch.setattr(records, "FORMAT", 2)
+    monkeypatch.setattr(records, "FORMAT", 3)
     await one.database.append(message())
-    with pytest.raises(StoreUnusable, match="has format 2, and it knows 1"):
+    with pytest.raises(StoreUnusable, match="has format 3, and it knows 2"):
         await two.start()
 
 

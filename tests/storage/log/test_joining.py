@@ -107,5 +107,5 @@ def test_a_start_imports_nothing_that_only_a_cluster_or_an_operator_needs() -> N
     found = subprocess.run(
         [sys.executable, "-c", program], check=True, capture_output=True, text=True
     ).stdout.split()
-    assert not {"nats", "msgspec", "lz4", "storage.log", "broker_ext.cluster.front"} & set(found)
+    assert not {"nats", "lz4", "storage.log", "broker_ext.cluster.front"} & set(found)
     assert not {"aiohttp", "prometheus_client", "rich"} & set(found)

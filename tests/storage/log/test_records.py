@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from storage import api
 from storage.api import Batch, outbox
-from storage.log.records import KINDS, digest, pack, read_head, unpack
+from storage.log.records import KINDS, NUMBERED, digest, pack, read_head, unpack
 
 MARK = b"m" * 8
 
@@ -60,11 +60,11 @@ def test_an_operation_is_the_same_in_another_node(kind: type, data: st.DataObjec
 
 def test_every_operation_has_a_number() -> None:
     operations = {op for part in get_args(api.Op) for op in get_args(part) or (part,)}
-    assert operations == set(KINDS)
+    assert {kind.__name__ for kind in operations} <= set(NUMBERED)
     assert all(map(dataclasses.is_dataclass, KINDS))
 
 
-@given(st.lists(st.binary(max_size=200), max_size=10), st.integers(43, 200))
+@given(st.lists(st.binary(max_size=200), max_size=10), st.integers(45, 200))
 def test_a_large_batch_goes_into_several_records(blocks: list[bytes], bytes_max: int) -> None:
     batch = Batch([], [], 5, blocks)
     records = list(pack(batch, b"b" * 16, MARK, bytes_max))

@@ -35,7 +35,7 @@ async def sites(tmp_path: Path) -> AsyncIterator[list[Site]]:
 
 async def follows(owner: Site, site: Site) -> None:
     """Wait until a node has applied what the owner has."""
-    while site.copy._at.sequence < len(site.shared.records):
+    while site.copy.replica.at.sequence < len(site.shared.records):
         assert not site.opening.done(), site.opening
         await owner.beat()
 

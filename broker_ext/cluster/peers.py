@@ -1,0 +1,136 @@
+"""Connections between nodes: TLS 1.3, authenticated through the heartbeats.
+
+Each run of a node makes a certificate and a random key, and announces the certificate's digest and
+the key in its heartbeats. A caller compares the digest, and only then shows the key. So exactly
+those can connect who may use the log in NATS, and there are no files to manage.
+
+    caller   u8 VERSION, u8 Purpose, 16s key
+    owner    u8 VERSION, if it accepts
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+import os
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Mapping
+from enum import IntEnum
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Final, TypeAlias
+
+from broker_ext.cluster.certificates import issue
+from broker_ext.entrance import Entrance
+from storage.log.beats import VERSION, Beat
+
+GREETING_S: Final = 5.0
+UNAUTHENTICATED_MAX: Final = 100
+"""Connections that have not shown the key yet."""
+
+Handler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+log = logging.getLogger("amqtt_durable.cluster")
+
+
+class Purpose(IntEnum):
+    """What a node calls the owner for."""
+
+    TUNNEL = 1
+    SNAPSHOT = 2
+
+
+async def dial(owner: Beat, purpose: Purpose) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the owner. Raises OSError."""
+    if owner.version != VERSION:
+        raise ConnectionError(
+            f"it speaks cluster protocol {owner.version}, and this node {VERSION}: see"
+            ' "Upgrading a cluster" in `amqtt-durable docs cluster`'
+        )
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # the digest is compared instead
+    async with asyncio.timeout(GREETING_S):
+        reader, writer = await asyncio.open_connection(*owner.address, ssl=tls)
+        try:
+            await _greet(reader, writer, owner, purpose)
+        except BaseException:
+            writer.transport.abort()
+            raise
+    return reader, writer
+
+
+async def _greet(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, owner: Beat, purpose: Purpose
+) -> None:
+    shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+    if sha256(shown).digest() != owner.profile.certificate:
+        raise ConnectionError("something else listens at that address")
+    writer.write(bytes((VERSION, purpose)) + owner.key)
+    if await reader.read(1) != bytes((VERSION,)):
+        raise ConnectionError("it has refused this node")
+
+
+class PeerListener:
+    """Bound when it is made, so that its port can be announced; callers wait until ``open``.
+
+    host: "" = every interface. port: 0 = a free one. scratch: a writable folder. Raises OSError.
+    """
+
+    def __init__(self, host: str, port: int, scratch: Path) -> None:
+        identity = issue("amqtt-durable node")
+        self.certificate = identity.digest
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
+        password = os.urandom(32).hex().encode()
+        with NamedTemporaryFile(dir=scratch, buffering=0) as file:  # ssl loads only files
+            file.write(identity.certificate_pem + identity.key_pem(password))
+            self._tls.load_cert_chain(file.name, password=password)
+        is_dual = host in ("", "::") and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
+        self._socket = socket.create_server((host, port), family=family, dualstack_ipv6=is_dual)
+        self.port: int = self._socket.getsockname()[1]
+        self._unauthenticated = asyncio.Semaphore(UNAUTHENTICATED_MAX)
+        self._entrance: Entrance | None = None
+
+    def open(self, key: bytes, handlers: Mapping[int, Handler]) -> None:
+        """Hand each caller that knows the key to the handler of its purpose."""
+        self._entrance = Entrance([self._socket], partial(self._welcome, key, handlers))
+
+    async def _welcome(
+        self, key: bytes, handlers: Mapping[int, Handler], caller: socket.socket
+    ) -> None:
+        if self._unauthenticated.locked():
+            raise ConnectionError("too many others have not shown the key")
+        caller.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        transport = None
+        try:
+            async with self._unauthenticated, asyncio.timeout(GREETING_S):
+                transport, _ = await loop.connect_accepted_socket(
+                    lambda: protocol, caller, ssl=self._tls
+                )
+                if await reader.read(1) != bytes((VERSION,)):
+                    raise ConnectionError("it speaks another version")
+                greeting = await reader.readexactly(1 + len(key))
+            if greeting[0] not in handlers or not hmac.compare_digest(greeting[1:], key):
+                raise ConnectionError("it does not have the key")
+            writer = asyncio.StreamWriter(transport, protocol, reader, loop)
+            writer.write(bytes((VERSION,)))
+            await handlers[greeting[0]](reader, writer)
+        except (OSError, EOFError) as error:  # a node reports it at its end
+            log.debug("a connection to the peer listener has ended: %s", error)
+        finally:
+            if transport is not None:
+                transport.abort()
+
+    async def close(self) -> None:
+        """Stop listening, and end all handlers. Idempotent."""
+        if self._entrance is not None:
+            self._entrance.close()
+            await self._entrance.wait_closed()
+        self._socket.close()

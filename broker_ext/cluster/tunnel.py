@@ -1,0 +1,257 @@
+"""All clients of a standby, over one connection to the owner.
+
+A client's bytes travel as they are, PROXY header and TLS included, so the owner sees the client's
+own certificate. One connection spares a TLS handshake and its buffers for each client, and lets the
+owner tell a client that left from a standby that did.
+
+    frame    u8 kind, u32 stream, u16 length, body
+
+Rule 1. A socket is not read while WINDOW_BYTES of it are not yet written at the other end. So a
+        slow client holds up no other, and memory is bounded.
+Rule 2. No socket is read while QUEUED_BYTES_MAX wait for the connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, IntEnum, auto
+from itertools import count
+from struct import Struct
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from storage.log.tasks import Tasks
+
+READ_BYTES: Final = 32 << 10
+WINDOW_BYTES: Final = 128 << 10
+QUEUED_BYTES_MAX: Final = 256 << 10
+PING_S: Final = 0.5
+SILENT_PINGS: Final = 8
+LINGER_S: Final = 30.0
+"""Time that a socket has to take its last bytes and close, after the other end has."""
+
+_HEAD: Final = Struct(">BIH")
+
+
+class _Frame(IntEnum):
+    OPEN = 1
+    DATA = 2
+    CREDIT = 3
+    END = 4
+    PING = 5
+
+
+class Origin(NamedTuple):
+    """The listener at which a client has connected to the standby, and the client's address."""
+
+    listener: str
+    host: str
+    port: int
+
+
+Accept: TypeAlias = Callable[[Origin], tuple[socket.socket, Callable[[], None]]]
+"""Returns the socket for a new client, and what to call if the tunnel ends before the client does.
+Raises OSError."""
+
+
+class _State(Enum):
+    OPEN = auto()
+    DRAINING = auto()
+    """The other end has closed. What the socket still sends is discarded."""
+    CLOSED = auto()
+
+
+class _Stream:
+    """One socket at one end of a tunnel."""
+
+    def __init__(
+        self, tunnel: Tunnel, number: int, sock: socket.socket, lost: Callable[[], None]
+    ) -> None:
+        self._tunnel = tunnel
+        self._number = number
+        self._socket = sock
+        self._lost = lost
+        self._loop = asyncio.get_running_loop()
+        self._state = _State.OPEN
+        self._credit = WINDOW_BYTES
+        self._unwritten = bytearray()
+        self._written = 0
+        """Bytes for which the other end has no credit yet."""
+        self._linger: asyncio.TimerHandle | None = None
+        sock.setblocking(False)
+        self.resume()
+
+    def resume(self, credit: int = 0) -> None:
+        self._credit += credit
+        if self._state is not _State.CLOSED:
+            self._loop.add_reader(self._socket, self._read)
+
+    def _read(self) -> None:
+        if self._state is _State.OPEN and (self._credit <= 0 or self._tunnel.holds(self)):
+            self._loop.remove_reader(self._socket)
+            return
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if self._state is _State.OPEN:
+            self._credit -= len(data)
+            self._tunnel.send(_Frame.DATA if data else _Frame.END, self._number, data)
+        if not data:
+            self._close()
+
+    def write(self, data: bytes) -> None:
+        is_waiting = bool(self._unwritten)
+        self._unwritten += data
+        if not is_waiting and not self._flush():
+            self._loop.add_writer(self._socket, self._writable)
+
+    def _writable(self) -> None:
+        if self._flush():
+            self._loop.remove_writer(self._socket)
+            self._end_if_drained()
+
+    def _flush(self) -> bool:
+        """Returns whether everything is written."""
+        try:
+            size = self._socket.send(self._unwritten)
+        except BlockingIOError:
+            return False
+        except OSError:  # reading finds the end, after what the socket has still received
+            size = len(self._unwritten)
+        del self._unwritten[:size]
+        self._written += size
+        if self._written >= READ_BYTES:
+            self._tunnel.send(_Frame.CREDIT, self._number, self._written.to_bytes(4, "big"))
+            self._written = 0
+        return not self._unwritten
+
+    def end(self) -> None:
+        """The other end has closed. Closing at once could reset the last bytes away."""
+        self._state = _State.DRAINING
+        self._linger = self._loop.call_later(LINGER_S, self._close)
+        self.resume()
+        self._end_if_drained()
+
+    def _end_if_drained(self) -> None:
+        if self._state is _State.DRAINING and not self._unwritten:
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_WR)
+
+    def lose(self) -> None:
+        """The tunnel has ended."""
+        if self._state is _State.OPEN:
+            self._lost()
+        self._close()
+
+    def _close(self) -> None:
+        self._state = _State.CLOSED
+        if self._linger is not None:
+            self._linger.cancel()
+        self._loop.remove_reader(self._socket)
+        self._loop.remove_writer(self._socket)
+        self._socket.close()
+        del self._tunnel.streams[self._number]
+
+
+class Tunnel:
+    """One end of it. accept: at the owner's end."""
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        accept: Accept | None = None,
+    ) -> None:
+        self.streams: dict[int, _Stream] = {}
+        self.is_open = True
+        self._reader, self._writer = reader, writer
+        self._accept = accept
+        self._numbers = count(1)
+        self._queued = bytearray()
+        self._has_queued = asyncio.Event()
+        self._held: list[_Stream] = []
+        self._silent = 0
+
+    def forward(self, client: socket.socket, origin: Origin) -> None:
+        """Take over the socket of a client, at the standby's end."""
+        while (number := next(self._numbers) & 0xFFFF_FFFF) in self.streams:
+            pass
+        self.send(_Frame.OPEN, number, msgspec.msgpack.encode(origin))
+        self.streams[number] = _Stream(self, number, client, lambda: None)
+
+    def send(self, kind: _Frame, number: int = 0, body: bytes = b"") -> None:
+        """Queue a frame. Those of one turn of the event loop are written together."""
+        self._queued += _HEAD.pack(kind, number, len(body))
+        self._queued += body
+        self._has_queued.set()
+
+    def holds(self, stream: _Stream) -> bool:
+        """Whether a stream has to wait (rule 2). If so, it is resumed later."""
+        if len(self._queued) < QUEUED_BYTES_MAX:
+            return False
+        self._held.append(stream)
+        return True
+
+    def close(self) -> None:
+        """Let ``run`` return when the other end has closed, too."""
+        self.is_open = False
+        self._writer.close()
+
+    async def run(self) -> None:
+        """Carry bytes until the connection ends or is silent. Then close all sockets."""
+        tasks = Tasks(self._writer.transport.abort)
+        tasks.spawn(self._write())
+        tasks.spawn(self._ping())
+        try:
+            with suppress(OSError, EOFError, msgspec.DecodeError):
+                while True:
+                    kind, number, size = _HEAD.unpack(await self._reader.readexactly(_HEAD.size))
+                    self._receive(kind, number, await self._reader.readexactly(size))
+        finally:
+            self.is_open = False
+            self._writer.transport.abort()
+            for stream in list(self.streams.values()):
+                stream.lose()
+            await tasks.cancel()
+
+    def _receive(self, kind: int, number: int, body: bytes) -> None:
+        self._silent = 0
+        stream = self.streams.get(number)
+        if stream is None:
+            if kind == _Frame.OPEN and self._accept is not None:
+                origin = msgspec.msgpack.decode(body, type=Origin)
+                try:
+                    self.streams[number] = _Stream(self, number, *self._accept(origin))
+                except OSError:
+                    self.send(_Frame.END, number)
+        elif kind == _Frame.DATA:
+            stream.write(body)
+        elif kind == _Frame.CREDIT:
+            stream.resume(int.from_bytes(body, "big"))
+        elif kind == _Frame.END:
+            stream.end()
+
+    async def _write(self) -> None:
+        with suppress(OSError):  # reading finds the end, too
+            while await self._has_queued.wait() and not self._writer.is_closing():
+                self._has_queued.clear()
+                self._writer.write(bytes(self._queued))
+                self._queued.clear()
+                held, self._held = self._held, []
+                for stream in held:
+                    stream.resume()
+                await self._writer.drain()
+
+    async def _ping(self) -> None:
+        while self._silent < SILENT_PINGS:
+            self._silent += 1
+            self.send(_Frame.PING)
+            await asyncio.sleep(PING_S)
+        self._reader.set_exception(TimeoutError())

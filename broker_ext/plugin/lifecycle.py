@@ -1,0 +1,95 @@
+"""Start, shutdown and restart of an amqtt broker that is a node of a cluster.
+
+For amqtt a standby is still starting: other plugins get ``on_broker_post_start`` when it takes
+over. A program that embeds the broker cannot wait for that, so its ``start()`` returns as soon as
+the node has joined, and amqtt's goes on in a task.
+
+An owner never turns into a standby in place. It restarts, so that nothing is left of what it
+believed: `serve` and `amqtt -c` replace their process, an embedded broker is shut down and started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from broker_ext.plugin.process import owns_process, start_anew
+from storage.log.tasks import abandon
+
+
+class Lifecycle:
+    """Replaces ``start`` and ``shutdown`` of one broker.
+
+    waiting: the plugin's task, for as long as it waits to take over. has_joined: is set when the
+    node has found an owner.
+    """
+
+    def __init__(self, broker: Any) -> None:
+        self.waiting: asyncio.Task[Any] | None = None
+        self.has_joined = asyncio.Event()
+        self._broker = broker
+        self._amqtt_start, self._amqtt_shutdown = broker.start, broker.shutdown
+        self._starting: asyncio.Task[None] | None = None
+        self._restarting: asyncio.Task[None] | None = None
+        self._is_wanted = False
+        broker.start, broker.shutdown = self._start, self._shutdown
+
+    async def _start(self) -> None:
+        if self._is_wanted:
+            await self._amqtt_start()  # it raises
+        self._is_wanted = True
+        self.has_joined.clear()
+        starting = self._begin()
+        joined = asyncio.ensure_future(self.has_joined.wait())
+        awaited: list[asyncio.Task[Any]] = [starting] if owns_process() else [starting, joined]
+        try:
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            await self._shutdown()
+            raise
+        finally:
+            abandon(joined)
+        if starting.done():
+            starting.result()
+
+    def _begin(self) -> asyncio.Task[None]:
+        starting: asyncio.Task[None] = asyncio.ensure_future(self._amqtt_start())
+        self._starting = starting
+        # a failure is logged where it happens, and by then nobody may wait for it
+        starting.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return starting
+
+    async def _shutdown(self) -> None:
+        self._is_wanted = False
+        if self._restarting is not None:
+            await asyncio.wait([self._restarting])
+        await self._stop()
+
+    async def _stop(self) -> None:
+        starting, self._starting = self._starting, None
+        if starting is None:
+            return
+        while not starting.done():  # a takeover that has begun is finished first
+            if self.waiting is not None and self.waiting.cancel():
+                starting.cancel()
+                await asyncio.wait([self.waiting])
+            await asyncio.wait([starting], timeout=0.05)
+        self._broker.transitions.set_state("started")  # amqtt shuts down from no other state
+        await self._amqtt_shutdown()
+
+    def restart(self, *, gracefully: bool) -> None:
+        """Become a standby. gracefully: the node can still write, so it ends its sessions first."""
+        if not self._is_wanted:
+            return
+        if owns_process() and not gracefully:
+            start_anew()
+        if self._restarting is None or self._restarting.done():
+            self._restarting = asyncio.ensure_future(self._restart())
+
+    async def _restart(self) -> None:
+        await self._stop()
+        if not self._is_wanted:
+            return
+        if owns_process():
+            start_anew()
+        self._begin()

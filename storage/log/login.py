@@ -1,0 +1,72 @@
+"""How a node logs in to NATS: TLS, a client certificate, credentials or a password."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from base64 import b32decode, b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlparse
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from storage.errors import StoreUnusable
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """credentials: a file as `nsc` writes it. ca_file: signs the servers' certificates. cert_file,
+    key_file: the client certificate. handshake_first: the servers expect TLS before they greet.
+
+    With any TLS option, nothing is sent without TLS, whatever the scheme of an address says.
+    """
+
+    credentials: Path | None = None
+    ca_file: Path | None = None
+    cert_file: Path | None = None
+    key_file: Path | None = None
+    handshake_first: bool = False
+
+    def options(self, server: str) -> dict[str, Any]:
+        """Read the files, and return options for nats-py. A user and password in ``server`` count
+        for all servers. Raises StoreUnusable."""
+        options: dict[str, Any] = {"tls_handshake_first": self.handshake_first}
+        address = urlparse(server)
+        if address.password is not None:
+            options["user"] = unquote(address.username or "")
+            options["password"] = unquote(address.password)
+        elif address.username:
+            options["token"] = unquote(address.username)
+        if self.credentials is not None:
+            with _reading(self.credentials, "NATS credentials"):
+                options |= _credentials(self.credentials)
+        if self.ca_file or self.cert_file or address.scheme == "tls":
+            with _reading(self.ca_file, "a CA certificate in PEM"):
+                tls = options["tls"] = ssl.create_default_context(cafile=self.ca_file)
+            if self.cert_file is not None:
+                both = f"{self.cert_file}, {self.key_file}"
+                with _reading(both, "a certificate and its unencrypted key in PEM"):
+                    tls.load_cert_chain(self.cert_file, self.key_file, password="")
+        return options
+
+
+@contextmanager
+def _reading(file: object, content: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:  # its text may hold a part of the file
+        raise StoreUnusable(str(file), f"it cannot be read as {content}") from error
+
+
+def _credentials(file: Path) -> dict[str, Any]:
+    jwt, seed = re.findall(r"-+BEGIN [^\n]+\n\s*(\S+)", file.read_text(encoding="utf-8-sig"))
+    secret = b32decode(seed + "=" * (-len(seed) % 8))[2:34]  # two bytes say what the key is for
+    key = Ed25519PrivateKey.from_private_bytes(secret)
+    return {
+        "user_jwt_cb": jwt.encode,
+        "signature_cb": lambda nonce: b64encode(key.sign(nonce.encode())),
+    }
