@@ -1,4 +1,4 @@
-"""`cluster`: who is there, who owns the sessions, and how far the others are."""
+"""`cluster` shows the nodes and moves the sessions; `cluster-init` writes their files."""
 
 from __future__ import annotations
 
@@ -26,19 +26,33 @@ def show_cluster(
     move: Annotated[
         str | None, typer.Option(metavar="NODE", help="Have this node own the sessions.")
     ] = None,
+    apply_limits: Annotated[
+        bool,
+        typer.Option(
+            "--apply-limits",
+            help="With --move: put NODE's stricter limits in force. This may delete messages.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """List the nodes of a cluster, and the servers of its log.
 
     Any node can be asked. behind: records that a node has not applied. With --move the owner closes
-    its connections in good order, and NODE takes over. Exits with 1 if no node owns the sessions.
+    its connections gracefully, and NODE takes over. Exits with 1 if no node owns the sessions.
     """
-    found = call(data, "cluster") if move is None else _move(data, move)
+    if apply_limits and move is None:
+        raise typer.BadParameter("--apply-limits needs --move")
+    found = call(data, "cluster") if move is None else _move(data, move, apply_limits)
     if as_json:
         print_json(found)
     else:
         columns = ("node", "role", "behind", "address", "trouble")
         rows(columns, [[readable(str(node[name])) for name in columns] for node in found["nodes"]])
+        for node in found["nodes"]:
+            for line in filter(
+                None, [node.get("forwarding_trouble"), *node.get("differences", ())]
+            ):
+                typer.echo(readable(f"{node['node']}: {line}"))
         typer.echo()
         servers = [(readable(server["name"]), server["state"]) for server in found["servers"]]
         rows(("NATS server", "state"), servers or [("none answers", "")])
@@ -46,15 +60,58 @@ def show_cluster(
         raise typer.Exit(1)
 
 
-def _move(data: Path, node: str) -> dict[str, Any]:
+def _move(data: Path, node: str, apply_limits: bool) -> dict[str, Any]:
     """Wait until another node owns the sessions. Raises CannotOperate."""
-    call(data, "cluster_move", node=node)
+    call(data, "cluster_move", node=node, apply_limits=apply_limits)
     end_s = time.monotonic() + MOVE_S
     while time.monotonic() < end_s:
-        with suppress(NoBroker, NoAnswer):  # the node that is asked may be the one that starts anew
+        with suppress(NoBroker, NoAnswer):  # the node that is asked may be the one that restarts
             found: dict[str, Any] = call(data, "cluster")
             if found["owner"] == node:
                 return found
         time.sleep(LOOK_S)
     reason = f"node {node} is not seen to own the sessions after {MOVE_S:.0f} s"
     raise CannotOperate(f"{reason}: ask it with `amqtt-durable cluster`, and look at its log")
+
+
+@app.command("cluster-init")
+def init_cluster(
+    target: Annotated[Path, typer.Argument(metavar="DIR", help="A new directory for the files.")],
+    hosts: Annotated[
+        list[str], typer.Argument(metavar="HOST...", help="Three or more names or IP addresses.")
+    ],
+    mqtt_name: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Another name that devices connect to. Repeatable."),
+    ] = None,
+    config_dir: Annotated[
+        Path, typer.Option(help="Where each host will keep its folder's files.")
+    ] = Path("/etc/amqtt-durable"),
+    data_dir: Annotated[Path, typer.Option(help="Data directory of each node.")] = Path(
+        "/var/lib/amqtt-durable"
+    ),
+    nats_dir: Annotated[Path, typer.Option(help="Data directory of each NATS server.")] = Path(
+        "/var/lib/nats"
+    ),
+    log_name: Annotated[str, typer.Option(help="Name of the cluster's log in NATS.")] = "0",
+) -> None:
+    """Write NATS and broker configurations, and certificates, for the hosts of a cluster.
+
+    Every host runs a node, and the first three run NATS. Every link is encrypted and authenticated.
+    If a broker already has a store, name its host first.
+    """
+    try:
+        from broker_ext.cluster.deployment import CA_FOLDER, Deployment  # noqa: PLC0415
+    except ModuleNotFoundError as error:
+        raise CannotOperate(f"{error}: install the extra `cluster`") from error
+    try:
+        Deployment(hosts, mqtt_name or [], config_dir, data_dir, nats_dir, log_name).write(target)
+    except (ValueError, OSError) as error:
+        raise CannotOperate(str(error)) from error
+    typer.echo(
+        f"Copy the files in {target / 'HOST'} to {config_dir} on each host, and run there:\n"
+        f"  nats-server -c {config_dir / 'nats.conf'}\n"
+        f"  amqtt-durable serve --config {config_dir / 'broker.yaml'}\n"
+        "Devices need mqtt-ca.pem, and a user in the file passwd of every host.\n"
+        f"No host needs the CA keys in {target / CA_FOLDER}: keep them offline."
+    )

@@ -1,0 +1,198 @@
+"""The files that `cluster-init` writes: configurations and certificates for named hosts.
+
+There are three CAs, so that no certificate is good for more than its own job: a node's does not
+admit a NATS server to the routes, and devices trust nothing that has to do with NATS.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from string import Template
+from typing import Final
+
+import yaml
+
+from broker_ext.cluster.certificates import Identity, issue
+from broker_ext.cluster.settings import check_log_name
+from broker_ext.validation import Bind
+from storage.durable import make_directory, write_file
+from storage.log.jetstream import REPLICAS, Subjects
+from storage.log.links import is_address
+from storage.log.servers import QUESTION
+
+NATS_PORT, ROUTE_PORT, PEER_PORT, MQTT_PORT = 4222, 6222, 7222, 8883
+CA_FOLDER: Final = "_ca"
+"""No host can have this name."""
+USER: Final = "amqtt-durable"
+
+_LABEL: Final = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+_NATS: Final = Template("""\
+server_name: $name
+listen: $listen
+client_advertise: $address
+# Give up a silent connection soon, so that a host that returns is dialled again.
+ping_interval: "2s"
+ping_max: 2
+
+jetstream {
+  store_dir: $store
+  sync_interval: always
+}
+
+# Nodes log in with their client certificates.
+tls {
+  cert_file: $nats_cert
+  key_file: $nats_key
+  ca_file: $nats_ca
+  verify_and_map: true
+}
+
+# Routes always require a certificate from this CA, in both directions.
+cluster {
+  name: durable
+  listen: $route_listen
+  advertise: $route
+  routes: $routes
+  tls {
+    cert_file: $route_cert
+    key_file: $route_key
+    ca_file: $route_ca
+  }
+}
+
+# The export and the import let the nodes check sync_interval.
+system_account: SYS
+accounts {
+  SYS: { exports: [{ service: $question, response_type: Stream }] }
+  BROKER: {
+    jetstream: enabled
+    imports: [{ service: { account: SYS, subject: $question } }]
+    users: [{
+      user: $user
+      permissions: {
+        publish: $published
+        subscribe: $subscribed
+      }
+    }]
+  }
+}
+""")
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """hosts: each runs a node, and the first three run NATS. mqtt_names: further names by which
+    devices connect. The directories are those on the hosts. Raises ValueError."""
+
+    hosts: Sequence[str]
+    mqtt_names: Sequence[str]
+    config_dir: Path
+    data_dir: Path
+    nats_dir: Path
+    log_name: str
+
+    def __post_init__(self) -> None:
+        check_log_name(self.log_name)
+        for name in (*self.hosts, *self.mqtt_names):
+            is_name = re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", name, re.IGNORECASE | re.ASCII)
+            if not (is_name or is_address(name)):
+                raise ValueError(f"{name!r} is neither a host name nor an IP address")
+        if len({host.lower() for host in self.hosts}) < max(len(self.hosts), REPLICAS):
+            raise ValueError("name at least three hosts, each once: NATS needs a majority")
+
+    def write(self, target: Path) -> None:
+        """Fill a new directory with a folder for each host. Raises ValueError, OSError."""
+        if target.exists() and any(target.iterdir()):
+            raise ValueError(f"{target} is not empty: name a new directory")
+        make_directory(target)
+        cas = {job: issue(f"amqtt-durable {job} CA") for job in ("nats", "route", "mqtt")}
+        make_directory(target / CA_FOLDER)
+        for job, ca in cas.items():
+            _write_identity(target / CA_FOLDER, f"{job}-ca", ca)
+        for host in self.hosts:
+            folder = target / host
+            make_directory(folder)
+            write_file(folder / "broker.yaml", self._broker(host))
+            write_file(folder / "passwd", "")
+            for job, ca in cas.items():
+                write_file(folder / f"{job}-ca.pem", ca.certificate_pem)
+            # the owner does the handshakes of all nodes' clients, so it needs all names
+            mqtt = issue("MQTT broker", cas["mqtt"], [*self.hosts, *self.mqtt_names])
+            _write_identity(folder, "mqtt", mqtt)
+            _write_identity(folder, "node", issue(USER, cas["nats"]))
+            if host in self.hosts[:REPLICAS]:
+                write_file(folder / "nats.conf", self._nats(host))
+                for job in ("nats", "route"):
+                    _write_identity(folder, job, issue("NATS server", cas[job], [host]))
+
+    def _nats(self, host: str) -> str:
+        subjects = Subjects(self.log_name)
+        values: dict[str, object] = {
+            "name": host,
+            "listen": str(_listening(host, NATS_PORT)),
+            "address": str(Bind(host, NATS_PORT)),
+            "store": str(self.nats_dir),
+            "route_listen": str(_listening(host, ROUTE_PORT)),
+            "route": str(Bind(host, ROUTE_PORT)),
+            "routes": self._urls(ROUTE_PORT, but=host),
+            "question": QUESTION,
+            "user": f"CN={USER}",
+            "published": subjects.published,
+            "subscribed": subjects.subscribed,
+        }
+        for job in ("nats", "route"):
+            values[f"{job}_cert"] = self._file(f"{job}.pem")
+            values[f"{job}_key"] = self._file(f"{job}.key")
+            values[f"{job}_ca"] = self._file(f"{job}-ca.pem")
+        quoted = {name: json.dumps(value, ensure_ascii=False) for name, value in values.items()}
+        return _NATS.substitute(quoted)
+
+    def _broker(self, host: str) -> str:
+        listener = {
+            "type": "tcp",
+            "bind": _listening(host, MQTT_PORT).for_amqtt(),
+            "ssl": True,
+            "certfile": self._file("mqtt.pem"),
+            "keyfile": self._file("mqtt.key"),
+        }
+        cluster = {
+            "name": host,
+            "address": str(Bind(host, PEER_PORT)),
+            "servers": self._urls(NATS_PORT),
+            "ca_file": self._file("nats-ca.pem"),
+            "cert_file": self._file("node.pem"),
+            "key_file": self._file("node.key"),
+            "bootstrap": host == self.hosts[0],
+            "log_name": self.log_name,
+            "log_max_bytes": "1GiB",
+        }
+        options = {
+            "data": str(self.data_dir),
+            "access": {"password_file": self._file("passwd")},
+            "cluster": cluster,
+        }
+        config = {
+            "listeners": {"default": listener},
+            "plugins": {"broker_ext.DurableSessionPlugin": options},
+        }
+        return yaml.safe_dump(config, sort_keys=False)
+
+    def _file(self, name: str) -> str:
+        return str(self.config_dir / name)
+
+    def _urls(self, port: int, but: str = "") -> list[str]:
+        return [f"tls://{Bind(host, port)}" for host in self.hosts[:REPLICAS] if host != but]
+
+
+def _write_identity(folder: Path, name: str, identity: Identity) -> None:
+    write_file(folder / f"{name}.pem", identity.certificate_pem)
+    write_file(folder / f"{name}.key", identity.key_pem())
+
+
+def _listening(host: str, port: int) -> Bind:
+    """A host may resolve its own name to a loopback address, so a name is never bound."""
+    return Bind(host if is_address(host) else "0.0.0.0", port)  # noqa: S104
