@@ -1,0 +1,173 @@
+"""Three hosts that run the files of `cluster-init`: real NATS servers and real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import inspect
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+import sys
+from base64 import b64encode
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from random import SystemRandom
+
+import aiohttp
+import yaml
+from typer.testing import CliRunner
+
+from broker_ext.admin.client import call
+from broker_ext.admin.errors import NoAnswer, NoBroker
+from broker_ext.cli import app
+from storage.log.jetstream import connect
+
+BIN = Path(sys.executable).parent
+SERVE = (BIN / "amqtt-durable", "serve", "--config", "broker.yaml", "--admin", "off")
+NATS = (shutil.which("nats-server", path=BIN) or "nats-server", "-c", "nats.conf")
+
+
+async def until(look, within_s=60):
+    """Poll a function or a coroutine function until it returns something true."""
+    async with asyncio.timeout(within_s):
+        while True:
+            found = look()
+            if inspect.isawaitable(found):
+                found = await found
+            if found:
+                return found
+            await asyncio.sleep(0.1)
+
+
+def loopback_names():
+    """Addresses of their own, so that the generated ports are free."""
+    chance = SystemRandom()
+    network = f"127.{chance.randrange(2, 255)}.{chance.randrange(255)}"
+    return [f"{network}.{number}" for number in (1, 2, 3)]
+
+
+class Host:
+    """prefix: a command that runs another one on this host."""
+
+    def __init__(self, folder):
+        self.name = folder.name
+        self.folder = folder
+        self.data = folder / "data"
+        self.prefix = ()
+        self.processes = {}
+        self.tls = ssl.create_default_context(cafile=folder / "mqtt-ca.pem")
+        self.set_users(device="secret")
+
+    def set_users(self, **passwords):
+        lines = []
+        for user, password in passwords.items():
+            salt = os.urandom(12)
+            hashed = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, 101)
+            lines.append(f"{user}:$7$101${b64encode(salt).decode()}${b64encode(hashed).decode()}\n")
+        (self.folder / "passwd").write_text("".join(lines))
+
+    @contextmanager
+    def config(self):
+        """Edit broker.yaml: yields the whole, and the options of the plugin."""
+        file = self.folder / "broker.yaml"
+        config = yaml.safe_load(file.read_text())
+        yield config, config["plugins"]["broker_ext.DurableSessionPlugin"]
+        file.write_text(yaml.safe_dump(config))
+
+    def edit_nats(self, old, new):
+        file = self.folder / "nats.conf"
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+
+    def start(self, what="node", command=None):
+        command = command or (SERVE if what == "node" else NATS)
+        with (self.folder / f"{what}.log").open("ab") as log:
+            self.processes[what] = subprocess.Popen(
+                [*self.prefix, *command], cwd=self.folder, stdout=log, stderr=log
+            )
+
+    def send(self, number, what="node"):
+        self.processes[what].send_signal(number)
+
+    async def exit_code(self, what="node"):
+        await until(lambda: self.processes[what].poll() is not None)
+        return self.processes[what].returncode
+
+    async def stop(self, number=signal.SIGTERM, what="node"):
+        self.send(number, what)
+        return await self.exit_code(what)
+
+    def log(self, what="node"):
+        return (self.folder / f"{what}.log").read_text()
+
+    async def logs(self, text):
+        await until(lambda: text in self.log())
+
+    async def ask(self, operation="cluster", **arguments):
+        async def attempt():
+            with suppress(NoBroker, NoAnswer):
+                return await asyncio.to_thread(call, self.data, operation, **arguments)
+
+        return await until(attempt)
+
+    async def failing(self):
+        """Why the node is not ready, "" = it is."""
+        connector = aiohttp.UnixConnector(str(self.data / "control.sock"))
+        try:
+            async with (
+                aiohttp.ClientSession(connector=connector) as session,
+                session.get("http://localhost/health/ready") as answer,
+            ):
+                checks = (await answer.json())["checks"]
+        except aiohttp.ClientError:
+            return "no answer"
+        return "; ".join(one["reason"] for one in checks if one["state"] == "failing")
+
+    async def ready(self):
+        async def is_ready():
+            assert self.processes["node"].poll() is None, self.log()
+            return not await self.failing()
+
+        await until(is_ready)
+
+    async def owns(self):
+        async def is_owner():
+            return (await self.ask())["owner"] == self.name
+
+        await until(is_owner)
+        await self.ready()
+
+    async def connect_to_log(self, **changes):
+        """Log in to NATS as this host's node does."""
+        with self.config() as (_, options):
+            cluster = options["cluster"]
+        given = {name: self.folder / cluster[name] for name in ("ca_file", "cert_file", "key_file")}
+        given |= {"servers": cluster["servers"], "bytes_max": 1 << 27}
+        return await connect(**given | changes)
+
+
+@contextmanager
+def generated(folder, names):
+    """Write the files. Whatever is started on the hosts is killed when the block ends."""
+    places = ["--config-dir", ".", "--data-dir", "data", "--nats-dir", "jetstream"]
+    result = CliRunner().invoke(app, ["cluster-init", str(folder), *names, *places])
+    assert result.exit_code == 0, result
+    hosts = [Host(folder / name) for name in names]
+    try:
+        yield hosts
+    finally:
+        for host in hosts:
+            for process in host.processes.values():
+                process.kill()
+                process.wait()
+
+
+async def start(*hosts):
+    """Start nodes, and wait until they are ready."""
+    for host in hosts:
+        host.start()
+    for host in hosts:
+        await host.ready()

@@ -1,0 +1,93 @@
+"""Hosts as network namespaces on one bridge, with delay on each cable.
+
+``isolate`` moves the program into network, mount and process namespaces of its own. So no packet
+can leave, and the kernel removes all hosts and their processes however the program ends.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+PROGRAMS = ("ip", "tc", "unshare", "vde_switch", "wirefilter")
+UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+NAMES = ("a.test", "b.test", "c.test")
+
+
+def is_possible():
+    return all(map(shutil.which, PROGRAMS)) and not subprocess.call([*UNSHARE, "true"])
+
+
+def isolate():
+    """Returns inside the new namespaces."""
+    if not os.environ.get("IS_ISOLATED"):
+        command = [*UNSHARE, sys.executable, *sys.orig_argv[1:]]
+        os.execvpe(command[0], command, os.environ | {"IS_ISOLATED": "1"})  # noqa: S606
+    assert os.getpid() == 1
+
+
+def run(*commands):
+    for command in commands:
+        subprocess.run(command.split(), check=True)
+
+
+def build(folder, hosts, delay_ms, mbit):
+    """delay_ms: of each cable, each way. mbit: its bandwidth, 0 = unlimited."""
+    addresses = {host.name: f"10.77.0.{number}" for number, host in enumerate(hosts, start=1)}
+    run(
+        "mount -t tmpfs tmpfs /run",
+        f"mount --bind {_hosts_file(folder, addresses)} /etc/hosts",
+        "ip link set lo up",
+        "ip link add lan up type bridge",
+        "ip addr add 10.77.0.254/24 dev lan",
+    )
+    for host in hosts:
+        name = host.name
+        run(
+            f"ip netns add {name}",
+            f"ip link add v-{name} up type veth peer name eth0 netns {name}",
+            f"ip -n {name} addr add {addresses[name]}/24 dev eth0",
+            f"ip -n {name} link set eth0 up",
+            f"ip -n {name} link set lo up",
+        )
+        _cable(folder, name, delay_ms, mbit)
+        own = _hosts_file(host.folder, addresses | {name: "127.0.1.1"})  # as on Debian
+        script = f'mount --bind {own} /etc/hosts && exec "$@"'
+        host.prefix = ("ip", "netns", "exec", name, "sh", "-c", script, "sh")
+
+
+def _hosts_file(folder, addresses):
+    lines = [f"{address} {name}\n" for name, address in addresses.items()]
+    (folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))
+    return folder / "hosts"
+
+
+def _cable(folder, name, delay_ms, mbit):
+    """Delay in user space, between two tap devices: not every kernel has netem."""
+    run(f"ip link add b-{name} up type bridge", f"ip link set v-{name} master b-{name}")
+    for tap, bridge in ((f"i-{name}", f"b-{name}"), (f"o-{name}", "lan")):
+        run(f"ip tuntap add {tap} mode tap", f"ip link set {tap} up master {bridge}")
+        if mbit:
+            run(f"tc qdisc add dev {tap} root tbf rate {mbit}mbit burst 32kb latency 50ms")
+    hub = Path(f"/run/hub-{name}")
+    with (folder / "cables.log").open("ab") as log:
+        stays_open, _ = os.pipe()  # both programs end with their input
+        streams = {"stdin": stays_open, "stdout": log, "stderr": log}
+        subprocess.Popen(["vde_switch", "--hub", "--tap", f"i-{name}", "--sock", hub], **streams)
+        while not (hub / "ctl").exists():
+            time.sleep(0.05)
+        ends = f"{hub}:tap://o-{name}"
+        subprocess.Popen(["wirefilter", "-v", ends, "-d", str(delay_ms)], **streams)
+
+
+def unplug(host):
+    """Drop all its packets, and tell nobody."""
+    run(f"ip link set v-{host.name} nomaster")
+
+
+def plug(host):
+    run(f"ip link set v-{host.name} master b-{host.name}")
