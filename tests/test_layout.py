@@ -23,8 +23,8 @@ LINE = {
     """.split(),  # noqa: SIM905
     "broker_ext": """
         wire client figures events validation entrance routing access delivery history
-        sink_settings cluster settings sinks sessions groups retention connections authentication
-        broker admin plugin mosquitto cli
+        sink_settings cluster settings sinks sessions groups compaction retention connections
+        authentication broker admin plugin mosquitto cli
     """.split(),  # noqa: SIM905
 }
 """A module imports from its own folder and from what stands before it. A type is an import, too."""
