@@ -35,7 +35,6 @@ from typing import Any, Final, TypeVar
 
 from storage.disk import live_head
 from storage.disk.ownership import open_own, open_regular
-from storage.durable import sync_directory as sync_directory  # noqa: PLC0414
 from storage.durable import write_file
 from storage.errors import StoreUnusable
 from storage.rows.meta import Identity
@@ -194,11 +193,6 @@ def as_record(values: dict[str, Any], kind: type[T]) -> T:
         if type(getattr(found, field.name)).__name__ != field.type:
             raise ValueError(f"{kind.__name__}.{field.name}")
     return found
-
-
-def read_record(path: Path, kind: type[T]) -> T:
-    """Read a dataclass from a JSON file. Raises OSError, ValueError."""
-    return as_record(read_json(path), kind)
 
 
 def new_identity() -> Identity:
