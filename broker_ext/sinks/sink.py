@@ -36,6 +36,7 @@ from storage.api import (
     INCARNATION_BYTES,
     Advance,
     Bind,
+    Cause,
     Entry,
     LogState,
     Outcome,
@@ -203,15 +204,15 @@ class Sink:
         return True
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
-        """Skip history that is gone or damaged, or begin anew behind it, as configured."""
+        """Skip history that is gone or damaged, or reset the sink, as configured."""
         if self._policy.on_history_pruned == "skip":
             self.figures.gaps += 1
-            self.losses.gap(self.client_id, error.position, error.floor)
+            self.losses.skipped(self.client_id, error)
             return True
         self.collect()  # enqueue what it has taken
         self._is_running = False
-        self._report_reset(Finding(Verdict.RESET, "history-unavailable", error))
-        self._resetting = asyncio.ensure_future(self._begin_anew())
+        cause = self._report_reset(Finding(Verdict.RESET, "history-unavailable", error))
+        self._resetting = asyncio.ensure_future(self._reset(cause))
         return False
 
     def failed(self, error: BaseException) -> None:
@@ -314,11 +315,13 @@ class Sink:
 
     # ---------------------------------------------------------------------- the position
 
-    async def _acquire(self, *, clean: bool = False) -> None:
-        """Own the record, and begin at its position. clean: begin anew. Raises StoreError."""
+    async def _acquire(self, reset: Cause | None = None) -> None:
+        """Own the record, and begin at its position. reset: why the position is dropped instead.
+        Raises StoreError."""
         self._incarnation = os.urandom(INCARNATION_BYTES)
         owner = self.client_id, self._incarnation, self.client_id
-        outcome = await acquire(self.router, *owner, clean=clean)
+        outcome = await acquire(self.router, *owner, clean=reset is not None, why=reset)
+        self.losses.deleted(outcome.lost)
         assert outcome.snapshot is not None
         snapshot = outcome.snapshot
         finding = Finding(Verdict.RESUME)
@@ -330,8 +333,7 @@ class Sink:
                 on_history_pruned=self._policy.on_history_pruned,
             )
         if finding.verdict is Verdict.RESET:
-            self._report_reset(finding)
-            await self._acquire(clean=True)
+            await self._acquire(self._report_reset(finding))
             return
         if finding.verdict is Verdict.REBIND:
             log.warning("sink %r: %s; it resumes unchecked", self.name, finding.error)
@@ -340,7 +342,7 @@ class Sink:
         at = begin = self.committer.last
         if snapshot.subscriptions:
             at = snapshot.consumer.cursor
-        elif not clean:  # a new sink; one that was reset goes on from the head
+        elif reset is None:  # a new sink; one that was reset goes on from the head
             at = begin = self._start(outcome.log.floor, begin)
         self._subscriptions = await store_filters(
             self.router, snapshot, self.settings.filters, begin=begin, at=at
@@ -384,15 +386,16 @@ class Sink:
         await self.committer.apply(Advance(self._consumer_id, self._incarnation, cursor=at))
         return at
 
-    async def _begin_anew(self) -> None:
+    async def _reset(self, cause: Cause) -> None:
         """Go on from the head, as soon as the store takes it."""
         while not self._is_running:
             try:
-                await self._acquire(clean=True)
+                await self._acquire(cause)
             except StoreError as error:
                 log.debug("sink %r waits: %s", self.name, error)
                 await asyncio.sleep(AGAIN_S)
 
-    def _report_reset(self, finding: Finding) -> None:
+    def _report_reset(self, finding: Finding) -> Cause:
         self.figures.resets += 1
         self.losses.reset(self.client_id, finding)
+        return finding.cause(self.committer.clock.now_ms())

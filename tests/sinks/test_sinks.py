@@ -456,6 +456,7 @@ async def test_a_message_is_not_sent_after_its_deadline(backend: Backend) -> Non
             gate.set()
             await until(lambda: sink(broker).figures.expired == 2)
             assert (await backlog(broker)).expired == 2
+            await until(lambda: broker.hub.router.figures.expired_messages == 2)
             await publish(broker, b"last", expires_ms=broker.clock.now_ms() + 1_000)
             await done(broker, 2)
         assert bodies(receiver) == [b"first", b"last"]
@@ -569,8 +570,9 @@ async def test_history_that_is_pruned_behind_a_sink_is_told(
         if policy == "reset":
             assert figures.resets == 1
             assert "reset client=" in caplog.text
+            assert broker.hub.router.figures.dropped_session_reset > 0
         else:
-            assert figures.gaps
+            assert figures.gaps == broker.hub.router.figures.dropped_retention > 0
             assert "skipped client=" in caplog.text
     await receiver.stop()
 
