@@ -31,7 +31,7 @@ contexts. amqtt stays the broker: its YAML, certificates, authentication and top
     views          amqtt's objects, for its plugins to look at
     mqtt3          MQTT 5 packets as MQTT 3.1.1 says them
     log_lines      what strangers may have logged
-    member, door   a node of a cluster, and the clients that other nodes pass on to it
+    member         a node of a cluster, with lifecycle, node_options and forwarded (its clients)
 
 What other plugins see (``BrokerContext``):
 

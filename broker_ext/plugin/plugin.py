@@ -58,7 +58,6 @@ from storage import open_store
 from storage.api import Store
 from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
 from storage.clock import SystemClock
-from storage.durable import make_directory
 from storage.errors import StoreError
 from storage.outbox.schedule import Schedule
 from storage.queues import LEASE_MS, Producer, Worker
@@ -105,6 +104,10 @@ class DurableSessionPlugin(BasePlugin[Any]):
         except SeamError as error:  # amqtt logs that a plugin failed, but not why
             log.critical("the broker does not start: %s", error)
             raise
+        if self.config.cluster is not None:
+            from broker_ext.plugin.lifecycle import Lifecycle  # noqa: PLC0415 - see above
+
+            self._lifecycle = Lifecycle(self._broker)
 
     @classmethod
     def of(cls, context: BaseContext | AmqttBroker) -> DurableSessionPlugin:
@@ -176,6 +179,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._keys()
         _check_data(self._data)
         self._check_sinks()
+        if self.config.cluster is not None:
+            self._check_cluster()
         if self.config.admin is not None:
             check_site(self.config.admin)
 
@@ -195,6 +200,11 @@ class DurableSessionPlugin(BasePlugin[Any]):
             except ValueError as error:
                 raise sink.bad(str(error)) from None
 
+    def _check_cluster(self) -> None:
+        from broker_ext.plugin.member import check  # noqa: PLC0415 - only in a cluster
+
+        check(self.config)
+
     def _prepare(self) -> Access:
         """Do all that needs no store. Raises OSError, SeamError, ValueError."""
         broker = self._broker
@@ -210,6 +220,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
             log.warning("%s", mistake)
         if self.config.cluster is not None:
             self._check_sinks()  # a standby must not learn of a bad file at the failover
+            self._check_cluster()
+            own_process(broker)  # a standby has to stop gracefully, too
         others = (one for one in self._plugins.all if isinstance(one, BasePlugin))
         self._undo.enter_context(guarded_logs(one.context.logger for one in others))
         return access
@@ -235,15 +247,14 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 from broker_ext.plugin.member import Member  # noqa: PLC0415 - see above
 
                 must_sync = config.durability == "fsync"
-                self._member = Member(config.cluster, self._stop, must_sync=must_sync)
+                self._member = Member(config.cluster, self._lifecycle, must_sync=must_sync)
                 store = await self._member.join(disk, clock, ports(self._broker))
             starting = Broker(store, self._settings(), clock, self._member)
             self._events = starting.events
             if keyring is not None:
                 self._rekeying = Rekeying(disk, self._some_keys)
             if self._member is not None:
-                self._member.watch(starting.events)
-                make_directory(self._data)
+                self._member.attach(starting)
                 self._answer_operators(starting)  # a standby does, too
             await starting.start()
             hub = starting
@@ -254,7 +265,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self._take_over(hub, access)
             await hub.load()
             if self._member is not None:
-                await self._member.own(self._listeners)
+                await self._member.own()
         except Exception as error:
             # amqtt would ignore the error, and serve without durable sessions
             if not isinstance(error, (StoreError, OSError, ValueError)):
@@ -301,6 +312,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """Go on when the listeners are bound."""
         own_process(self._broker)
         self._is_listening = True
+        if self._member is not None:
+            self._member.serve(self._listeners)
 
     def reload(self) -> None:
         """Begin to read users, ACLs, certificates, CRLs and keys again, as SIGHUP does.
@@ -319,6 +332,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
     async def _reload_access(self, access: Access) -> None:
         async with self._reloading:  # else an older reading could finish last
             failures = await access.reload()
+        if self._member is not None:
+            failures += self._member.reload()
         if self.hub is not None:
             recheck(self.hub.reception, access.keeps)
         for failure in failures:
@@ -343,11 +358,6 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     async def on_broker_pre_shutdown(self) -> None:
         """End every session, write everything, close the store."""
-        if self._member is not None:
-            self._member.is_over = True
-        await self._stop()
-
-    async def _stop(self) -> None:
         hub, self.hub = self.hub, None
         control, self._control = self._control, None
         site, self.site = self.site, None

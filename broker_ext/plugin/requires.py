@@ -3,6 +3,7 @@ they document. ``RELIES_ON`` is compared with the installed amqtt at start.
 
 Replaced on the objects of the one broker that has the plugin: see ``PATCHES``. Also:
 
+    Broker           in a cluster, ``start`` and ``shutdown`` are wrapped (lifecycle)
     ListenerConfig   values that a listener states are restored after inheritance (amqtt_config)
     PluginManager    BrokerSysPlugin's handlers leave ``_event_plugin_callbacks`` (sys_topics)
     FileAuthPlugin   is not asked; a ``PasswordFile`` answers for it (passwords)
@@ -60,6 +61,7 @@ RELIES_ON: Final[dict[str, tuple[str, ...]]] = {
         "_subscriptions",
         "_servers",
         "_loop",
+        "transitions",
         "config",
         "listeners_config",
     ),
