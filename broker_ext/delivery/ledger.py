@@ -106,9 +106,9 @@ class Changes:
     their PUBREL, and ``qos0`` are sent.
     """
 
-    rows: list[Row]
     claims: list[Claim]
-    settled: list[int]
+    rows: Sequence[Row] = ()
+    settled: Sequence[int] = ()
     ended: int = 0
     held: Sequence[tuple[int, Entry]] = ()
     unheld: Sequence[int] = ()
@@ -249,41 +249,43 @@ class Ledger:
 
     def changes(self) -> Changes:
         """Return all changes since the last call."""
-        changes = Changes([], [], [])
-        if self.qos0:
-            changes.qos0, self.qos0 = self.qos0, []
+        claims: list[Claim] = []
+        changes = Changes(claims)
         if self.claiming:
-            claiming, self.claiming = self.claiming, {}
-            for member, flights in self._by_member(claiming):
-                for begin in range(0, len(flights), ROW_MAX):
-                    row = Row(self.next_claim, member, flights[begin : begin + ROW_MAX])
-                    self.next_claim += 1
-                    self.unsettled += row.left
-                    changes.rows.append(row)
-                    changes.claims.append(row.claim())
+            changes.rows = self._new_rows(list(self.claiming))
+            self.claiming.clear()
+            for row in changes.rows:
+                self.unsettled += row.left
+                claims.append(row.claim())
             if self._held:
                 changes.held = [(flight.offset, held) for flight, held in self._held.items()]
                 self._held = {}
         if self._dirty:
+            changes.settled = settled = []
             for row in self._dirty:
                 row.is_dirty = False
                 if row.left:
-                    changes.claims.append(row.claim())
+                    claims.append(row.claim())
                 else:
-                    changes.settled.append(row.number)
+                    settled.append(row.number)
             self._dirty.clear()
             changes.ended, self._ended = self._ended, 0
-            if self._unheld:
+            if self._unheld or self._receiving:
                 changes.unheld, self._unheld = self._unheld, []
-            if self._receiving:
                 changes.received, self._receiving = self._receiving, []
-        if self._dead:
+        if self.qos0 or self._dead:
+            changes.qos0, self.qos0 = self.qos0, []
             changes.dead, self._dead = self._dead, []
         return changes
 
-    def _by_member(self, flights: Iterable[Flight]) -> Iterable[tuple[int, list[Flight]]]:
-        """Group deliveries by ``Claim.member``."""
-        return ((0, list(flights)),)
+    def _new_rows(self, flights: list[Flight], member: int = 0) -> list[Row]:
+        """Make the claims for these deliveries. member: see ``Claim.member``."""
+        rows = []
+        while flights:
+            rows.append(Row(self.next_claim, member, flights[:ROW_MAX]))
+            self.next_claim += 1
+            del flights[:ROW_MAX]
+        return rows
 
     def committed(self, changes: Changes) -> None:
         """Note that these changes are committed."""

@@ -7,11 +7,10 @@ of its own to send, too, groups may use half of the window, and their messages g
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from broker_ext.delivery.ledger import Flight, Owner
+from broker_ext.delivery.ledger import Flight, Owner, Row
 from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.figures import Figures
 from broker_ext.history.record import Record
@@ -76,7 +75,7 @@ class GroupDelivery(Flight):
         qos: int = 0,
         state: int = SENT,
     ) -> None:
-        super().__init__(group, offset, entry, qos, state)
+        Flight.__init__(self, group, offset, entry, qos, state)
         self.group = group
         self.member: Member | None = None
         self.taker: tuple[Member, GroupDelivery] | None = None
@@ -230,8 +229,8 @@ class GroupRecord(Record):
         super().__init__(committer, figures, incarnation)
         self.client_id = GROUP
 
-    def _by_member(self, flights: Iterable[Flight]) -> Iterable[tuple[int, list[Flight]]]:
-        """Group deliveries by consumer number of their members; 0 = no member has them."""
+    def _new_rows(self, flights: list[Flight], member: int = 0) -> list[Row]:
+        """Make claims for each member, by its consumer number; 0 = no member has them."""
         apart: dict[int, list[Flight]] = {}
         for flight in flights:
             assert isinstance(flight, GroupDelivery)
@@ -240,4 +239,5 @@ class GroupRecord(Record):
             else:
                 member = flight.member.consumer_id or UNRECORDED
             apart.setdefault(member, []).append(flight)
-        return apart.items()
+        rows_of = super()._new_rows
+        return [row for number, some in apart.items() for row in rows_of(some, number)]

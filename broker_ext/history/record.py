@@ -86,6 +86,24 @@ class Record(Ledger):
     ``next_packet_id`` says so.
     """
 
+    __slots__ = (
+        "_is_checkpoint",
+        "_owner",
+        "_reading",
+        "_received",
+        "_released",
+        "_unread",
+        "committer",
+        "consumer_id",
+        "cursor",
+        "figures",
+        "incarnation",
+        "is_known",
+        "retained",
+        "saved_at",
+        "window",
+    )
+
     def __init__(self, committer: Committer, figures: Figures, incarnation: bytes) -> None:
         super().__init__()
         self._owner: Recorded | None = None
@@ -153,42 +171,27 @@ class Record(Ledger):
 
     def collect(self) -> None:
         """Write all changes with the open batch (the committer calls this)."""
-        if self.consumer_id:
-            self.save()
-
-    def save(self) -> None:
-        """Write all changes with the open batch."""
-        self.joined = True  # a change that is made here needs no other write
-        changes = self.changes()
-        self.joined = False
-        window = self.window
-        retained = self.retained.collect() if self.retained is not None else []
-        received, released, is_checkpoint = self._received, self._released, self._is_checkpoint
-        if not (changes or received or released or is_checkpoint or retained):
+        consumer_id = self.consumer_id
+        if not consumer_id:
             return
-        self._received, self._released = [], []  # the store has the others now
-        self._is_checkpoint = False
-        at = None if self.cursor is None else self.cursor.at
-        self.committer.submit(
-            Advance(
-                self.consumer_id,
-                self.incarnation,
-                cursor=at,
-                claims=changes.claims,
-                settled=changes.settled,
-                held=changes.held,
-                unheld=changes.unheld,
-                retained=retained,
-                received=received,
-                released=released,
-                next_packet_id=window.next_packet_id if window and self.is_known else None,
-                checkpoint=is_checkpoint,
-                dead=changes.dead,
-            ),
-            partial(self._saved, self.consumer_id, changes),
-        )
-        if at is not None:
-            self.saved_at = at
+        self.joined = False
+        changes = self.changes()
+        # positional: this runs twice for each delivery of a fleet, and keywords are slow
+        op = Advance(consumer_id, self.incarnation, None, changes.claims, changes.settled)
+        op.held, op.unheld, op.dead = changes.held, changes.unheld, changes.dead
+        op.checkpoint, self._is_checkpoint = self._is_checkpoint, False
+        if self.retained is not None and self.retained.changed:
+            op.retained = self.retained.collect()
+        if self._received or self._released:
+            op.received, self._received = self._received, []
+            op.released, self._released = self._released, []
+        elif not (op.claims or op.settled or op.checkpoint or op.retained or changes):
+            return
+        if self.cursor is not None:
+            op.cursor = self.saved_at = self.cursor.at
+        if self.window is not None and self.is_known:
+            op.next_packet_id = self.window.next_packet_id
+        self.committer.submit(op, partial(self._saved, consumer_id, changes))
 
     def _saved(self, consumer_id: int, changes: Changes, outcome: Outcome) -> None:
         if isinstance(outcome, BaseException):
@@ -291,7 +294,7 @@ class Record(Ledger):
     ) -> None:
         """Write all changes, and that the client is away."""
         if self.joined:
-            self.save()
+            self.collect()
         at = None if self.cursor is None else self.cursor.at
         self.submit(Detach(self.consumer_id, self.incarnation, now_ms, expiry_s, qos0_after, at))
         self.close()
@@ -300,7 +303,7 @@ class Record(Ledger):
         """Delete the record, unless another connection owns it. If the cause has a code, a notice
         stays for the client (see ``Discard``)."""
         if self._dead or self._dirty:
-            self.save()  # what was acknowledged is no loss
+            self.collect()  # what was acknowledged is no loss
         reset_ms = why.at_ms if why.code else 0
         self.submit(Discard(self.consumer_id, self.incarnation, reset_ms, why), then)
         self.close()

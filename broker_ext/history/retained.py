@@ -32,14 +32,14 @@ class Owner(Protocol):
 
 
 class RetainedBacklog:
-    """The retained messages for one session, by subscription."""
+    """The retained messages for one session, by subscription. changed: since ``collect``."""
 
     def __init__(self, session: Owner, store: RetainedStore) -> None:
         self._ref = ref(session)  # weak: so a session is freed as soon as it has ended
         self._store = store
         self._out = session.out
         self._queues: OrderedDict[bytes, RetainedQueue] = OrderedDict()
-        self._changed: dict[bytes, RetainedQueue] = {}
+        self.changed: dict[bytes, RetainedQueue] = {}
         self._is_searching = False
 
     def restore(self, subscriptions: Iterable[Subscription], last: int) -> None:
@@ -95,7 +95,7 @@ class RetainedBacklog:
         """Send nothing more for these filters [MQTT-3.10.4-2]."""
         for topic_filter in filters:
             self._queues.pop(topic_filter, None)
-            self._changed.pop(topic_filter, None)
+            self.changed.pop(topic_filter, None)
 
     # --------------------------------------------------------------------------- claiming
 
@@ -110,8 +110,8 @@ class RetainedBacklog:
         is_done = self._claim_all(queue, session.client_id)
         if is_done:
             del self._queues[queue.filter]
-            self._changed[queue.filter] = queue
-        if self._changed:
+            self.changed[queue.filter] = queue
+        if self.changed:
             session.join(lazy=False)
         return is_done
 
@@ -126,7 +126,7 @@ class RetainedBacklog:
             if not (queue.options.no_local and message.origin == client_id):
                 self._claim(queue, message)
             queue.after = message.topic
-            self._changed[queue.filter] = queue
+            self.changed[queue.filter] = queue
         return True
 
     def _search_on(self) -> None:
@@ -148,7 +148,5 @@ class RetainedBacklog:
 
     def collect(self) -> Sequence[tuple[bytes, RetainedDue | None]]:
         """Return the changes to write: filter -> what is left."""
-        if not self._changed:
-            return ()
-        changed, self._changed = self._changed, {}
+        changed, self.changed = self.changed, {}
         return [(name, self.due(name)) for name in changed]

@@ -189,7 +189,8 @@ class RetainedStore:
         elif not self._room(topic, payload, properties, old):
             self._refuse()
             return False
-        message = Entry(self.newest + 1, topic, payload, qos, 0, origin, expires_ms, properties)
+        fields = self.newest + 1, topic, payload, qos, 0, origin, expires_ms, properties
+        message = tuple.__new__(Entry, fields)  # a named tuple's own __new__ is a Python function
         if payload:
             self._set(message)
         self.committer.submit(Retain(message))

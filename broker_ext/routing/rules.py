@@ -72,7 +72,7 @@ class Newest:
         applies: Filters[bool] = Filters()
         for topic_filter in filters:
             applies[topic_filter] = True
-        self._applies = remembered(lambda topic: bool(applies.match(topic)))
+        self.applies = remembered(lambda topic: bool(applies.match(topic)))
         self._offsets: NameCache[bytes, int] = NameCache(NEWEST_MAX, NEWEST_BYTES_MAX)
 
     def note(self, topic: bytes, offset: int) -> None:
@@ -98,7 +98,7 @@ class Newest:
         stored subscriptions that match them."""
         offsets = self._offsets
         topics = {entry.topic for entry in entries if entry.topic not in offsets}
-        wanted = [topic for topic in topics if self._applies(topic)]
+        wanted = [topic for topic in topics if self.applies(topic)]
         if wanted:
             for topic, offset in zip(wanted, await store.newest(wanted, filters), strict=True):
                 self.note(topic, offset)
@@ -109,11 +109,13 @@ class Rules:
 
     def __init__(self, rules: Sequence[FilterRule] = ()) -> None:
         self._rules = tuple(rules)
-        self._latest = tuple(rule.filter for rule in rules if rule.keep_latest)
-        self.newest = Newest(self._latest) if self._latest else None
+        latest = tuple(rule.filter for rule in rules if rule.keep_latest)
+        self.newest = Newest(latest) if latest else None
 
     def expire_after_ms(self, topic: bytes) -> int:
         """Return how long a message of this topic is worth delivering, 0 = for ever."""
+        if not self._rules:
+            return 0
         times = (
             rule.expire_after_ms
             for rule in self._rules
@@ -123,4 +125,4 @@ class Rules:
 
     def keeps_latest(self, topic: bytes) -> bool:
         """Whether only the newest message of this topic is worth delivering later."""
-        return any(matches(topic_filter, topic) for topic_filter in self._latest)
+        return self.newest is not None and self.newest.applies(topic)

@@ -202,7 +202,7 @@ class Subscriber:
             self.sender.pubrel(flight.packet_id)
         if changes.qos0:
             self.sender.expedite(changes.qos0)
-        if changes.qos0 or self.out.ready or not self.cursor.live:
+        if changes.rows or changes.qos0 or not self.cursor.live:
             self.send_more()
 
     def found(self, flights: list[Flight]) -> None:

@@ -315,6 +315,8 @@ class Wills:
         (section 3.1.4 of MQTT 5); but not orphans. Also waits for wills that are being published.
         Returns the deleted wills, for ``wait_again``. Raises StoreError; then they wait as before.
         """
+        if client_id not in self._waiting and client_id not in self._publishing:
+            return []
         now_ms = self.committer.clock.now_ms()
         unwanted: list[Waiting] = []
         for waiting in self._take(client_id):
