@@ -38,6 +38,7 @@ from broker_ext.sessions.wills import Wills
 from storage.api import Acquire, Advance, Detach, Discard, DropWill, Subscribe, Unsubscribe
 from storage.committer import Committer
 from storage.log.copy import Copy
+from storage.log.follower import Follower
 from tests.exploration.cluster import Cluster
 from tests.exploration.explore import explore
 from tests.exploration.scenarios import SCENARIOS
@@ -549,12 +550,12 @@ def _of_groups() -> Iterator[Mutation]:
     yield Mutation(
         "log: a record may follow any other one",
         "the_log_loses_a_record",
-        source(Copy, "_take", "head.before != self._at.digest", "False"),
+        source(Follower, "_take", "head.before != self.at.digest", "False"),
     )
     yield Mutation(
         "log: a node takes over without a look at the last record",
         "the_log_loses_a_record",
-        source(Copy, "_take_over", "await self._compare()", "pass"),
+        source(Copy, "_take_over", "await self.replica.compare()", "pass"),
     )
 
 
