@@ -58,7 +58,8 @@ class Cursor:
 
     at: every entry up to here was taken, or is not wanted. retained: messages that a session gets
     between two entries. catches_up: the cursor has never been live, and entries with QoS 0 behind
-    ``qos0_after`` are offered, too.
+    ``qos0_after`` are offered, too. denied_through: other entries with QoS 0 up to here are of a
+    subscription that was paused. They are dropped: nobody knows for sure that they were not sent.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class Cursor:
         self.retained = retained
         self.catches_up = qos0_after is not None
         self.qos0_after = qos0_after or 0
+        self.denied_through = 0
         self.reading: asyncio.Task[None] | None = None
 
     @property
@@ -201,6 +203,8 @@ class Cursor:
             entry = piece.pop()
             qos = granted(entry)
             if qos <= 0 and (qos or not self.catches_up or entry.offset <= self.qos0_after):
+                if not qos and entry.offset <= self.denied_through:
+                    reader.count_denied()
                 continue
             if (entry.expires_ms or newest) and reader.is_stale(entry):
                 continue

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from broker_ext.figures import Drop
 from broker_ext.routing.options import NO_LOCAL, PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import FOUND_BYTES_MAX, FOUND_MAX, remembered
@@ -100,6 +101,11 @@ class Reader:
     def is_stale(self, entry: Entry) -> bool:
         """Whether an entry has expired or is superseded."""
         return self._router is not None and self._router.is_stale(entry)
+
+    def count_denied(self) -> None:
+        """Count an entry that is passed over because its subscription was denied."""
+        if self._router is not None:
+            self._router.figures.drop(Drop.FORBIDDEN)
 
     def look(self, entry: Entry) -> tuple[int, Options]:
         """Return the highest QoS and the options of all matching subscriptions; -1 = none match."""

@@ -133,6 +133,7 @@ class Denials:
             flowing = (s for s in subscriber.subscriptions.values() if not s.denied_ms)
             ahead = [self._at_cursor(s.filter) for s in flowing if _has_backlog(s)]
             subscriber.cursor.go_back(back)
+            subscriber.cursor.denied_through = max(at, subscriber.cursor.denied_through)
         subscriber.retained.restore(resumed, client.committer.last)
         self.forget(names)
         self._note("allowed", names)
@@ -307,7 +308,7 @@ class Denials:
         while after < head:
             entries, after, _ = await reader.next(after)
             messages += sum(
-                entry.offset <= head and reader.granted(entry) > 0 and not is_flowing(entry.topic)
+                entry.offset <= head and reader.granted(entry) >= 0 and not is_flowing(entry.topic)
                 for entry in entries
             )
         return messages

@@ -112,6 +112,17 @@ async def test_an_outage_in_the_middle_of_a_connection_loses_nothing(broker, sit
     assert got == [(topic, False) for topic in topics(b"a", 50)]
 
 
+async def test_qos_0_of_a_paused_subscription_is_dropped_and_counted(broker, site):
+    await broker.sleeper(b"c", b"a/#", b"b")
+    await site.publish(b"a/0", b"b", qos=0)
+    await site.publish(b"a/1")
+    site.denied = (b"a",)
+    client = await broker.connect(b"c")
+    await site.allow()
+    assert await client.payloads(2) == [b"b", b"a/1"]
+    assert broker.hub.figures.forbidden == 1
+
+
 async def test_one_wrong_answer_about_a_topic_loses_nothing(broker, site, monkeypatch):
     client = await broker.subscriber(b"c", b"a")
     answers = iter([False, True])
