@@ -671,7 +671,7 @@ def the_log_loses_a_record(nodes: Cluster) -> None:
     one, two, three = nodes.nodes
 
     def may_lose() -> bool:
-        return two.copy.replica.at.sequence < three.copy._at.sequence == len(nodes.records)
+        return two.copy.replica.at.sequence < three.copy.replica.at.sequence == len(nodes.records)
 
     def lose() -> None:
         nodes.lost.append(nodes.records.pop())

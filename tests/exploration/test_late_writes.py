@@ -83,6 +83,7 @@ def change_at_the_plugin(world: World, old: Link) -> None:
 
 
 def checkpoint(world: World, old: Link) -> None:
+    record(old).saved_at -= 1  # as if it had passed over a message since
     world.hub._checkpoint()
     record(old).checkpoint()
 
