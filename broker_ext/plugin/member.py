@@ -245,6 +245,8 @@ class Member:
     @property
     def trouble(self) -> str:
         copy = self._copy
+        if copy.owns and not self._hub.is_loaded:
+            return "it is taking over"
         if copy.trouble or copy.owns:
             return copy.trouble
         owner = copy.others.owner()

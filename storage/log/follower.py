@@ -12,6 +12,7 @@ from typing import Final
 from storage.api import Batch, LogState, TakeOver
 from storage.disk.store import DurableStore
 from storage.errors import CopyUnfit, SealKeyMissing, StoreUnavailable, StoreUnusable
+from storage.log import snapshot
 from storage.log.api import Log
 from storage.log.records import FORMAT, Head, digest, read_head, unpack
 from storage.rows import meta
@@ -64,6 +65,7 @@ class Follower:
     async def open(self) -> None:
         """Open the replica, or create an empty one."""
         self.at, state = await self.disk.open_copy()
+        snapshot.clean_up(self.disk.directory)
         self.store, self._opened_at = store_of(state), self.at.sequence
         self._pieces.clear()
         self._batches.clear()

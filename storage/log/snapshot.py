@@ -29,9 +29,9 @@ from storage.maintenance.files import (
     replacing,
 )
 
-TRANSFER: Final = "snapshot"
+TRANSFER: Final = ".snapshot-transfer"
 """Folder in the data directory, while a snapshot is sent or received."""
-REPLACED: Final = "replaced"
+REPLACED: Final = "replaced-replica"
 """Folder in the data directory with the replica that the last snapshot replaced."""
 SPARE_BYTES: Final = 64 << 20
 
@@ -40,14 +40,18 @@ SPARE_BYTES: Final = 64 << 20
 def workspace(data: Path, size: int) -> Iterator[Path]:
     """An empty folder for so many bytes, until the block ends. Raises StoreUnavailable, OSError."""
     folder = data / TRANSFER
-    shutil.rmtree(folder, ignore_errors=True)  # of a node that was killed
     if shutil.disk_usage(data).free < size + SPARE_BYTES:
         raise StoreUnavailable(f"{data} needs {size + SPARE_BYTES} free bytes for a snapshot")
     folder.mkdir(mode=0o700)
     try:
         yield folder
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        clean_up(data)
+
+
+def clean_up(data: Path) -> None:
+    """Remove the workspace, also that of a node that was killed."""
+    shutil.rmtree(data / TRANSFER, ignore_errors=True)
 
 
 async def take(data: Path, folder: Path) -> tuple[Path, Manifest]:

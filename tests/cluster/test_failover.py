@@ -221,7 +221,7 @@ async def test_an_empty_node_waits_for_the_real_store_and_fetches_it(trio, sourc
     )
     for host, kind in ((a, source), (b, target)):
         with host.config() as (_, options):
-            options |= {"store": kind, "seal_key_file": str(a.folder / "k")}
+            options |= {"store": kind, "seal_topics": True, "seal_key_file": str(a.folder / "k")}
     b.start()
     await bring_store(a)
     await fails_with(b, "bootstrap")
@@ -270,7 +270,7 @@ async def test_a_node_that_the_log_has_left_behind_fetches_a_snapshot(trio):
     await until(is_trimmed)
     await log.close()
     await start(b)
-    assert (b.data / "replaced" / "history.mdb").exists()
+    assert (b.data / "replaced-replica" / "history.mdb").exists()
     await a.stop(SIGKILL)
     await b.owns()
     assert await resumes(b)
