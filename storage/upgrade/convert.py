@@ -32,8 +32,10 @@ from storage.upgrade.trees import Damaged, open_trees
 READERS: Final[dict[int, type[OldStore]]] = {3: Format3, 12: Format12}
 
 GROWTH: Final = 1.5
+INDEX_BYTES: Final = 128
 SPARE_BYTES: Final = 32 << 20
-"""The new file needs at most GROWTH times the used pages of the old one, and its log this much."""
+"""The estimate of disk space: GROWTH times the used pages of the old file, a row of the index for
+each message, and room for the write-ahead log."""
 
 _COUNTED: Final = (
     Space.CONSUMER,
@@ -100,7 +102,7 @@ def convert(
 
 
 def _require_space(old: OldStore, directory: Path) -> None:
-    needed = int(old.trees.used_bytes() * GROWTH) + SPARE_BYTES
+    needed = int(old.trees.used_bytes() * GROWTH) + old.messages * INDEX_BYTES + SPARE_BYTES
     free = shutil.disk_usage(directory).free
     if free < needed:
         raise StoreFull(

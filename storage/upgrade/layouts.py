@@ -162,6 +162,7 @@ class OldStore(ABC):
         self.identity: tuple[str, str, int] = db_id.hex(), generation.hex(), boot
         self._bound_id: bytes = db_id
         self.ends = self._read_ends()
+        self.messages = self.ends["head"] - self.ends["floor"] - self.ends.pop("tombstones", 0)
 
     # ------------------------------------------------------------------- what the formats differ in
 
