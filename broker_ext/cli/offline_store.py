@@ -10,7 +10,7 @@ from broker_ext.admin.errors import CannotOperate
 from broker_ext.admin.operations import OPERATIONS
 from broker_ext.cli.maintenance import as_one_line
 from broker_ext.cli.options import Keys, Store
-from broker_ext.sessions.connect import delete_at_rest
+from broker_ext.sessions.connect import assign_at_rest, delete_at_rest
 from storage import open_store
 from storage.api import OVERDUE, DelayWill, Opened
 from storage.clock import SystemClock
@@ -75,6 +75,10 @@ class OfflineStore:
             if will.client_id == client_id:
                 await self.committer.apply(DelayWill(will.incarnation, OVERDUE))
         return gone is not None
+
+    async def assign(self, client_id: bytes, user: bytes) -> bool:
+        """Give a session to a user."""
+        return await assign_at_rest(self.committer, client_id, user)
 
     def outbox_changed(self) -> None:
         """The next start finds it."""
