@@ -29,7 +29,6 @@ from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, with_words
 from broker_ext.connections.reception import Reception
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
-from broker_ext.delivery.ledger import Flight
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
@@ -162,7 +161,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def closed(self) -> bool:
-        return self.ended is not None and self.state is State.CLOSED
+        return self.state is State.CLOSED
 
     def _note(self, kind: str, **about: object) -> None:
         """Record an event of this connection."""
@@ -307,9 +306,11 @@ class Connection(asyncio.Protocol):
 
     # ------------------------------------------------------------------------------------ rights
 
-    async def may_subscribe(self, topic_filter: bytes) -> bool:
-        """Whether the client may have a subscription."""
-        return await self.guard.may_subscribe(topic_filter)
+    def may_subscribe(self, topic_filter: bytes) -> bool | Awaitable[bool]:
+        """Whether the client may have a subscription. Awaitable if a plugin has to be asked."""
+        if self.acl is not None:
+            return self.acl.may_subscribe(topic_filter)
+        return self.guard.may_subscribe(topic_filter)
 
     def may_receive(self, topic: bytes) -> bool | Awaitable[bool]:
         """Whether the client may receive a topic. Awaitable if a plugin has to be asked."""
@@ -340,7 +341,6 @@ class Connection(asyncio.Protocol):
         dup: bool,
         retain: bool,
         identifiers: bytes = b"",
-        flight: Flight | None = None,  # noqa: ARG002 - a GuardedConnection needs it
     ) -> None:
         """Send a PUBLISH. identifiers: encoded Subscription Identifiers."""
         topic = entry.topic
@@ -359,10 +359,6 @@ class Connection(asyncio.Protocol):
             _heads.keep(key, head, len(topic))
         parts = (head, PACKET_ID[packet_id], payload) if qos else (head, payload)
         self.channel.write_message(parts, size)
-
-    def unsent(self) -> list[int]:
-        """Return nothing: ``publish`` has sent everything."""
-        return []
 
     def acknowledge(self, data: bytes, *, stored: bool) -> None:
         """Send an acknowledgement in its turn. stored: after the commit of the open batch (P1)."""
@@ -392,10 +388,6 @@ class Connection(asyncio.Protocol):
         if seconds:  # [MQTT-3.1.2-24]
             self._silence_max_s = (seconds + settings.timeout_disconnect_delay_s) * 1.5
         self.timer.restart_keep_alive()
-
-    def overdue(self, now_s: float) -> None:
-        """Check the timeouts now."""
-        self.reception.check_deadlines(now_s)
 
     def _check_timeouts(self, now_s: float) -> float:
         """End the connection if its time is over. Returns when to check again."""

@@ -157,7 +157,7 @@ class Inbound:
             forwarded = properties.forwarded()
         self._figures.published += 1
         link.published += 1
-        self._session.receive(
+        self._session.publisher.receive(
             topic,
             payload,
             (flags >> 1) & 3,
@@ -205,7 +205,7 @@ class Inbound:
         """Answer a message that is not routed. MQTT 3.1.1 cannot say no, so there it is
         acknowledged [MQTT-3.3.5-2]."""
         link, packet_id = self._link, packet.packet_id
-        received = self._session.inbound
+        received = self._session.publisher.inbound
         if packet.qos == 2 and packet_id in received:
             reason = Reason.SUCCESS  # a repetition of a message that was taken
         elif reason and (link.mqtt5 is None or not packet.qos):
@@ -242,7 +242,7 @@ class Inbound:
                 if session.out.refused(packet.packet_id):
                     self._figures.drop(Drop.REJECTED)
             case Pubrel():
-                session.pubrel(packet.packet_id)
+                session.publisher.pubrel(packet.packet_id)
             case Pubcomp():
                 session.out.pubcomp(packet.packet_id)
             case Pingreq():
@@ -278,6 +278,7 @@ class Inbound:
             link.finish(NOT_REAUTHENTICATED)
         elif link.ended is None:
             link.send(Auth(Reason.SUCCESS, told))
+            session.recheck()
 
     # --------------------------------------------------------------------------------- the inbox
 

@@ -10,7 +10,8 @@ from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED, gives_reta
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.feed import BadAskError, ask_of
 from broker_ext.sessions.peer import End, Grant, refused
-from broker_ext.sessions.session import FILTERS_AT_ONCE, Session
+from broker_ext.sessions.session import Session
+from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
 from broker_ext.wire import (
     NO_WORDS,
     Property,
@@ -28,30 +29,26 @@ PATTERNS_MAX: Final = 128
 """Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for
 every topic that is new to the router (``topics.Filters``)."""
 
-NO_LOCAL_SHARED: Final = End("no local on a shared subscription", reason=Reason.PROTOCOL_ERROR)
 NOT_SAVED: Final = End("unsubscribe not saved")
 
 
 def subscribe_now(connection: Link, session: Session, packet: Subscribe) -> bool:
     """Subscribe at once, if no plugin is asked and nothing is saved. So the client receives every
     message that is published after its SUBSCRIBE. Returns False if the packet has to wait."""
-    if session.durable or len(packet.filters) > FILTERS_AT_ONCE:
+    if len(packet.filters) > FILTERS_AT_ONCE:
         return False
     if packet.properties and packet.properties.get(Property.USER_PROPERTY):
         return False
-    if any(is_shared(wanted.filter) for wanted in packet.filters):
-        return False
     grants = _grants(connection, session, packet)
+    if not session.can_subscribe_now(grants):
+        return False
     codes = session.subscribe_now(grants)
     _subscribed(connection, session, packet, grants, codes, NO_WORDS)
     return True
 
 
 async def subscribe(connection: Link, session: Session, packet: Subscribe) -> None:
-    """Ask the topic plugins, save the subscriptions, and answer; or end the connection."""
-    if any(options & NO_LOCAL and is_shared(name) for name, options in packet.filters):
-        connection.finish(NO_LOCAL_SHARED)  # [MQTT5-3.8.3-4]
-        return
+    """Ask the topic plugins, save the subscriptions, and answer."""
     grants = _grants(connection, session, packet)
     for i, grant in enumerate(grants):
         # for a shared subscription, ask about the filter without its group

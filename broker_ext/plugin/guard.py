@@ -23,9 +23,8 @@ from broker_ext.plugin.context import Context
 from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
 from broker_ext.plugin.topic_checks import UNRESTRICTED, run_now
 from broker_ext.plugin.views import HandlerView, SessionView
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import REFUSED_RESUME, End
 from broker_ext.sessions.session import Session
-from broker_ext.sessions.subscriber import REFUSED_RESUME
 from broker_ext.wire import Connect, Packet, Publish, Reason
 from storage.api import AUTHORIZED, Entry, Will
 
@@ -298,6 +297,8 @@ def recheck(reception: Reception, keeps: Callable[[SessionView], bool]) -> None:
         if keeps(guard.view):
             if guard.is_authenticated:
                 guard.load_rights()
+            if connection.state is State.CONNECTED and connection.session is not None:
+                connection.session.recheck()
         elif connection.state is State.CONNECTING:
             connection.refuse(Reason.NOT_AUTHORIZED)
         else:

@@ -69,18 +69,20 @@ async def _subscribe_at_rest(hub: Broker, client_id: bytes, grant: Grant) -> int
         consumer = stored.consumer
         left_ms, expiry_s, version = consumer.detached_ms, consumer.expiry_s, consumer.version
     owner = client_id, incarnation, user
-    acquired = await acquire(hub.router, *owner, expiry_s=expiry_s, version=version)
+    login = stored.consumer.login if stored is not None else b""
+    acquired = await acquire(hub.router, *owner, login=login, expiry_s=expiry_s, version=version)
     assert acquired.snapshot is not None
     if not acquired.existed:
         left_ms, expiry_s = now_ms, hub.settings.session_expiry_interval_s
     consumer_id = acquired.snapshot.consumer.id
     before = [s for s in acquired.snapshot.subscriptions if s.filter == grant.filter]
     had = any(s.qos for s in before)
-    due = before[0].retained if before else None
+    wanted = Subscription(grant.filter, grant.qos, hub.committer.last)
+    if before:
+        wanted = before[0]._replace(qos=grant.qos, from_offset=wanted.from_offset)
     # counted before it is saved, as a session does: what is published meanwhile is logged
     hub.router.count(grant.filter, 1)
     try:
-        wanted = Subscription(grant.filter, grant.qos, hub.committer.last, retained=due)
         await hub.committer.apply(Subscribe(consumer_id, incarnation, (wanted,)))
     except StoreError as error:
         log.warning("client %r: a subscription was not saved: %s", client_id, error)

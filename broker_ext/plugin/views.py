@@ -125,7 +125,7 @@ class SessionView(AmqttSession):
     @property
     def inflight_in_count(self) -> int:
         """Number of QoS 2 messages that are received and not released."""
-        return len(self.ours.inbound) if self.ours is not None else 0
+        return len(self.ours.publisher.inbound) if self.ours is not None else 0
 
 
 for _name, _value in vars(_Blank()).items():

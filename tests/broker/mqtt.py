@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 from broker_ext.broker import Broker as Core
 from broker_ext.connections.authentication import Exchange
 from broker_ext.connections.channel import WRITE_HIGH_BYTES
-from broker_ext.connections.guarded import connection_of
+from broker_ext.connections.connection import Connection
 from broker_ext.connections.mqtt5 import FOR_EVER
 from broker_ext.history.resume import is_blank
 from broker_ext.sessions.peer import End
@@ -60,6 +60,17 @@ PATIENCE_S: Final = 20.0
 """A packet that has not come by then will not come."""
 
 
+class Variant:
+    """How the suites are run once more (see conftest.py).
+
+    is_abrupt: clients close right behind their DISCONNECT. has_plugin: a topic plugin is awaited
+    for every packet and delivery, and takes a turn of the loop.
+    """
+
+    is_abrupt = False
+    has_plugin = False
+
+
 def will(topic: bytes, payload: bytes = b"gone", qos: int = 1, *, retain: bool = False) -> Any:
     """A will for ``Client.connect``."""
     return ConnectWill(topic, payload, qos, retain)
@@ -90,16 +101,24 @@ class Guard:
     def accepted(self, connect: Connect, user: bytes) -> None:
         pass
 
+    async def _think(self) -> None:
+        if Variant.has_plugin:
+            self.broker.questions += 1
+            await asyncio.sleep(0)
+
     async def may_publish(self, topic: bytes) -> bool:
+        await self._think()
         return not topic.startswith(b"forbidden")
 
     async def may_subscribe(self, topic_filter: bytes) -> bool:
+        await self._think()
         gate = self.broker.slow_filters.get(topic_filter)
         if gate is not None:
             await gate.wait()
         return not topic_filter.startswith(b"forbidden") and topic_filter not in self.broker.revoked
 
     async def may_receive(self, topic: bytes) -> bool:
+        await self._think()
         return not topic.startswith(b"secret")
 
     def packet_received(self, packet: Packet) -> None:
@@ -134,7 +153,8 @@ class Broker:
         self.backend = backend or Memory(None)  # type: ignore[arg-type]
         self.settings = Settings(**settings)
         self.clock = ManualClock()
-        self.slow = False
+        self.slow = Variant.has_plugin
+        self.questions = 0
         self.anonymous = True
         self.timers = False
         self.authenticating: asyncio.Event | None = None
@@ -155,6 +175,7 @@ class Broker:
         self.store = FaultyStore(self.backend.start())
         self.hub = Core(self.store, self.settings, self.clock)
         await self.hub.start()
+        self.hub.router.guarded = Variant.has_plugin
         await self.hub.load()
         if not self.timers:
             await self._stop_timers()
@@ -303,7 +324,7 @@ class _Accepted(asyncio.Protocol):
         name = f"{host}:{port}"
         self._broker.guards[name] = guard
         transport.set_protocol(
-            connection_of(self._broker.hub.reception, transport, guard, peername=name)
+            Connection(self._broker.hub.reception, transport, guard, peername=name)
         )
 
 
@@ -397,11 +418,19 @@ class Client:
 
     async def quiet(self) -> None:
         """Nothing has been sent to us: the answer to a PINGREQ is what comes next."""
-        self.send(Pingreq())
-        await self.next(Pingresp)
+        got = await self.until_ping()
+        assert not got, got
 
     async def until_ping(self) -> list[Any]:
         """Everything that comes before the answer to a PINGREQ."""
+        got = await self._ping()
+        asked = -1
+        while Variant.has_plugin and asked < self.broker.questions:  # PINGREQ overtakes a plugin
+            asked = self.broker.questions
+            got += await self._ping()
+        return got
+
+    async def _ping(self) -> list[Any]:
         self.send(Pingreq())
         got: list[Any] = []
         while type(packet := await self.any()) is not Pingresp:
@@ -518,7 +547,8 @@ class Client:
 
     async def disconnect(self, reason: int = 0, properties: Properties | None = None) -> None:
         self.send(Disconnect(reason, properties))
-        await self.closed()
+        if not Variant.is_abrupt:
+            await self.closed()
         await self.close()
         await self.gone()
 

@@ -10,7 +10,6 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from broker_ext.connections.connection import Connection
-from broker_ext.connections.guarded import GuardedConnection
 from broker_ext.connections.mqtt5 import FOR_EVER
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
@@ -237,12 +236,6 @@ class _Watched(Connection):
         super().publish(entry, qos, packet_id, **how)
 
 
-class _WatchedAndGuarded(GuardedConnection, _Watched):
-    """The same, where topic plugins filter: what they refuse has not begun."""
-
-    __slots__ = ()
-
-
 class Link:
     """One connection of a client; it is the transport of its ``Connection``.
 
@@ -358,8 +351,7 @@ class Link:
         self.connection.data_received(data)
 
     def dial(self) -> None:
-        kind = _WatchedAndGuarded if self.world.guarded and hasattr(Session, "forbid") else _Watched
-        self.connection = kind(
+        self.connection = _Watched(
             self.world.hub.reception, self, FakeGuard(self.world, self), peername=self.name
         )
         properties = None
