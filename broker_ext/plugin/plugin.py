@@ -258,8 +258,6 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 self._answer_operators(starting)  # a standby does, too
             await starting.start()
             hub = starting
-            if hub.opened.minted == "created":
-                log.info("created a new, empty store in %s", self._data.absolute())
             if self._member is not None:
                 await self._reload_access(access)  # the files may have changed during standby
             self._take_over(hub, access)

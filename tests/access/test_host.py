@@ -63,7 +63,7 @@ async def test_a_broker_starts_again_with_its_tls_and_names_only_a_new_store(ca,
         await broker.broker.shutdown()
         await broker.broker.start()
         assert await broker.admits(None, tls=ca.issue("device"))
-    assert caplog.messages.count(f"created a new, empty store in {tmp_path / 'here'}") == 1
+    assert caplog.messages.count(f"created a new sqlite store in {tmp_path / 'here'}") == 1
 
 
 async def test_a_host_is_told_what_a_listener_inherits(caplog):
