@@ -14,19 +14,24 @@ _DOCS: Final = Path(__file__).parents[1] / "docs"
 
 PAGES: Final = (
     "configuration",
+    "security",
     "resume",
+    "sessions",
+    "retention",
+    "durability",
     "operating",
     "site",
+    "upgrading",
+    "mosquitto",
     "cluster",
-    "limits",
     "sinks",
     "bridges",
-    "durability",
     "sealing",
     "mqtt5",
+    "embedding",
     "history",
     "clients",
-    "mosquitto",
+    "limits",
 )
 """In the order in which most people need them."""
 

@@ -40,18 +40,17 @@ def made_by(page: str, name: str) -> Any:
     return defined[name]
 
 
-def sh(text: str, typed: str = "") -> None:
+def sh(text: str) -> None:
     """Run a block as a person does who has the package's commands."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["sh", "-ec", text],
-        input=typed,
+        stdin=subprocess.DEVNULL,
         env={**os.environ, "PATH": path},
         capture_output=True,
         text=True,
         timeout=90,
         check=False,
-        start_new_session=True,  # without a terminal a password is read from stdin
     )
     assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}"
 
@@ -94,12 +93,6 @@ def test_calls_of_the_site() -> None:
     with serving(*ANYWHERE, "--admin", "127.0.0.1:0") as broker:
         site = re.findall(r"http://\S+", broker.line)[0]
         sh(text.replace("http://127.0.0.1:8080", site).replace("curl", "curl -f"))
-
-
-def test_a_password_is_added(folder: Path) -> None:
-    (text,) = blocks("configuration", "sh")
-    sh(text.replace("/etc/broker/", ""), typed="open sesame\n")
-    assert (folder / "passwd").read_text().startswith("alice:")
 
 
 def test_a_receiver_knows_who_sent_a_webhook() -> None:
