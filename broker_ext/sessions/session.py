@@ -23,7 +23,6 @@ from broker_ext.sessions.gate import Gate
 from broker_ext.sessions.peer import End, Grant, Request
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
-from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE as FILTERS_AT_ONCE  # noqa: PLC0414
 from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.wire import Words
 from storage.api import Consumer, Entry, LostBacklog, Snapshot
@@ -64,11 +63,6 @@ class Session:
         self.cursor = subscriber.cursor
         self.subscriptions = subscriber.subscriptions
         self.send_more = subscriber.send_more
-
-        # until the connection uses ``publisher``
-        self.receive = self.publisher.receive
-        self.pubrel = self.publisher.pubrel
-        self.inbound = self.publisher.inbound
 
     def __repr__(self) -> str:
         kind = "durable" if self.durable else "transient"

@@ -17,7 +17,6 @@ from broker_ext.history.reader import Reader
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.sessions.client import ACTIVE, ENDED, Client
-from broker_ext.sessions.peer import REFUSED_RESUME as REFUSED_RESUME  # noqa: PLC0414
 from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.sender import Sender
 from storage.api import RETAINED, SENT, Entry, Snapshot, Subscription

@@ -166,7 +166,7 @@ async def test_0x90_a_dollar_topic_is_not_taken(broker: Broker, qos: int) -> Non
         assert type(answer) is (Puback if qos == 1 else Pubrec)
         assert (answer.packet_id, answer.reason) == (7, 0x90)
     await client.quiet()
-    assert not broker.hub.registry.owners[client.client_id].inbound
+    assert not broker.hub.registry.owners[client.client_id].publisher.inbound
     refusal = await refused(broker, will=will(b"$SYS/x"))
     assert refusal.reason == 0x90
 
