@@ -156,11 +156,13 @@ class Outlook(TypedDict):
 
 
 class SubscriptionRow(TypedDict):
-    """A subscription. It matches messages after since_offset."""
+    """A subscription. It matches messages after since_offset. denied_ms: since when the ACL has
+    paused it."""
 
     filter: str
     qos: int
     since_offset: int
+    denied_ms: int
 
 
 class TopicBacklog(TypedDict):
@@ -181,12 +183,24 @@ class InFlight(TypedDict):
     attempts: int
 
 
+class LossRow(TypedDict):
+    """A lost backlog. kind: reset, skipped, expired, forgotten or denied. code: 409, 410 or 0.
+    messages: 0 if unknown."""
+
+    client_id: str
+    at_ms: int
+    kind: str
+    code: int
+    reason: str
+    messages: int
+
+
 class SessionRow(RecordKeys):
     """A session. A clean (transient) one has only the required keys.
 
     since_ms: when it connected or went offline. waits: queued and in-flight messages, counted up
     to 10,000. holds: queued bytes. loses_ms: when it will lose messages, if within a day.
-    The lists, of up to 100 topics, deliveries and events, come only from the operation `session`.
+    near_limit: the option that it is about to exceed. Only the operation `session` has the lists.
     """
 
     client_id: str
@@ -200,11 +214,13 @@ class SessionRow(RecordKeys):
     holds: NotRequired[int]
     expires_ms: NotRequired[int]
     loses_ms: NotRequired[int]
+    near_limit: NotRequired[str]
     now: NotRequired[Outlook]
     subscriptions: NotRequired[list[SubscriptionRow]]
     topics: NotRequired[list[TopicBacklog]]
     under_way_count: NotRequired[int]
     under_way: NotRequired[list[InFlight]]
+    losses: NotRequired[list[LossRow]]
     events: NotRequired[list[EventRow]]
 
 
@@ -223,13 +239,35 @@ class Affected(TypedDict):
     others: int
 
 
+class NearLimit(TypedDict):
+    """The session that is closest to a limit, and how many others are above 80 % of one."""
+
+    client_id: str
+    limit: str
+    used: int
+    maximum: int
+    others: int
+
+
 class LossReport(TypedDict):
-    """last: lost messages within the last day. next: will lose some within a day. largest: the
-    client with the largest backlog."""
+    """last: lost messages within the last day. next: will lose some within a day. largest: has the
+    largest backlog. counted_ms: when backlogs were counted for next, near_limit and largest.
+    recent: the last 20 losses, newest first. dropped: messages since the start, by reason."""
 
     last: Affected
     next: Affected
+    near_limit: NearLimit | None
     largest: str
+    counted_ms: int
+    recent: list[LossRow]
+    dropped: dict[str, int]
+
+
+class Assigned(TypedDict):
+    """How many sessions this request handed over. Repeat it until next is null."""
+
+    assigned: int
+    next: str | None
 
 
 class Kicked(TypedDict):
@@ -298,11 +336,18 @@ class Trace(TypedDict):
 
 
 class QueueRow(TypedDict):
-    """Messages of an outbox queue, by state. oldest_ms: how long the first has been due.
-    next_due_ms: when it will be due."""
+    """A sink or outbox queue.
+
+    backlog: all that it has yet to deliver: waiting, claimed, and messages in the history that
+    have not entered the outbox. trouble: why it cannot deliver. oldest_ms: how long the first
+    message has been due. next_due_ms: when it will be due.
+    """
 
     queue: str
     destination: str
+    backlog: int
+    trouble: str
+    trouble_since_ms: int
     waiting: int
     claimed: int
     done: int

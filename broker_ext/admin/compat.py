@@ -38,9 +38,9 @@ class RecordKeys(TypedDict, total=False):
     expiry_s: int | None
 
 
-def add_record_keys(row: RecordKeys, record: Consumer, head: int) -> None:
+def add_record_keys(row: RecordKeys, record: Consumer, lag: int) -> None:
     """Add the raw fields of a persistent session to its row."""
-    row["lag"] = max(head - record.cursor, 0)
+    row["lag"] = max(lag, 0)
     row["created_ms"] = record.created_ms
     row["detached_ms"] = record.detached_ms
     row["expiry_s"] = record.expiry_s

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
 from broker_ext.admin.cluster import servers_of
+from broker_ext.admin.losses import history_usage
 from broker_ext.broker import Broker
 from broker_ext.cluster.nodes import Cluster, owner_of
+from broker_ext.retention import NEAR
 
 FREE_SHARE_MIN: Final = 0.05
 """Of the disk; below it, it is about to be full."""
-HISTORY_SHARE_MAX: Final = 0.9
-"""Of ``max_bytes``; above it, messages that sessions still need are about to be deleted."""
 
 
 class Check(NamedTuple):
@@ -76,18 +76,17 @@ class Health:
 
     async def _sessions(self) -> Check:
         """Sessions lose messages when the history reaches its cap."""
-        log, bytes_max = await self._broker.store.log(), self._broker.bytes_max
-        if not bytes_max:
-            return Check("sessions", "ok", "the history has no size limit")
-        share = log.bytes / bytes_max
-        if share < HISTORY_SHARE_MAX:
-            return Check("sessions", "ok", f"the history takes {share:.0%} of max_bytes")
-        reason = f"the history takes {share:.0%} of max_bytes: the largest backlogs are at risk"
-        return Check("sessions", "warning", reason)
+        usage = history_usage(self._broker, await self._broker.store.log())
+        reason = f"the history takes {usage.share:.0%} of {usage.limit}"
+        if usage.share >= NEAR:
+            return Check("sessions", "warning", f"{reason}: the largest backlogs are at risk")
+        return Check(
+            "sessions", "ok", reason if usage.maximum else "the history is within its limits"
+        )
 
     def _sinks(self) -> Check:
         sinks = self._broker.sinks.sinks
-        failing = [one.name for one in sinks if one.dispatcher.pauses.is_failing]
+        failing = [one.name for one in sinks if one.trouble]
         if failing:
             return Check("sinks", "warning", f"cannot deliver: {', '.join(failing)}")
         return Check("sinks", "ok", "all are delivering" if sinks else "none configured")
@@ -97,7 +96,7 @@ def _cluster(cluster: Cluster) -> Check:
     """A standby passes its clients on, so it serves them while there is an owner."""
     nodes = cluster.nodes()
     owner = owner_of(nodes)
-    if owner != cluster.name and cluster.trouble:
+    if cluster.trouble:
         return Check("cluster", "failing", cluster.trouble)
     if not owner:
         return Check("cluster", "failing", "no node owns the sessions")

@@ -13,7 +13,10 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import choose_encoder
 
+from broker_ext.admin.answers import QueueRow
 from broker_ext.admin.cluster import servers_of
+from broker_ext.admin.losses import session_usage
+from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.broker import Broker
 from broker_ext.cluster.nodes import Cluster, ServerState, owner_of
 from broker_ext.events import text_of
@@ -64,8 +67,16 @@ LABELLED: Final = {
 """Name, label and meaning of a counter -> counts of ``Figures`` -> value of the label."""
 
 RESETS: Final = (
-    *("history-pruned", "position-ahead", "generation-changed", "record-missing"),
-    *("max_messages", "max_bytes", "max_held_messages", "max_held_bytes"),
+    "history-pruned",
+    "history-unavailable",
+    "position-ahead",
+    "generation-changed",
+    "record-missing",
+    "max_age",
+    "max_messages",
+    "max_bytes",
+    "max_held_messages",
+    "max_held_bytes",
 )
 """Reasons of resets. Each has a series from the start, because Prometheus sees no increase in one
 that begins with 1."""
@@ -100,6 +111,7 @@ async def exposition(
     families = list(_counters(broker))
     if broker.is_loaded:
         families += [*_gauges(broker, await broker.store.log()), *_holders(urgent)]
+        families += [*_risk(broker, urgent), *_sinks(await outbox_backlog(broker))]
     if broker.cluster is not None:
         families += _nodes(broker.cluster, await servers_of(broker.cluster))
     registry.register(_Families(families))
@@ -124,7 +136,7 @@ def _counters(broker: Broker) -> Iterator[Metric]:
     for name, meaning in SINKS.items():
         family = CounterMetricFamily(_named(f"sink_{name}"), meaning, labels=["sink"])
         for sink, counted in figures.sinks.items():
-            family.add_metric([sink], getattr(counted, name))
+            family.add_metric([_label(sink)], getattr(counted, name))
         yield family
 
 
@@ -140,9 +152,41 @@ def _holders(urgent: Mapping[bytes, Holding]) -> list[Metric]:
         )
     )
     for client_id, holding in islice(urgent.items(), HOLDERS_MAX):
-        waiting.add_metric([text_of(client_id)], holding.messages)
-        held.add_metric([text_of(client_id)], holding.bytes)
+        waiting.add_metric([_label(text_of(client_id))], holding.messages)
+        held.add_metric([_label(text_of(client_id))], holding.bytes)
     return [waiting, held]
+
+
+def _risk(broker: Broker, urgent: Mapping[bytes, Holding]) -> Iterator[Metric]:
+    counted_ms = broker.retention.urgent_at_ms
+    if not counted_ms:
+        return  # the first count is still running, and 0 would say that all is well
+    shares = (session_usage(broker.settings, held).share for held in urgent.values())
+    yield GaugeMetricFamily(
+        _named("session_limit_ratio"),
+        "The fullest backlog, as a share of max_held_messages or max_held_bytes.",
+        value=max(shares, default=0),
+    )
+    yield GaugeMetricFamily(
+        _named("session_backlog_age_seconds"),
+        "Time since the backlogs of sessions were counted.",
+        value=(broker.clock.now_ms() - counted_ms) / 1000,
+    )
+
+
+def _sinks(queues: Iterable[QueueRow]) -> list[Metric]:
+    backlog = GaugeMetricFamily(
+        _named("sink_backlog_messages"), "Messages that a sink has yet to deliver.", labels=["sink"]
+    )
+    up = GaugeMetricFamily(
+        _named("sink_up"), "0 while a sink cannot deliver, else 1.", labels=["sink"]
+    )
+    for queue in queues:
+        labels = [_label(queue["queue"])]
+        backlog.add_metric(labels, queue["backlog"])
+        if queue["destination"]:
+            up.add_metric(labels, not queue["trouble"])
+    return [backlog, up]
 
 
 def _gauges(broker: Broker, log: LogState) -> Iterator[Metric]:
@@ -178,7 +222,7 @@ def _nodes(cluster: Cluster, servers: Iterable[ServerState]) -> Iterator[Metric]
         _named("node_behind"), "Records that a node has not applied.", labels=["node"]
     )
     for node in nodes:
-        behind.add_metric([node.node], node.behind)
+        behind.add_metric([_label(node.node)], node.behind)
     yield behind
     whole = GaugeMetricFamily(
         _named("log_server_current"),
@@ -186,8 +230,14 @@ def _nodes(cluster: Cluster, servers: Iterable[ServerState]) -> Iterator[Metric]
         labels=["server"],
     )
     for server in servers:
-        whole.add_metric([server.name], server.state in {"leader", "current"})
+        whole.add_metric([_label(server.name)], server.state in {"leader", "current"})
     yield whole
+
+
+def _label(name: str) -> str:
+    """Escape control characters, which prometheus_client passes through. Backslashes are doubled,
+    so that two names never share a series."""
+    return "".join(c if c.isprintable() and c != "\\" else ascii(c)[1:-1] for c in name)
 
 
 def _named(name: str) -> str:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from broker_ext.admin import cluster, outbox, overview, sessions
+from broker_ext.admin import cluster, losses, outbox, overview, sessions
 from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
 from broker_ext.admin.errors import Refused
 from broker_ext.admin.trace import trace
@@ -28,7 +28,7 @@ from storage.errors import StoreError, StoreUnavailable
 OPERATIONS: Final[dict[str, Operation]] = {
     "sessions": sessions.sessions,
     "session": sessions.session,
-    "losses": sessions.losses,
+    "losses": losses.losses,
     "trace": trace,
     "events": overview.events,
     "figures": overview.figures,
@@ -40,6 +40,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "kick": sessions.kick,
     "retained": overview.retained,
     "retained_delete": overview.retained_delete,
+    "assign": sessions.assign,
     "forget": sessions.forget,
     "outbox_backlog": outbox.outbox_backlog,
     "outbox_dead_letters": outbox.outbox_dead_letters,
@@ -53,8 +54,15 @@ OPERATIONS: Final[dict[str, Operation]] = {
 
 WRITES: Final = frozenset(
     {
-        *("kick", "forget", "retained_delete", "cluster_move", "rekey"),
-        *("outbox_reissue", "outbox_drop", "outbox_purge"),
+        "kick",
+        "assign",
+        "forget",
+        "retained_delete",
+        "cluster_move",
+        "rekey",
+        "outbox_reissue",
+        "outbox_drop",
+        "outbox_purge",
     }
 )
 """Operations that change something. All others only read."""

@@ -12,7 +12,9 @@ from typing import Final, Protocol, cast
 from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.errors import Refused
+from broker_ext.broker import Broker
 from broker_ext.events import text_of
+from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import Store
 from storage.api.outbox import (
     FOREVER_MS,
@@ -53,10 +55,15 @@ async def outbox_backlog(place: Place) -> list[answers.QueueRow]:
     destinations = place.destinations()
     queues = {text_of(one.queue): one for one in await place.store.outbox.backlog()}
     unused = {name: Backlog(b"") for name in destinations.keys() - queues.keys()}
+    sinks = place.sinks.sinks if isinstance(place, Broker) else []
+    failing = {sink.name: sink for sink in sinks if sink.trouble}
     return [
         {
             "queue": name,
             "destination": destinations.get(name, ""),
+            "backlog": one.waiting + one.claimed + await _in_history(place.store, name),
+            "trouble": failing[name].trouble if name in failing else "",
+            "trouble_since_ms": failing[name].trouble_since_ms if name in failing else 0,
             "waiting": one.waiting,
             "claimed": one.claimed,
             "done": one.done,
@@ -69,6 +76,11 @@ async def outbox_backlog(place: Place) -> list[answers.QueueRow]:
         }
         for name, one in sorted((queues | unused).items())
     ]
+
+
+async def _in_history(store: Store, sink: str) -> int:
+    """Messages of a sink that the outbox had no room for yet (``outstanding``)."""
+    return (await store.backlog(SINK_PREFIX + sink.encode())).messages
 
 
 async def outbox_dead_letters(

@@ -3,7 +3,7 @@ would read them.
 
 The count is remembered while the session stands still, so that a list that is brought up to date
 all the time reads what came since, and nothing twice. What may expire, or be superseded, is counted
-anew.
+again.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from broker_ext.broker import Broker
-from broker_ext.history.census import Holding
 from broker_ext.history.reader import Reader
 from storage.api import Snapshot
+from storage.engine.accounts import start_of
 from storage.rows.names import is_shared
 
 WAITS_MAX: Final = 10_000
@@ -45,20 +45,26 @@ _remembered: WeakKeyDictionary[Broker, dict[Hashable, Waiting]] = WeakKeyDiction
 
 
 async def waiting_for(
-    broker: Broker, snapshot: Snapshot, held: Holding | None, *, by_topic: bool = False
+    broker: Broker, snapshot: Snapshot, *, is_large: bool, by_topic: bool = False
 ) -> Waiting:
-    """Count. held: what the census says that it holds, None = nothing or not much."""
+    """Count. is_large: it was beyond WAITS_MAX lately, so ask the store's index before reading."""
     consumer = snapshot.consumer
-    own = tuple(s for s in snapshot.subscriptions if not is_shared(s.filter))
+    # the backlog of a subscription that the ACL denies is kept, so it counts
+    own = tuple(
+        s._replace(from_offset=start_of(s, consumer.cursor), denied_ms=0)
+        for s in snapshot.subscriptions
+        if not is_shared(s.filter)
+    )
+    start = min((s.from_offset for s in own if s.qos), default=consumer.cursor)
     is_away = consumer.client_id not in broker.registry.owners
     key = consumer.id, consumer.cursor, is_away, own
     counts = _remembered.setdefault(broker, {})
     if by_topic or key not in counts:
-        waiting = Waiting(consumer.cursor, topics=Counter() if by_topic else None)
+        waiting = Waiting(start, topics=Counter() if by_topic else None)
     else:
         waiting = replace(counts.pop(key))  # a copy: others may count at the same time
-    # a message that two filters match counts twice in the census
-    is_full = held is not None and held.messages >= WAITS_MAX * len(held.holder.filters)
+    held = await broker.store.backlog(consumer.client_id) if is_large else None
+    is_full = held is not None and held.messages >= WAITS_MAX
     most = 1 if is_full and not by_topic else WAITS_MAX
     if any(subscription.qos for subscription in own):
         reader = Reader(broker.committer, own, client_id=consumer.client_id, router=broker.router)
@@ -70,7 +76,8 @@ async def waiting_for(
         counts[key] = waiting
         if len(counts) > REMEMBERED_MAX:
             del counts[next(iter(counts))]
-    if held is not None and (is_full or waiting.messages >= WAITS_MAX):
+    if is_full or waiting.messages >= WAITS_MAX:
+        held = held or await broker.store.backlog(consumer.client_id)
         return replace(waiting, messages=WAITS_MAX, payload_bytes=held.bytes)
     return waiting
 

@@ -9,42 +9,39 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
-from collections.abc import Iterable, Mapping
-from operator import itemgetter
+from collections.abc import Awaitable, Iterable
 from typing import Final, Protocol, cast
 
 from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.errors import Refused
-from broker_ext.admin.overview import history
+from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today
 from broker_ext.admin.session_backlog import WAITS_MAX, waiting_for
 from broker_ext.broker import Broker
 from broker_ext.events import text_of
-from broker_ext.history.resume import Verdict, is_blank, verdict
-from broker_ext.retention import DAY_MS
+from broker_ext.history.reader import began
+from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_blank, verdict
 from broker_ext.sessions.connect import GaveUpError
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
-from broker_ext.wire import Reason, Words
-from storage.api import HELD, RECEIVED, UNSENT, Consumer, Delivery, Snapshot, Store
+from broker_ext.wire import Reason
+from storage.api import HELD, RECEIVED, UNCLAIMED, UNSENT, Consumer, Delivery, Snapshot, Store
 from storage.clock import Clock
 from storage.errors import EntryDamaged, EntryGone
 
 LISTED_MAX: Final = 100
 """Topics, and deliveries under way, that are listed for one session."""
 
-LOSSES: Final = frozenset({"reset", "skipped"})
-"""Events of sessions that lost messages."""
 URGENT, STORED, TRANSIENT = "u", "s", "t"
 """What a page of ``sessions`` goes on with."""
 KICKED: Final = End("kicked", reason=Reason.ADMINISTRATIVE_ACTION)
 """An operator closed the connection; its will is published, as for every other close by the
 server [MQTT-3.1.2-8]."""
 
-FORGOTTEN_MAX: Final = 100
-"""Records that are looked at in one request, and sessions deleted at the same time."""
+CHANGED_MAX: Final = 100
+"""Sessions that one request deletes or hands over."""
+USER_BYTES_MAX: Final = 65_535
 
-GONE: Final = Words(b"the session was deleted")
 LOST: Final = {
     "409": "the database generation changed",
     "410": "queued messages were deleted",
@@ -68,6 +65,10 @@ class Place(Protocol):
         GaveUpError."""
         ...
 
+    async def assign(self, client_id: bytes, user: bytes) -> bool:
+        """Give a session to a user. Returns and raises as ``forget``."""
+        ...
+
 
 async def sessions(broker: Broker, *, after: str = "", limit: int = 100) -> answers.SessionPage:
     """List sessions: the most urgent first, then persistent and clean sessions by client id.
@@ -75,8 +76,8 @@ async def sessions(broker: Broker, *, after: str = "", limit: int = 100) -> answ
     A session that becomes urgent between two pages may be listed twice, or not at all.
     """
     limit = min(max(limit, 1), PAGE_MAX)
-    _, soon = await _losing(broker)
-    urgent = await _urgent(broker, soon)
+    ahead = await forecast(broker)
+    urgent = _urgent(broker, ahead)
     rows: list[answers.SessionRow] = []
     place = after or URGENT
     while place and len(rows) < limit:
@@ -86,48 +87,16 @@ async def sessions(broker: Broker, *, after: str = "", limit: int = 100) -> answ
             if owner is not None and not owner.durable:
                 rows.append(_transient(owner))
             elif (snapshot := await broker.store.snapshot(name)) is not None:
-                rows.append(await _stored(broker, snapshot, soon))
+                rows.append(await _stored(broker, snapshot, ahead))
     return {"sessions": rows, "next": place}
 
 
-async def losses(broker: Broker) -> answers.LossReport:
-    """Report who lost messages, and who is about to."""
-    largest, soon = await _losing(broker)
-    return {"last": _first(_lost(broker)), "next": _first(soon), "largest": text_of(largest)}
-
-
-async def _losing(broker: Broker) -> tuple[bytes, dict[bytes, int]]:
-    """The client that holds most, "" = nobody, and those whose sessions lose messages within a day,
-    the next one first, and when."""
-    holding, full_ms = await broker.retention.urgent(), (await history(broker))["full_ms"]
-    soon = {name: one.loses_ms for name, one in holding.items() if one.loses_ms}
-    largest = max(holding, key=lambda name: holding[name].bytes, default=b"")
-    if largest and 0 < full_ms < broker.clock.now_ms() + DAY_MS:
-        soon[largest] = min(full_ms, soon.get(largest, full_ms))
-    return largest, dict(sorted(soon.items(), key=itemgetter(1)))
-
-
-def _first(times: Mapping[bytes, int]) -> answers.Affected:
-    name, at_ms = next(iter(times.items()), (b"", 0))
-    return {"client_id": text_of(name), "at_ms": at_ms, "others": max(len(times) - 1, 0)}
-
-
-def _lost(broker: Broker) -> dict[bytes, int]:
-    """Clients whose sessions lost messages within the last day, the last one first, and when."""
-    since_ms = broker.clock.now_ms() - DAY_MS
-    times: dict[bytes, int] = {}
-    for event in reversed(broker.events.after()):
-        if event.kind in LOSSES and event.at_ms > since_ms:
-            times.setdefault(event.client_id.encode(), event.at_ms)
-    return times
-
-
-async def _urgent(broker: Broker, soon: Iterable[bytes]) -> list[bytes]:
-    """Client ids of the most urgent sessions: those that lose messages within a day, the next one
-    first; those that lost some, until their client knows it; then those that hold most."""
-    holding = await broker.retention.urgent()
-    lost = [name for name in _lost(broker) if name in broker.losses.resets_to_report]
-    return list(dict.fromkeys([*soon, *lost, *holding]))
+def _urgent(broker: Broker, ahead: Forecast) -> list[bytes]:
+    """The most urgent sessions: those about to lose messages, those that were reset and whose
+    client does not know yet, then the largest backlogs."""
+    lost = [name for name in lost_today(broker) if name in broker.losses.resets_to_report]
+    names = dict.fromkeys([*ahead.near_limit, *ahead.deadlines, *lost, *ahead.backlogs])
+    return [name for name in names if name[:1] != b"\x00"]
 
 
 async def _names(
@@ -169,8 +138,8 @@ async def session(broker: Broker, *, client_id: str) -> answers.SessionRow:
     snapshot = None if name[:1] == b"\x00" else await broker.store.snapshot(name)
     if snapshot is None:
         raise Refused(404, f"there is no session {client_id!r}")
-    _, soon = await _losing(broker)
-    return {**await _stored(broker, snapshot, soon, has_details=True), "events": events}
+    ahead = await forecast(broker)
+    return {**await _stored(broker, snapshot, ahead, has_details=True), "events": events}
 
 
 async def kick(broker: Broker, *, client_id: str) -> answers.Kicked:
@@ -191,25 +160,55 @@ async def forget(
 ) -> answers.Forgotten:
     """Delete one session, or the persistent sessions of a user (null = any) that have been offline
     for older_than_ms."""
+    names, more = await _select(place, client_id, user, after, older_than_ms)
+    return {"forgotten": await _count(map(place.forget, names)), "next": more}
+
+
+async def assign(
+    place: Place,
+    *,
+    user: str,
+    client_id: str | None = None,
+    from_user: str | None = None,
+    all_sessions: bool = False,
+    after: str | None = None,
+) -> answers.Assigned:
+    """Hand persistent sessions to a user, with their subscriptions and backlogs.
+
+    Choose them by one of client_id, from_user ("" = anonymous) and all_sessions.
+    """
+    if [client_id is not None, from_user is not None, all_sessions].count(True) != 1:
+        raise Refused(400, "give exactly one of client_id, from_user and all_sessions")
+    owner = name_of(user)
+    if len(owner) > USER_BYTES_MAX or b"\x00" in owner:
+        raise Refused(400, "that is not a valid MQTT user name")
+    names, more = await _select(place, client_id, from_user, after)
+    return {"assigned": await _count(place.assign(name, owner) for name in names), "next": more}
+
+
+async def _select(
+    place: Place, client_id: str | None, user: str | None, after: str | None, offline_ms: int = 0
+) -> tuple[list[bytes], str | None]:
+    """One session, or a page of those of a user (None = any); and where the next page begins."""
     if client_id is not None:
-        return {"forgotten": await _forgotten(place, [name_of(client_id)]), "next": None}
-    page = await place.store.consumers(None if after is None else name_of(after), FORGOTTEN_MAX)
+        return [] if client_id.startswith("\x00") else [name_of(client_id)], None
+    page = await place.store.consumers(None if after is None else name_of(after), CHANGED_MAX)
     owner = None if user is None else name_of(user)
-    before_ms = place.clock.now_ms() - older_than_ms
+    before_ms = place.clock.now_ms() - offline_ms
     chosen = [
         consumer.client_id
         for consumer in page
         if consumer.client_id[:1] != b"\x00"
         and owner in {None, consumer.user}
-        and (not older_than_ms or 0 < consumer.detached_ms <= before_ms)
+        and (not offline_ms or 0 < consumer.detached_ms <= before_ms)
     ]
-    more = text_of(page[-1].client_id) if len(page) == FORGOTTEN_MAX else None
-    return {"forgotten": await _forgotten(place, chosen), "next": more}
+    return chosen, text_of(page[-1].client_id) if len(page) == CHANGED_MAX else None
 
 
-async def _forgotten(place: Place, client_ids: list[bytes]) -> int:
+async def _count(changes: Iterable[Awaitable[bool]]) -> int:
+    """Change sessions concurrently, so that they share commits. Returns how many there were."""
     try:
-        return sum(await asyncio.gather(*map(place.forget, client_ids)))
+        return sum(await asyncio.gather(*changes))
     except GaveUpError:
         raise Refused(409, "a session is busy connecting; try again") from None
 
@@ -221,21 +220,22 @@ def _is_session(broker: Broker, record: Consumer) -> bool:
 
 
 async def _stored(
-    broker: Broker, snapshot: Snapshot, soon: Mapping[bytes, int], *, has_details: bool = False
+    broker: Broker, snapshot: Snapshot, ahead: Forecast, *, has_details: bool = False
 ) -> answers.SessionRow:
-    """A durable session. soon: sessions that lose messages, and when. has_details: with its
-    subscriptions, and what waits for it."""
+    """A persistent session. has_details: with its subscriptions, topics and deliveries."""
     consumer = snapshot.consumer
     owner = broker.registry.owners.get(consumer.client_id)
     expires = owner is None and consumer.expiry_s is not None
-    held = (await broker.retention.urgent()).get(consumer.client_id)
-    waiting = await waiting_for(broker, snapshot, held, by_topic=has_details)
+    held = ahead.backlogs.get(consumer.client_id)
+    is_large = held is not None and held.messages >= WAITS_MAX
+    near = ahead.near_limit.get(consumer.client_id)
+    waiting = await waiting_for(broker, snapshot, is_large=is_large, by_topic=has_details)
     under_way = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
     offsets = [d.offset for d in under_way if not d.state & HELD]
     oldest = min(offsets, default=waiting.oldest)
     told: answers.SessionRow = {
         "client_id": text_of(consumer.client_id),
-        "user": text_of(consumer.user),
+        "user": "" if consumer.user == UNCLAIMED else text_of(consumer.user),
         "kind": "durable",
         "connected": owner is not None,
         "since_ms": consumer.detached_ms if owner is None else owner.peer.since_ms,
@@ -244,20 +244,29 @@ async def _stored(
         "oldest_ms": await broker.store.stored_ms(oldest) if oldest else 0,
         "holds": waiting.payload_bytes,
         "expires_ms": consumer.detached_ms + 1000 * (consumer.expiry_s or 0) if expires else 0,
-        "loses_ms": soon.get(consumer.client_id, 0),
+        "loses_ms": ahead.deadlines.get(consumer.client_id, 0),
+        "near_limit": "" if near is None else near.limit,
         "now": await _outlook(broker, snapshot),
     }
-    compat.add_record_keys(told, consumer, broker.committer.head)
+    position = consumer.cursor if owner is None else owner.cursor.at
+    compat.add_record_keys(told, consumer, broker.committer.head - position)
     if waiting.topics is not None:
+        lost = [one for one in broker.losses.recent if one.client_id == consumer.client_id]
         told |= {
             "subscriptions": [
-                {"filter": text_of(s.filter), "qos": s.qos, "since_offset": s.from_offset}
+                {
+                    "filter": text_of(s.filter),
+                    "qos": s.qos,
+                    "since_offset": began(s),
+                    "denied_ms": s.denied_ms,
+                }
                 for s in snapshot.subscriptions
             ],
             "topics": [
                 {"topic": text_of(topic), "waits": messages}
                 for topic, messages in waiting.topics.most_common(LISTED_MAX)
             ],
+            "losses": loss_rows(broker, reversed(lost)),
             "under_way_count": len(under_way),
             "under_way": [await _delivery(broker, snapshot, one) for one in under_way[:LISTED_MAX]],
         }
@@ -280,9 +289,9 @@ async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     """What a client would be told if it came now, and did not ask for a clean start."""
     if is_blank(snapshot):  # an earlier session is gone, and its client does not know it yet
         words = broker.losses.resets_to_report.get(snapshot.consumer.client_id, GONE)
-        resume = dict(words.pairs).get(b"resume", b"").decode()
-        code, _, reason = (resume or "410 gone").partition(" ")
-        why = f"{LOST[code]} ({reason})" if resume else words.text.decode()
+        code, _, reason = dict(words.pairs)[b"resume"].decode().partition(" ")
+        is_worded = words in (DELETED, EXPIRED, GONE)
+        why = words.text.decode() if is_worded else f"{LOST[code]} ({reason})"
         text = f"{OUTLOOK[Verdict.RESET]}: {why}"
         return {"code": int(code), "session_present": False, "reason": reason, "text": text}
     finding = verdict(

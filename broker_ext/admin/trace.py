@@ -1,29 +1,31 @@
-"""Where did a message go? Each answer follows from what is stored, and says from what.
+"""What became of a message, and the evidence.
 
-A consumer has a position: what matches at or below it was acknowledged, unless a delivery is under
-way, or the message was given up before it was sent. That leaves a dead letter, or the message had
-expired or was superseded: where this may be, the answer says so. Sessions that are not stored, and
-subscriptions with QoS 0, leave no trace.
+A recorded loss decides first. Otherwise the position does: what matches at or below it was
+acknowledged, unless it is in flight, is a dead letter, or was dropped before it was sent. Where a
+drop cannot be ruled out, the answer says so. Clean sessions and QoS 0 subscriptions leave no trace.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from collections.abc import AsyncIterator
 from typing import Final, NamedTuple, get_args
 
 from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import Refused
+from broker_ext.admin.losses import display_name, group_names
 from broker_ext.broker import Broker
 from broker_ext.events import text_of
-from broker_ext.history.subscription import HISTORY_CLIENT_ID
+from broker_ext.history.reader import began
 from broker_ext.routing.options import NO_LOCAL
 from broker_ext.sinks.sink import SINK_PREFIX
-from storage.api import GROUP, Entry, Holder, Snapshot, Store
+from storage.api import HISTORY_CLIENT_ID, Entry, Holder, LostBacklog, Store
 from storage.api.outbox import SESSIONS
+from storage.engine.accounts import needs, start_of
 from storage.errors import EntryDamaged, EntryGone
 from storage.rows.filters import matches
-from storage.rows.names import is_shared
 
 PAGE: Final = 500
 SPAN: Final = 1000
@@ -37,10 +39,13 @@ class _Fate(NamedTuple):
     why: str
 
 
+DEAD_LETTER: Final = _Fate("dead letter", "see `outbox dead-letters`")
+
+
 class _Traced(NamedTuple):
     """A message. message: None = the history does not have it any more. given_up: why nobody who is
     behind gets it, None = they do. is_sure: whoever is past it has had it. letters: consumers that
-    have it as a dead letter."""
+    have it as a dead letter. gaps: those that skipped it."""
 
     offset: int
     topic: bytes
@@ -48,6 +53,7 @@ class _Traced(NamedTuple):
     given_up: answers.Outcome | None
     is_sure: bool
     letters: frozenset[bytes]
+    gaps: dict[bytes, LostBacklog]
 
     def ahead(self, position: str) -> _Fate:
         """Of a consumer that has not come to it."""
@@ -88,6 +94,7 @@ async def trace(
         given_up,
         message is not None and message.qos > 0 and not (given_up or broker.router.guarded),
         await _letters(broker, offset),
+        _gaps(broker, offset) if message is None else {},
     )
     counts, rows = await _subscribers(broker, traced, min(max(limit, 1), PAGE_MAX))
     return {
@@ -105,10 +112,9 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
     """The newest message of a topic that was stored at or before a time. Raises Refused."""
     log = await store.log()
     end = await _last_at(store, log.floor, log.head, at_ms) if at_ms else log.head
-    span = SPAN
+    span, found = SPAN, 0
     while end > log.floor:
         start = at = max(end - span, log.floor)
-        found = 0
         while at < end:
             chunk = await store.read(
                 at, topic.__eq__, filters=[topic], entries_max=PAGE, bytes_max=1 << 20
@@ -118,12 +124,14 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
             )
             at = chunk.through
         if found:
-            return found
+            break
         end, span = start, span * 8
-    if not at_ms:
-        chunk = await store.read(0, topic.__eq__, filters=[topic], entries_max=1, bytes_max=1)
+    if not at_ms:  # a newer one may have been deleted
+        chunk = await store.read(found, topic.__eq__, filters=[topic], entries_max=1, bytes_max=1)
         if chunk.loss is not None and chunk.loss.topic == topic:
             return chunk.loss.pruned_through  # the last one that was deleted
+    if found:
+        return found
     then = " from then or before" if at_ms else ""
     raise Refused(404, f"the history has no message of {text_of(topic)!r}{then}")
 
@@ -177,6 +185,16 @@ async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
     return told
 
 
+def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
+    """The skipped gaps that cover an offset, by client id. They name no filters."""
+    groups = {name: client_id for client_id, name in group_names(broker).items()}
+    return {
+        groups.get(loss.client_id, loss.client_id): loss
+        for loss in broker.losses.recent
+        if loss.kind == "skipped" and loss.after < offset <= loss.through
+    }
+
+
 async def _letters(broker: Broker, offset: int) -> frozenset[bytes]:
     """Client ids of the sessions and sinks that have a message as a dead letter."""
     found: set[bytes] = set()
@@ -205,61 +223,100 @@ async def _subscribers(
     listed: dict[str, list[answers.TracedSubscriber]] = {
         outcome: [] for outcome in get_args(answers.Outcome)
     }
+    settled: set[bytes] = set()
+    async for loss, fate in _recorded(broker, traced):
+        if loss.client_id not in settled:
+            settled.add(loss.client_id)
+            counts[fate.outcome] += 1
+            listed[fate.outcome].append(_row(broker, loss.client_id, fate))
     after = (0, -1)
     while page := await broker.store.holders(after, PAGE):
         after = page[-1][:2]
         for holder in page:
             since = [begin for name, begin in holder.filters if matches(name, traced.topic)]
-            if not since or holder.client_id == HISTORY_CLIENT_ID:
+            if not since or holder.client_id == HISTORY_CLIENT_ID or holder.client_id in settled:
                 continue
-            if traced.offset <= min(since):
-                why = f"it subscribed after message {min(since)}"
-                fate = _Fate("not subscribed then", why)
-            else:
-                fate = await _fate(broker.store, traced, holder)
+            fate = await _fate(broker.store, traced, _current(broker, traced, holder), min(since))
             counts[fate.outcome] += 1
             if len(listed[fate.outcome]) < limit:
-                listed[fate.outcome].append(await _row(broker.store, holder, fate))
+                by_ms = await _left_ms(broker.store, holder) if fate.outcome == "delivered" else 0
+                listed[fate.outcome].append(_row(broker, holder.client_id, fate, by_ms))
     return counts, [row for rows in listed.values() for row in rows][:limit]
 
 
-async def _row(store: Store, holder: Holder, fate: _Fate) -> answers.TracedSubscriber:
-    """by_ms: if it was delivered, then at this time at the latest; 0 = not known."""
-    client_id, by_ms = holder.client_id.removeprefix(SINK_PREFIX), 0
+async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[LostBacklog, _Fate]]:
+    """The outcomes that recorded losses prove. The subscriber's position cannot: it is gone, or has
+    moved past the loss."""
+    for number, loss in enumerate(list(broker.losses.recent)):
+        if not number % PAGE:
+            await asyncio.sleep(0)
+        if traced.offset > loss.through or not any(
+            since < traced.offset and matches(name, traced.topic) for name, since in loss.filters
+        ):
+            continue
+        if loss.client_id in traced.letters:
+            yield loss, DEAD_LETTER
+        elif traced.offset > loss.after:
+            yield loss, _lost(loss)
+        else:
+            yield loss, _by_position(traced, loss.client_id, loss.after)
+
+
+def _row(broker: Broker, client_id: bytes, fate: _Fate, by_ms: int = 0) -> answers.TracedSubscriber:
+    name = display_name(broker, client_id)
+    return {"client_id": name, "outcome": fate.outcome, "why": fate.why, "by_ms": by_ms}
+
+
+def _current(broker: Broker, traced: _Traced, holder: Holder) -> Holder:
+    """Correct the position of a connected session: a live QoS 0 delivery does not store it."""
+    owner = broker.registry.owners.get(holder.client_id)
+    may_be_qos0 = traced.message is None or not traced.message.qos
+    if may_be_qos0 and owner is not None and holder.client_id not in broker.losses.denied:
+        return holder._replace(after=owner.cursor.at)
+    return holder
+
+
+async def _left_ms(store: Store, holder: Holder) -> int:
+    """When a client went offline, 0 = it is connected."""
     snapshot = await store.snapshot(holder.client_id)
-    if snapshot is not None:
-        by_ms = snapshot.consumer.detached_ms if fate.outcome == "delivered" else 0
-        if client_id.startswith(GROUP):  # its name is one of its subscriptions
-            client_id = next(filter(is_shared, (s.filter for s in snapshot.subscriptions)))
-    return {
-        "client_id": text_of(client_id),
-        "outcome": fate.outcome,
-        "why": fate.why,
-        "by_ms": by_ms,
-    }
+    return 0 if snapshot is None else snapshot.consumer.detached_ms
 
 
-async def _fate(store: Store, traced: _Traced, holder: Holder) -> _Fate:
+async def _fate(store: Store, traced: _Traced, holder: Holder, since: int) -> _Fate:
+    """since: the lowest offset after which one of its matching filters needs messages."""
     offset, client_id = traced.offset, holder.client_id
     if client_id in traced.letters:
-        return _Fate("dead letter", "see `outbox dead-letters`")
+        return DEAD_LETTER
     if offset in holder.under_way:
         return _Fate("under way", "not acknowledged yet")
     position = holder.after
     is_own = traced.message is not None and traced.message.origin == client_id
-    if is_own or (offset > position and holder.under_way):
-        snapshot = await store.snapshot(client_id)
-        if snapshot is not None:
-            position = snapshot.consumer.cursor
-            if is_own and _has_no_local(snapshot, traced.topic):
-                return _Fate("its own", "it published the message, and asked for No Local")
-    if offset > position:
+    needs_record = is_own or offset <= since or (offset > position and holder.under_way)
+    if needs_record and (snapshot := await store.snapshot(client_id)) is not None:
+        wanted = [
+            one
+            for one in snapshot.subscriptions
+            if needs(one) and began(one) < offset and matches(one.filter, traced.topic)
+        ]
+        if not wanted:
+            return _Fate("not subscribed then", "it subscribed after this message")
+        if is_own and all(one.options & NO_LOCAL for one in wanted):
+            return _Fate("its own", "it published the message, and asked for No Local")
+        cursor = max(snapshot.consumer.cursor, position)
+        position = min(start_of(one, cursor) for one in wanted)
+    return _by_position(traced, client_id, position)
+
+
+def _by_position(traced: _Traced, client_id: bytes, position: int) -> _Fate:
+    if traced.offset > position:
         return traced.ahead(f"its position is {position}")
+    if client_id in traced.gaps:
+        return _lost(traced.gaps[client_id])
     if client_id.startswith(SINK_PREFIX):
         return _Fate("handed over", "the outbox has it, or had it: see `outbox backlog`")
     return traced.passed(f"its position is {position}")
 
 
-def _has_no_local(snapshot: Snapshot, topic: bytes) -> bool:
-    matching = [s for s in snapshot.subscriptions if s.qos and matches(s.filter, topic)]
-    return all(s.options & NO_LOCAL for s in matching)
+def _lost(loss: LostBacklog) -> _Fate:
+    cause = f"{loss.code} {loss.reason}" if loss.code else loss.reason
+    return _Fate("lost", f"{loss.kind} at position {loss.after}: {cause}")

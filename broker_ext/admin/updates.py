@@ -26,6 +26,7 @@ SHOWN: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "losses": ("losses", {}),
     "sessions": ("sessions", {"limit": 20}),
     "queues": ("outbox_backlog", {}),
+    "figures": ("figures", {}),
     "hour": ("hour", {}),
     "cluster": ("cluster", {}),
 }

@@ -15,7 +15,7 @@ from broker_ext.admin.errors import CannotOperate, Refused
 from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
 from broker_ext.cli.compat import DaysOption, UnmaskOption, kept_ms
 from broker_ext.cli.options import JsonOption, LimitOption, duration
-from broker_ext.cli.printing import date, print_json, readable, rows
+from broker_ext.cli.printing import date, print_json, readable, rows, sink_state
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, pretty_exceptions_enable=False)
 
@@ -26,13 +26,14 @@ Columns: TypeAlias = Mapping[str, Callable[[dict[str, Any]], str]]
 
 QUEUES: Final[Columns] = {
     "queue": lambda one: readable(one["queue"]),
-    "waiting": lambda one: str(one["waiting"]),
-    "claimed": lambda one: str(one["claimed"]),
+    "backlog": lambda one: str(one["backlog"]),
+    "in flight": lambda one: str(one["claimed"]),
     "dead": lambda one: str(one["dead"]),
     "done": lambda one: str(one["done"]),
     "expired": lambda one: str(one["expired"]),
     "oldest due": lambda one: f"{one['oldest_ms'] / 1000:.0f} s ago" if one["oldest_ms"] else "-",
     "destination": lambda one: readable(one["destination"]),
+    "state": sink_state,
 }
 LETTERS: Final[Columns] = {
     "id": lambda one: str(one["id"]),

@@ -48,7 +48,7 @@ def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> Non
     if as_json:
         print_json({**found, "losses": losses})
         return
-    for line in (history_line(found, losses), *loss_lines(losses)):
+    for line in (history_line(found, losses), *loss_lines(losses, call(data, "outbox_backlog"))):
         typer.echo(line)
 
 

@@ -12,6 +12,8 @@ import typer
 
 from broker_ext.admin.client import pages
 
+STALE_MS: Final = 30_000
+"""Older numbers are printed with their age."""
 TIMES: Final = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 SIZES: Final = (("GB", 10**9), ("MB", 10**6), ("kB", 10**3), ("B", 1))
 
@@ -57,8 +59,8 @@ def history_line(found: dict[str, Any], losses: dict[str, Any]) -> str:
     return ", ".join(told)
 
 
-def loss_lines(found: dict[str, Any]) -> list[str]:
-    """Who lost messages within a day, and who loses some next."""
+def loss_lines(found: dict[str, Any], queues: list[dict[str, Any]]) -> list[str]:
+    """Who lost messages within a day, who is about to, and which sinks cannot deliver."""
     last, following = found["last"], found["next"]
     lines = []
     if last["client_id"]:
@@ -66,7 +68,27 @@ def loss_lines(found: dict[str, Any]) -> list[str]:
     if following["client_id"]:
         left = lasting(max(following["at_ms"] - time.time() * 1000, 0))
         lines.append(f"{_and_others(following)} will lose messages in {left}")
-    return lines or ["nobody is losing messages"]
+    if near := found["near_limit"]:
+        usage = f"{near['used']:,} of {near['maximum']:,}"
+        lines.append(f"{_and_others(near)} at risk: {near['limit']} is at {usage}")
+    lines += [
+        f"sink {readable(one['queue'])} has {one['backlog']:,} queued: {sink_state(one)}"
+        for one in queues
+        if one["trouble"]
+    ]
+    lines = lines or ["no backlog is at risk"]
+    if dropped := [f"{count:,} {reason}" for reason, count in found["dropped"].items() if count]:
+        lines.append(f"dropped since the start: {', '.join(dropped)}")
+    if time.time() * 1000 - found["counted_ms"] > STALE_MS:
+        lines.append(f"backlogs as of {ago(found['counted_ms'])} ago")
+    return lines
+
+
+def sink_state(queue: dict[str, Any]) -> str:
+    """Whether a sink delivers; "-" for a queue without a running sink."""
+    if queue["trouble"]:
+        return f"failing for {ago(queue['trouble_since_ms'])}, {readable(queue['trouble'])}"
+    return "ok" if queue["destination"] else "-"
 
 
 def _and_others(loss: dict[str, Any]) -> str:

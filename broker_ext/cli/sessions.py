@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
@@ -59,6 +61,8 @@ def columns(row: dict[str, Any]) -> tuple[str, ...]:
     outlook = row["now"]["text"]
     if row["loses_ms"]:
         outlook += f"; loses messages in {lasting(row['loses_ms'] - time.time() * 1000)}"
+    if row["near_limit"]:
+        outlook += f"; near {row['near_limit']}"
     return (*head, waits, ago(row["oldest_ms"]), holds, outlook)
 
 
@@ -84,9 +88,16 @@ def session(
 def _print_details(found: dict[str, Any]) -> None:
     if found["expires_ms"]:
         typer.echo(f"\nexpires        {date(found['expires_ms'])}")
+    typer.echo(f"\nuser           {readable(found['user']) or '-'}")
+    if found["losses"]:
+        typer.echo("\nlosses")
+        for one in found["losses"]:
+            amount = f", {one['messages']:,} messages" if one["messages"] else ""
+            typer.echo(f"  {date(one['at_ms'])} {one['kind']} ({one['reason']}){amount}")
     typer.echo("\nsubscriptions")
     for one in found["subscriptions"]:
-        typer.echo(f"  {readable(one['filter'])} (QoS {one['qos']})")
+        denied = f", denied for {ago(one['denied_ms'])}" if one["denied_ms"] else ""
+        typer.echo(f"  {readable(one['filter'])} (QoS {one['qos']}{denied})")
     if found["topics"]:
         typer.echo("\nqueued")
         for one in found["topics"]:
@@ -140,11 +151,45 @@ def forget(
     which: dict[str, Any] = {"client_id": client_id}
     if client_id is None:
         which = {"user": user, "older_than_ms": older_than or 0}
-    page = place.ask("forget", **which)
-    deleted = page["forgotten"]
+    _change_all(partial(place.ask, "forget", **which), "forgotten", "deleted")
+
+
+@app.command()
+@at_broker_or_store
+def assign(
+    place: BrokerOrStore,
+    to: Annotated[str, typer.Option(metavar="USER", help="The new owner.")],
+    client_id: Annotated[str | None, typer.Argument(metavar="CLIENT_ID")] = None,
+    from_user: Annotated[
+        str | None,
+        typer.Option("--from", metavar="USER", help="All sessions of this user; '' is anonymous."),
+    ] = None,
+    all_sessions: Annotated[bool, typer.Option("--all", help="All sessions.")] = False,
+) -> None:
+    """Hand persistent sessions to a user, with their backlogs.
+
+    A client that is connected as another user is disconnected. Exits with 1 if no session matches.
+    """
+    if [client_id is not None, from_user is not None, all_sessions].count(True) != 1:
+        raise typer.BadParameter("give exactly one of CLIENT_ID, --from and --all")
+    ask = partial(
+        place.ask,
+        "assign",
+        user=to,
+        client_id=client_id,
+        from_user=from_user,
+        all_sessions=all_sessions,
+    )
+    _change_all(ask, "assigned", f"assigned to {readable(to) or 'the anonymous user'}")
+
+
+def _change_all(ask: Callable[..., dict[str, Any]], key: str, done: str) -> None:
+    """Repeat an operation to its last page, and print the sum of ``key``."""
+    page = ask()
+    changed = page[key]
     while page["next"] is not None:
-        page = place.ask("forget", after=page["next"], **which)
-        deleted += page["forgotten"]
-    typer.echo(f"{deleted} session{'' if deleted == 1 else 's'} deleted")
-    if not deleted:
+        page = ask(after=page["next"])
+        changed += page[key]
+    typer.echo(f"{changed} session{'' if changed == 1 else 's'} {done}")
+    if not changed:
         raise typer.Exit(1)

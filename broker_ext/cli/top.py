@@ -15,8 +15,8 @@ from broker_ext.admin.client import call
 from broker_ext.cli.printing import history_line, loss_lines, readable
 from broker_ext.cli.sessions import COLUMNS, columns
 
-AROUND: Final = 8
-"""Lines of the terminal that are no sessions."""
+MARGIN: Final = 3
+"""Lines kept free for the table's header and for lines that wrap."""
 ROWS_MAX: Final = 100
 
 
@@ -56,15 +56,20 @@ class _Figures:
 def _frame(data: Path, console: Console, now: _Figures, before: _Figures | None) -> RenderableType:
     flow = [f"{now.connections:,} connections"]
     flow += [now.flow(name, before) for name in ("published", "delivered")]
-    dead = sum(queue["dead"] for queue in call(data, "outbox_backlog"))
+    queues, losses = call(data, "outbox_backlog"), call(data, "losses")
+    if backlog := sum(queue["backlog"] for queue in queues):
+        flow.append(f"{backlog:,} queued for sinks")
+    dead = sum(queue["dead"] for queue in queues)
     if dead:
         flow.append(f"{dead:,} dead letter{'' if dead == 1 else 's'}")
-    limit = min(max(console.height - AROUND, 1), ROWS_MAX)
+    lines = [history_line(call(data, "history"), losses), ", ".join(flow)]
+    lines += [*loss_lines(losses, queues), ""]
+    limit = min(max(console.height - len(lines) - MARGIN, 1), ROWS_MAX)
     table = Table(*COLUMNS, box=None, pad_edge=False, header_style="bold")
     for row in call(data, "sessions", limit=limit)["sessions"]:
-        loses = row["kind"] == "durable" and (row["loses_ms"] or not row["now"]["session_present"])
+        loses = row["kind"] == "durable" and (
+            row["loses_ms"] or row["near_limit"] or not row["now"]["session_present"]
+        )
         cells = [Text(readable(cell), overflow="ellipsis", no_wrap=True) for cell in columns(row)]
         table.add_row(*cells, style="red" if loses else "")
-    losses = call(data, "losses")
-    lines = history_line(call(data, "history"), losses), ", ".join(flow), *loss_lines(losses), ""
     return Group(*map(Text, lines), table)

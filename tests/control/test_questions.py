@@ -102,7 +102,8 @@ def asked() -> Iterator[Asked]:
 def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
     data = asked.data
     # 1
-    history, lost, following = run("history", *data).out.splitlines()
+    history, lost, following, dropped = run("history", *data).out.splitlines()[:4]
+    assert dropped == "dropped since the start: 5,001 session_reset"
     assert history.startswith("history ")
     assert history.endswith(", largest backlog: gateway")
     assert re.fullmatch("pump lost messages .* ago", lost)

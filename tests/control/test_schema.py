@@ -14,6 +14,7 @@ ARGUMENTS = {
     "cluster_move": {"node": "site-1"},
     "kick": {"client_id": "online"},
     "retained_delete": {"topic": "r"},
+    "assign": {"user": "alice", "client_id": "offline"},
     "forget": {"client_id": "offline"},
     "outbox_dead_letters": {"queue": "erp"},
     "outbox_show": {"message_id": 1, "payload": True},

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from broker_ext.admin.errors import Refused
-from broker_ext.admin.sessions import losses, session, sessions
+from broker_ext.admin.losses import losses
+from broker_ext.admin.sessions import session, sessions
 from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
 from storage.api import Prune

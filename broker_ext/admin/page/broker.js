@@ -1,6 +1,7 @@
 // Asking the broker, and listening to it.
 
 const KEY = "amqtt-durable token";
+const SILENT_MS = 15000; // the broker sends an update every few seconds
 let askForToken = async () => "";
 
 /** Have `ask` use this when the broker wants the token: it shows a form and gives what was typed. It
@@ -36,12 +37,15 @@ export async function ask(name, given = {}) {
 
 /** Call `tell` with what changes, for as long as the page is open; with null when the broker is gone. */
 export async function watch(tell) {
+  let silence;
   for (;;) {
     try {
       const answer = await request("/updates");
       if (!answer.ok) throw new Error(answer.statusText);
       const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
       for (let rest = "", part; !(part = await reader.read()).done;) {
+        clearTimeout(silence);
+        silence = setTimeout(() => tell(null), SILENT_MS);
         const events = (rest + part.value).split("\n\n");
         rest = events.pop();
         for (const event of events) tell(JSON.parse(event.slice("data: ".length)));

@@ -1,32 +1,48 @@
 // Will anybody lose something, and when? What is stored against what may be, and the last hour.
 
 import { html } from "./vendor/preact.js";
+import { Age } from "./age.js";
 import { Chart } from "./chart.js";
 import { count, rate, size, some, span } from "./words.js";
 
-const To = ({ id, others = 0 }) => html`<a href="#session/${encodeURIComponent(id)}">${id}</a>${others > 0 && ` and ${some(others, "other")}`}`;
-
-/** What somebody loses, a sentence each. */
-function* troubles({ history, losses: { last, next } }, now) {
-  if (!history.writing) yield "The store cannot write. Nothing is being acknowledged.";
-  if (last.client_id) yield html`<${To} id=${last.client_id} others=${last.others} /> lost messages.`;
-  if (next.client_id) yield html`<${To} id=${next.client_id} /> loses messages in ${span(next.at_ms - now)}${next.others > 0 && `, ${some(next.others, "other")} later`}.`;
+function link(id, queues) {
+  if (queues.some((one) => one.queue === id)) return "#sinks";
+  return id.startsWith("$share/") ? "#losses" : `#session/${encodeURIComponent(id)}`;
 }
 
-export function Need({ history, losses, queues = [], cluster, at_ms: now, isThere }) {
+const To = ({ id, queues = [], others = 0 }) => html`<a href=${link(id, queues)}>${id}</a>${others > 0 && ` and ${some(others, "other")}`}`;
+
+/** What somebody loses, a sentence each. */
+function* troubles({ history, losses: { last, next, near_limit: near }, queues }, now) {
+  if (!history.writing) yield "The store cannot write. Nothing is being acknowledged.";
+  if (last.client_id) yield html`<${To} id=${last.client_id} queues=${queues} others=${last.others} /> lost messages.`;
+  if (next.client_id) yield html`<${To} id=${next.client_id} queues=${queues} /> loses messages in ${span(next.at_ms - now)}${next.others > 0 && `, ${some(next.others, "other")} later`}.`;
+  if (near) {
+    const amount = near.limit.endsWith("bytes") ? size : count;
+    yield html`<${To} id=${near.client_id} queues=${queues} others=${near.others} /> at risk: ${near.limit} is at ${amount(near.used)} of ${amount(near.maximum)}.`;
+  }
+  for (const { queue, trouble, backlog } of queues) {
+    if (trouble) yield html`<a href="#sinks">${queue}</a> cannot deliver: ${some(backlog, "message")} queued.`;
+  }
+}
+
+export function Need({ history, losses, queues = [], cluster, figures, at_ms: now, isThere }) {
   if (!isThere) return html`<section class="need"><p class="verdict loss" role="status">The broker is not responding.</p></section>`;
   if (cluster && !history) {
     const sentence = cluster.owner ? `Standby. ${cluster.owner} owns the sessions.` : "No node owns the sessions.";
     return html`<section class="need"><p class="verdict ${cluster.owner ? "" : "loss"}" role="status">${sentence}</p></section>`;
   }
   if (!history || (!losses && history.writing)) return html`<section class="need"><p class="verdict" role="status">Loading ...</p></section>`;
-  const [worst, ...others] = troubles({ history, losses: losses ?? { last: {}, next: {} } }, now);
+  const [worst, ...others] = troubles({ history, queues, losses: losses ?? { last: {}, next: {} } }, now);
   const share = history.bytes_max ? Math.min(history.bytes / history.bytes_max, 1) : 0;
   const dead = queues.reduce((sum, queue) => sum + queue.dead, 0);
+  const dropped = Object.values(losses?.dropped ?? {}).reduce((sum, messages) => sum + messages, 0);
   const facts = [
+    figures && some(figures.connections, "connection"),
     history.bytes_max ? `${size(history.bytes)} of ${size(history.bytes_max)}` : size(history.bytes),
     history.full_ms > 0 && `full in ${span(history.full_ms - now)}`,
     losses?.largest && html`largest backlog: <${To} id=${losses.largest} />`,
+    dropped > 0 && html`<a href="#losses">${some(dropped, "message")} dropped</a>`,
     dead > 0 && html`<a href="#letters">${some(dead, "dead letter")}</a>`,
   ].filter(Boolean);
   return html`
@@ -37,6 +53,7 @@ export function Need({ history, losses, queues = [], cluster, at_ms: now, isTher
       </div>
       <meter value=${share} max="1" aria-label="History against max_bytes">${Math.round(share * 100)} %</meter>
       <p class="facts">${facts.map((fact) => html`<span>${fact}</span>`)}</p>
+      ${losses && html`<${Age} what="Backlogs" at_ms=${losses.counted_ms} now=${now} />`}
     </section>`;
 }
 

@@ -3,11 +3,13 @@
 import { html, render, useEffect, useRef, useState } from "./vendor/preact.js";
 import { hasToken, onTokenNeeded, setToken, watch } from "./broker.js";
 import { DeadLetters } from "./letters.js";
+import { Losses } from "./losses.js";
 import { Message } from "./message.js";
 import { Hour, Need } from "./need.js";
 import { Nodes } from "./nodes.js";
 import { Session } from "./session.js";
 import { Sessions } from "./sessions.js";
+import { Sinks } from "./sinks.js";
 
 function useHash() {
   const [hash, setHash] = useState(location.hash);
@@ -70,8 +72,10 @@ function Page() {
     </header>
     <main class=${isThere ? "" : "stale"}>
       <${Need} ...${told} isThere=${isThere} />
-      ${told.hour && html`<${Hour} ...${told.hour} size=${told.history.bytes} />`}
-      ${told.sessions && html`<${Sessions} first=${told.sessions} now=${told.looked_ms.sessions} />`}
+      ${told.hour && told.history && html`<${Hour} ...${told.hour} size=${told.history.bytes} />`}
+      ${told.sessions && html`<${Sessions} first=${told.sessions} at_ms=${told.looked_ms.sessions} now=${told.at_ms} />`}
+      ${told.queues && html`<${Sinks} queues=${told.queues} at_ms=${told.looked_ms.queues} now=${told.at_ms} />`}
+      ${told.losses && html`<${Losses} ...${told.losses} />`}
       ${told.cluster && html`<${Nodes} ...${told.cluster} />`}
       ${told.at_ms && !isStandby && html`<${Message} asked=${kind === "message" ? name : ""} />`}
       ${told.queues && html`<${DeadLetters} queues=${told.queues} now=${told.at_ms} />`}

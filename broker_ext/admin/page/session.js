@@ -3,6 +3,7 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
 import { ask } from "./broker.js";
+import { cause } from "./losses.js";
 import { count, size, some, span, time, waiting } from "./words.js";
 
 const SHOWN = 8;
@@ -24,6 +25,7 @@ function Facts({ told, now }) {
     told.waits > 0 && ["Backlog", `${waiting(told.waits)}, the oldest for ${span(now - told.oldest_ms)}`],
     told.holds > 0 && ["Size", size(told.holds)],
     told.loses_ms > 0 && ["Loses messages", html`<span class="loss">in ${span(told.loses_ms - now)}</span>`],
+    told.near_limit && ["At risk", html`<span class="loss">near ${told.near_limit}</span>`],
     told.expires_ms > 0 && ["Expires", `in ${span(told.expires_ms - now)}, if it stays offline`],
   ];
   return html`<dl>${facts.filter(Boolean).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
@@ -66,10 +68,11 @@ export function Session({ id, now }) {
         ${failure && html`<p>${failure}</p>`}
         ${told && html`
           <${Facts} told=${told} now=${now} />
+          <${List} title="Losses" items=${told.losses?.map((one) => html`<time>${time(one.at_ms)}</time> ${cause(one)}${one.messages > 0 && `, ${some(one.messages, "message")}`}`)} />
           <${List} title="Events" items=${told.events.toReversed().map((one) => html`<time>${time(one.at_ms)}</time> <${About} ...${one} />`)} />
           <${List} title="Queued" items=${told.topics?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${count(one.waits)}</span><//>`)} />
           <${List} title="In flight" items=${told.under_way?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${one.state}, ${some(one.attempts, "attempt")}</span><//>`)} />
-          <${List} title="Subscriptions" items=${told.subscriptions?.map((one) => html`<code>${one.filter}</code> <span class="soft">QoS ${one.qos}</span>`)} />
+          <${List} title="Subscriptions" items=${told.subscriptions?.map((one) => html`<code>${one.filter}</code> <span class="soft">QoS ${one.qos}</span> ${one.denied_ms > 0 && html`<span class="loss">denied for ${span(now - one.denied_ms)}</span>`}`)} />
           <menu>
             ${told.connected && html`<${Action} run=${() => ask("kick", { client_id: id }).then(look)}>Disconnect<//>`}
             <${Action} run=${() => ask("forget", { client_id: id }).then(() => dialog.current.close())} sure="Delete session and backlog">Delete<//>

@@ -1,0 +1,183 @@
+"""Who lost messages, and who is about to.
+
+Past losses come from the store's records, so they outlive a restart. The forecast comes from the
+last count of all backlogs, which is repeated less often the longer it takes; its time is reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice, takewhile
+from operator import attrgetter, itemgetter
+from typing import Final, NamedTuple
+
+from broker_ext.admin import answers
+from broker_ext.admin.overview import history
+from broker_ext.broker import Broker
+from broker_ext.events import text_of
+from broker_ext.figures import Drop
+from broker_ext.history.census import Holding
+from broker_ext.retention import DAY_MS, NEAR
+from broker_ext.settings import Settings
+from broker_ext.sinks.sink import SINK_PREFIX
+from storage.api import GROUP, LogState, LostBacklog
+
+RECENT_MAX: Final = 20
+
+
+class Usage(NamedTuple):
+    """How much of a limit is used. limit: the name of its option. maximum: 0 = unlimited."""
+
+    limit: str
+    used: int
+    maximum: int
+
+    @property
+    def share(self) -> float:
+        return self.used / self.maximum if self.maximum else 0.0
+
+
+def _tightest(*usages: Usage) -> Usage:
+    return max(usages, key=lambda usage: usage.share)
+
+
+def session_usage(settings: Settings, held: Holding) -> Usage:
+    """The per-session limit that a backlog is closest to."""
+    return _tightest(
+        Usage("max_held_messages", held.messages, settings.max_held_messages),
+        Usage("max_held_bytes", held.bytes, settings.max_held_bytes),
+    )
+
+
+def history_usage(broker: Broker, log: LogState) -> Usage:
+    """The limit that the history is closest to."""
+    return _tightest(
+        Usage("max_bytes", log.bytes, broker.bytes_max),
+        Usage("max_messages", log.messages, broker.settings.max_messages or 0),
+    )
+
+
+class Forecast(NamedTuple):
+    """Subscribers by their id in the store, the most urgent first.
+
+    backlogs: as counted at ``counted_ms``. largest: b"" = none. deadlines: when a session will lose
+    messages, if within a day. near_limit: those that a little more traffic would hit.
+    """
+
+    backlogs: dict[bytes, Holding]
+    counted_ms: int
+    largest: bytes
+    deadlines: dict[bytes, int]
+    near_limit: dict[bytes, Usage]
+
+
+async def forecast(broker: Broker) -> Forecast:
+    """Find the sessions that are about to lose messages."""
+    backlogs = dict(await broker.retention.urgent())
+    counted_ms = broker.retention.urgent_at_ms
+    for loss in takewhile(lambda loss: loss.at_ms > counted_ms, reversed(broker.losses.recent)):
+        backlogs.pop(loss.client_id, None)  # what was counted is gone
+    largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
+    usage = {name: session_usage(broker.settings, held) for name, held in backlogs.items()}
+    times = [(name, held.loses_ms) for name, held in backlogs.items()]
+    times += broker.losses.denied.items()
+    tomorrow_ms = broker.clock.now_ms() + DAY_MS
+    full_ms, total = (
+        (await history(broker))["full_ms"],
+        history_usage(broker, await broker.store.log()),
+    )
+    is_filling = total.share >= NEAR or 0 < full_ms < tomorrow_ms
+    if is_filling and (first := await _first_to_lose(broker, backlogs, total.limit)):
+        times.append((first, full_ms))
+        usage[first] = _tightest(usage.get(first, total), total)
+    deadlines: dict[bytes, int] = {}
+    for name, at_ms in sorted(times, key=itemgetter(1)):
+        if 0 < at_ms < tomorrow_ms:
+            deadlines.setdefault(name, at_ms)
+    fullest = sorted(usage.items(), key=lambda item: -item[1].share)
+    near_limit = {name: used for name, used in fullest if used.share >= NEAR}
+    return Forecast(backlogs, counted_ms, largest, deadlines, near_limit)
+
+
+async def _first_to_lose(broker: Broker, sessions: Mapping[bytes, Holding], limit: str) -> bytes:
+    """The session, sink or shared subscription that holds most of what a limit on the history
+    measures, b"" = nothing is queued."""
+    amount = attrgetter(limit.removeprefix("max_"))
+    amounts = {name: amount(held) for name, held in sessions.items()}
+    for name in [*(sink.client_id for sink in broker.sinks.sinks), *group_names(broker)]:
+        if held := amount(await broker.store.backlog(name)):
+            amounts[name] = held
+    return max(amounts, key=amounts.__getitem__, default=b"")
+
+
+def _unwanted(broker: Broker) -> Iterator[LostBacklog]:
+    """Losses, newest first, without the deletions that a client or an operator asked for."""
+    return (loss for loss in reversed(broker.losses.recent) if loss.kind != "forgotten")
+
+
+def lost_today(broker: Broker) -> dict[bytes, int]:
+    """Who lost messages within a day, and when last; newest first."""
+    since_ms = broker.clock.now_ms() - DAY_MS
+    found: dict[bytes, int] = {}
+    for loss in _unwanted(broker):
+        if loss.at_ms > since_ms:
+            found.setdefault(loss.client_id, loss.at_ms)
+    return found
+
+
+async def losses(broker: Broker) -> answers.LossReport:
+    """Report who lost messages, and who is about to."""
+    ahead, lost = await forecast(broker), lost_today(broker)
+    near_limit: answers.NearLimit | None = None
+    if ahead.near_limit:
+        name, usage = next(iter(ahead.near_limit.items()))
+        near_limit = {
+            "client_id": display_name(broker, name),
+            "limit": usage.limit,
+            "used": usage.used,
+            "maximum": usage.maximum,
+            "others": len(ahead.near_limit) - 1,
+        }
+    return {
+        "last": _first(broker, lost),
+        "next": _first(broker, ahead.deadlines),
+        "near_limit": near_limit,
+        "largest": text_of(ahead.largest),
+        "counted_ms": ahead.counted_ms,
+        "recent": loss_rows(broker, _unwanted(broker)),
+        "dropped": {reason.name.lower(): getattr(broker.figures, reason) for reason in Drop},
+    }
+
+
+def loss_rows(broker: Broker, newest_first: Iterable[LostBacklog]) -> list[answers.LossRow]:
+    """Describe the first RECENT_MAX of some losses."""
+    return [
+        {
+            "client_id": display_name(broker, loss.client_id),
+            "at_ms": loss.at_ms,
+            "kind": loss.kind,
+            "code": loss.code,
+            "reason": loss.reason,
+            "messages": loss.messages,
+        }
+        for loss in islice(newest_first, RECENT_MAX)
+    ]
+
+
+def group_names(broker: Broker) -> dict[bytes, bytes]:
+    """The id of each shared subscription's record -> its name."""
+    groups = broker.groups.groups.items()
+    return {group.record.client_id: name for name, group in groups if group.durable}
+
+
+def display_name(broker: Broker, client_id: bytes) -> str:
+    """A client id, or the name of the sink or shared subscription that has this id in the store."""
+    if client_id.startswith(GROUP):
+        return text_of(group_names(broker).get(client_id, b"$share/(deleted)"))
+    return text_of(client_id.removeprefix(SINK_PREFIX))
+
+
+def _first(broker: Broker, times: Mapping[bytes, int]) -> answers.Affected:
+    name, at_ms = next(iter(times.items()), (b"", 0))
+    others = max(len(times) - 1, 0)
+    return {"client_id": display_name(broker, name), "at_ms": at_ms, "others": others}
