@@ -7,7 +7,7 @@ import os
 import pytest
 
 SCHEDULES = 150
-"""For each scenario; 47 scenarios run 7,050 schedules in 20 to 40 s."""
+"""For each scenario."""
 LONG = 100
 
 
