@@ -220,7 +220,7 @@ class Copy:
                 await self._replace(str(why))
                 is_compared = False
             except StoreUnavailable as error:
-                self._report(f"the log cannot be followed now: {error}")
+                self._report(f"waiting for the log: {error}")
             await self._heard.wait()
 
     def _report(self, trouble: str) -> None:

@@ -174,7 +174,7 @@ class Campaign:
     async def large_message(self):
         owner, _ = await until(self.settled)
         message = "d/1", self.chance.randbytes(self.options.large_mb * 1_000_000)
-        begun = time.time()
+        begun, sent = time.time(), network.sent_bytes()
         with closing(await Wire.open(owner, "")) as wire:
             await wire.publish(*message)
         self.fleet.acknowledged.append(message)
@@ -182,6 +182,7 @@ class Campaign:
         await until(lambda: message in self.fleet.received, 120)
         await self.served(self.hosts, time.time())
         gap = max(probe.longest_gap(begun) for probe in self.probes.values())
+        say(f"the hosts have sent {(network.sent_bytes() - sent) / 1e6:.0f} MB")
         say(f"large message: PUBACK after {stored:.1f} s; others waited at most {gap:.1f} s")
 
 
@@ -207,6 +208,7 @@ def main():
     parser.add_argument("--mbit", type=int, default=0, help="bandwidth of each cable")
     parser.add_argument("--large-mb", type=int, default=0, help="end with a message of this size")
     parser.add_argument("--within", type=float, default=3, help="seconds that a node may take")
+    parser.add_argument("--keep", action="store_true", help="keep the logs of a run that passes")
     options = parser.parse_args()
     if not network.is_possible():
         parser.error(f"it needs root, and {', '.join(network.PROGRAMS)}")
@@ -219,7 +221,8 @@ def main():
         network.build(folder, hosts, options.delay_ms, options.mbit)
         if not uvloop.run(Campaign(hosts, options).run()):
             sys.exit(1)
-    shutil.rmtree(folder)
+    if not options.keep:
+        shutil.rmtree(folder)
 
 
 if __name__ == "__main__":

@@ -45,6 +45,7 @@ def build(folder, hosts, delay_ms, mbit):
         "ip link add lan up type bridge",
         "ip addr add 10.77.0.254/24 dev lan",
     )
+    Path("/proc/sys/net/unix/max_dgram_qlen").write_text("1000")  # or cables drop bursts
     for host in hosts:
         name = host.name
         run(
@@ -54,7 +55,10 @@ def build(folder, hosts, delay_ms, mbit):
             f"ip -n {name} link set eth0 up",
             f"ip -n {name} link set lo up",
         )
-        _cable(folder, name, delay_ms, mbit)
+        _cable(folder, name, delay_ms)
+        if mbit:
+            limit = f"root tbf rate {mbit}mbit burst 32kb latency 50ms"
+            run(f"tc qdisc add dev v-{name} {limit}", f"tc -n {name} qdisc add dev eth0 {limit}")
         own = _hosts_file(host.folder, addresses | {name: "127.0.1.1"})  # as on Debian
         script = f'mount --bind {own} /etc/hosts && exec "$@"'
         host.prefix = ("ip", "netns", "exec", name, "sh", "-c", script, "sh")
@@ -66,13 +70,17 @@ def _hosts_file(folder, addresses):
     return folder / "hosts"
 
 
-def _cable(folder, name, delay_ms, mbit):
+def _cable(folder, name, delay_ms):
     """Delay in user space, between two tap devices: not every kernel has netem."""
     run(f"ip link add b-{name} up type bridge", f"ip link set v-{name} master b-{name}")
+    if not delay_ms:
+        run(
+            f"ip link add i-{name} up master b-{name} type veth peer name o-{name}",
+            f"ip link set o-{name} up master lan",
+        )
+        return
     for tap, bridge in ((f"i-{name}", f"b-{name}"), (f"o-{name}", "lan")):
         run(f"ip tuntap add {tap} mode tap", f"ip link set {tap} up master {bridge}")
-        if mbit:
-            run(f"tc qdisc add dev {tap} root tbf rate {mbit}mbit burst 32kb latency 50ms")
     hub = Path(f"/run/hub-{name}")
     with (folder / "cables.log").open("ab") as log:
         stays_open, _ = os.pipe()  # both programs end with their input
@@ -82,6 +90,12 @@ def _cable(folder, name, delay_ms, mbit):
             time.sleep(0.05)
         ends = f"{hub}:tap://o-{name}"
         subprocess.Popen(["wirefilter", "-v", ends, "-d", str(delay_ms)], **streams)
+
+
+def sent_bytes():
+    """What all hosts have put on their cables."""
+    rows = (line.split() for line in Path("/proc/net/dev").read_text().splitlines())
+    return sum(int(row[1]) for row in rows if row[0].startswith("v-"))
 
 
 def unplug(host):
