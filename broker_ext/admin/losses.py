@@ -82,10 +82,8 @@ async def forecast(broker: Broker) -> Forecast:
     times = [(name, held.loses_ms) for name, held in backlogs.items()]
     times += broker.losses.denied.items()
     tomorrow_ms = broker.clock.now_ms() + DAY_MS
-    full_ms, total = (
-        (await history(broker))["full_ms"],
-        history_usage(broker, await broker.store.log()),
-    )
+    full_ms = (await history(broker))["full_ms"]
+    total = history_usage(broker, await broker.store.log())
     is_filling = total.share >= NEAR or 0 < full_ms < tomorrow_ms
     if is_filling and (first := await _first_to_lose(broker, backlogs, total.limit)):
         times.append((first, full_ms))

@@ -43,7 +43,7 @@ def top(
 
 @app.command()
 def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None:
-    """Show the size of the history, and who lost or may lose messages."""
+    """Show the history's size, losses, and who is at risk."""
     found, losses = call(data, "history"), call(data, "losses")
     if as_json:
         print_json({**found, "losses": losses})
@@ -89,7 +89,7 @@ def events(
     limit: LimitOption = 100,
     as_json: JsonOption = False,
 ) -> None:
-    """List connects, disconnects, refusals, resets and other events.
+    """List connects, disconnects, resets and other events.
 
     With --json, prints one object per line.
     """

@@ -72,7 +72,7 @@ def session(
     data: DataOption = DEFAULT_DATA,
     as_json: JsonOption = False,
 ) -> None:
-    """Show a session: subscriptions, backlog, in-flight messages and events."""
+    """Show a session's subscriptions, backlog and events."""
     found = call(data, "session", client_id=client_id)
     if as_json:
         print_json(found)
@@ -141,7 +141,7 @@ def forget(
         ),
     ] = None,
 ) -> None:
-    """Delete sessions with their backlogs, and free their client ids.
+    """Delete sessions with their backlogs.
 
     A connected client is disconnected, and its will is published. Retained messages stay. Works
     with or without a running broker. Exits with 1 if no session matches.

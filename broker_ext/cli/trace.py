@@ -32,7 +32,7 @@ def trace(
     limit: LimitOption = 100,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what became of a message for each persistent subscriber.
+    """Show what became of a message for each subscriber.
 
     Takes the newest message of TOPIC, or the one at OFFSET. OFFSET alone is enough while the
     message is stored.

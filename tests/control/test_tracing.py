@@ -151,3 +151,21 @@ async def test_what_cannot_be_traced_is_refused(broker: Broker) -> None:
         with pytest.raises(Refused) as refused:
             await trace(broker.hub, **where)  # type: ignore[arg-type]
         assert refused.value.code == code
+
+
+async def test_a_message_is_found_by_its_time_between_deleted_ones(durable_broker):
+    broker = durable_broker
+    await broker.sleeper(b"dev", b"a")
+    await broker.sleeper(b"gone", b"b")
+    publisher = await broker.connect(b"p", clean=True)
+    times = []
+    for _ in range(4):
+        times.append(broker.clock.now_ms())
+        await publisher.deliver(b"a", b"1")
+        await publisher.deliver(b"b", *[b"x" * 1000] * 9)
+        broker.clock.advance(ms=60_000)
+    await broker.hub.forget(b"gone")
+    await broker.hub.retention.prune()
+    assert (await broker.store.log()).messages == 4
+    found = [(await traced(broker, "a", at_ms=at_ms))["message"]["offset"] for at_ms in times]
+    assert found == [1, 11, 21, 31]
