@@ -6,8 +6,46 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from tests.broker.mqtt import Broker, running
+from tests.broker.mqtt import Broker, Variant, running
 from tests.storage.harness import Backend, OnDisk, scratch
+
+WIRE_SUITES = {
+    "test_acknowledgements",
+    "test_conversations5",
+    "test_exactly_once",
+    "test_mqtt5",
+    "test_options",
+    "test_properties",
+    "test_publish_reasons",
+    "test_reasons",
+    "test_resume",
+    "test_retained",
+    "test_subscriptions",
+    "test_takeover",
+    "test_wills",
+}
+"""Campaigns run these again with abrupt clients, without and with a topic plugin."""
+IN_ONE_TURN = {
+    "test_messages_of_one_chunk_share_one_commit",
+    "test_a_message_published_while_a_subscribe_is_saved_comes_once",
+    "test_retained_messages_come_after_what_was_published_before_the_subscribe",
+}
+"""These rely on what happens within one turn of the loop, which a plugin that waits spreads out."""
+
+
+def pytest_generate_tests(metafunc):
+    if metafunc.definition.path.stem in WIRE_SUITES:
+        names = ["abrupt"] if metafunc.function.__name__ in IN_ONE_TURN else ["abrupt", "plugin"]
+        again = [pytest.param(name, marks=pytest.mark.campaign) for name in names]
+        plain = pytest.param("plain", id=pytest.HIDDEN_PARAM)
+        metafunc.parametrize("variant", [plain, *again], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def variant(request, monkeypatch):
+    name = getattr(request, "param", "plain")
+    monkeypatch.setattr(Variant, "is_abrupt", name != "plain")
+    monkeypatch.setattr(Variant, "has_plugin", name == "plugin")
 
 
 @pytest.fixture

@@ -537,11 +537,9 @@ class Client:
         """Publish, and finish each exchange."""
         for payload in payloads:
             self.publish(topic, payload, qos)
-        for _ in payloads if qos else ():
-            if qos == 1:
-                await self.next(Puback)
-            else:
-                self.send(Pubrel((await self.next(Pubrec)).packet_id))
+        answers = [await self.next(Puback if qos == 1 else Pubrec) for _ in payloads if qos]
+        if qos == 2:
+            self.send(*(Pubrel(answer.packet_id) for answer in answers))
         for _ in payloads if qos == 2 else ():
             await self.next(Pubcomp)
 
