@@ -21,6 +21,7 @@ from amqtt.events import BrokerEvents
 from amqtt.session import Session as AmqttSession
 
 from broker_ext.broker import Broker
+from broker_ext.figures import Drop
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.subscriptions import STRING_BYTES_MAX, could_subscribe, subscribe
 from broker_ext.plugin.sys_topics import supply_sys_plugins
@@ -62,12 +63,14 @@ class Context:
     # ---------------------------------------------------------------------- what plugins call
 
     async def _broadcast(self, topic: str, data: bytes, qos: int | None = None) -> None:
-        """``context.broadcast_message``. qos None: as each subscriber was granted; $SYS: QoS 0."""
+        """``context.broadcast_message``. qos None: as each subscriber was granted; $SYS: QoS 0.
+        Raises ValueError, and RuntimeError as ``_not_serving``."""
+        _check(topic, qos or 0)
+        if self._hub.registry.stopping:
+            _not_serving(self._hub, topic, qos)
+            return
         if qos is None:
             qos = 0 if topic.startswith("$SYS/") else 2
-        _check(topic, qos)
-        if self._hub.registry.stopping:
-            return
         if self._hub.router.publish(topic.encode(), bytes(data), qos):
             await self._committed()
 
@@ -78,12 +81,14 @@ class Context:
         data: bytes | bytearray | None,
         qos: int | None = None,
     ) -> None:
-        """``context.retain_message``."""
+        """``context.retain_message``. Raises as ``_broadcast``."""
         del source_session
-        if topic_name is None or self._hub.registry.stopping:
+        if topic_name is None:
             return
         _check(topic_name, qos or 0)
-        if self._hub.retained.keep(topic_name.encode(), bytes(data or b""), qos or 0):
+        if self._hub.registry.stopping:
+            _not_serving(self._hub, topic_name, qos)
+        elif self._hub.retained.keep(topic_name.encode(), bytes(data or b""), qos or 0):
             await self._committed()
 
     async def _committed(self) -> None:
@@ -221,6 +226,30 @@ class Context:
             del shown[index]
         if not shown:
             subscriptions.pop(topic_filter, None)
+
+
+def refuse_messages(broker: Any, hub: Broker) -> None:
+    """Refuse the messages of plugins until there is a ``Context``, which a standby does not have.
+    amqtt would put them into a queue that nobody reads."""
+
+    async def broadcast(topic: str, _data: bytes, qos: int | None = None) -> None:
+        _not_serving(hub, topic, qos)
+
+    async def retain(_source: object, topic: str, _data: bytes, qos: int | None = None) -> None:
+        _not_serving(hub, topic, qos)
+
+    broker.internal_message_broadcast = broadcast
+    broker.retain_message = retain
+
+
+def _not_serving(hub: Broker, topic: str, qos: int | None) -> None:
+    """Raise RuntimeError for a message with QoS 1 or 2, whose caller relies on its being stored.
+    Count any other as dropped, except the broker's own statistics."""
+    if topic.startswith("$SYS/"):
+        return
+    if qos:
+        raise RuntimeError("the message is not stored: the broker is stopped, or is a standby")
+    hub.figures.drop(Drop.PUBLISH_DENIED)
 
 
 def _index(
