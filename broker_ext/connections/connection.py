@@ -487,9 +487,13 @@ class Connection(asyncio.Protocol):
         self.timer.limit(LINGER_S)
 
     def eof_received(self) -> bool:
-        """Close: the client has closed its side, so nothing can be delivered any more."""
-        self.channel.flush()
-        self.channel.lost()
+        """End the connection: the client has closed its side. The transport alone would wait for
+        ever if that client does not read what is still to be sent."""
+        if self.ended is None and self._unhandled_bytes():
+            self.channel.lost()
+            self.transport.abort()  # leads to DRAINING
+        else:
+            self.finish(LOST)
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:

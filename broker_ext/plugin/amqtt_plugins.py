@@ -16,7 +16,7 @@ from broker_ext.plugin.views import SessionView
 
 log = logging.getLogger("amqtt_durable.seam")
 
-_FOR_EACH_PACKET: Final = (
+_FOR_EACH_PACKET: Final[tuple[BrokerEvents | MQTTEvents, ...]] = (
     MQTTEvents.PACKET_RECEIVED,
     MQTTEvents.PACKET_SENT,
     BrokerEvents.MESSAGE_RECEIVED,

@@ -42,7 +42,7 @@ def run_now(coroutine: Coroutine[Any, Any, T]) -> T:
         result: T = done.value
         return result
     coroutine.close()
-    raise RuntimeError(f"{coroutine.__qualname__} waits, which it does not in amqtt 0.12")
+    raise RuntimeError(f"{coroutine!r} waits, which it does not in amqtt 0.12")
 
 
 class _StaticAnswers:

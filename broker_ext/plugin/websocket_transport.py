@@ -44,7 +44,7 @@ class WebSocket(asyncio.Protocol):
         self._socket = socket
         connection = make(self)
         self._connection: Connection | None = connection
-        """None when it was told that the WebSocket is closed."""
+        """None when the socket is gone."""
         max_size = connection.registry.settings.max_packet_bytes + SPARE_BYTES
         self._protocol = ServerProtocol(
             subprotocols=SUBPROTOCOLS, max_size=max_size, logger=frames_log
@@ -55,18 +55,13 @@ class WebSocket(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         connection = self._connection
-        if connection is None:
-            return
-        is_congested = connection.congested
+        assert connection is not None
         answers = self._receive(connection, data)
-        if answers and not is_congested:  # else pongs would pile up without a limit
+        if answers and not connection.congested:  # else pongs would pile up without a limit
             self._socket.write(b"".join(answers))
         if SEND_EOF in answers:
-            if is_congested:
-                self._socket.abort()
-            else:
-                self._socket.close()
-            self._closed()  # TLS may take long to close
+            connection.eof_received()
+            self._socket.close()
 
     def _receive(self, connection: Connection, data: bytes) -> list[bytes]:
         """Hand the payload of frames to the connection. Returns what WebSocket answers itself."""
@@ -84,7 +79,7 @@ class WebSocket(asyncio.Protocol):
                 protocol.fail(CloseCode.UNSUPPORTED_DATA)  # [MQTT-6.0.0-1]
                 break
             elif event.opcode in (Opcode.BINARY, Opcode.CONT):
-                payloads.append(event.data)
+                payloads.append(bytes(event.data))
         answers = protocol.data_to_send()
         payload = b"".join(payloads)
         if connection.session is None:  # the connection counts the payload
@@ -101,16 +96,15 @@ class WebSocket(asyncio.Protocol):
         if self._connection is not None:
             self._connection.resume_writing()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self._connection is not None:
-            self._connection.channel.lost()
-            for data in left_in_socket(self._socket, exc):
-                self._receive(self._connection, data)
-            self._closed()
+    def eof_received(self) -> bool:
+        return self._connection is not None and self._connection.eof_received()
 
-    def _closed(self) -> None:
+    def connection_lost(self, exc: Exception | None) -> None:
         connection, self._connection = self._connection, None
         assert connection is not None
+        connection.channel.lost()
+        for data in left_in_socket(self._socket, exc):
+            self._receive(connection, data)
         self._ping.cancel()
         if self._protocol.state is CONNECTING:
             why = type(self._protocol.handshake_exc or EOFError()).__name__

@@ -174,6 +174,27 @@ async def test_what_is_sent_during_a_pause_is_handled_after_the_last_reason_ends
         assert await device.next(Puback) == Puback(number)
 
 
+@pytest.mark.parametrize("kind", ["tcp", "tls", "ws", "wss"])
+async def test_a_client_that_closes_its_side_and_does_not_read_is_gone(serving, kind):
+    async with serving(kind, will=will(b"w"), clean=True) as (broker, device):
+        reader = await broker.subscriber(b"reader", (b"w", 0), clean=True)
+        await device.subscribe((b"a", 0))
+        device._writer.transport.pause_reading()
+        await broker.context.broadcast_message("a", bytes(15 << 20), 0)
+        with device._writer.get_extra_info("socket").dup() as same:
+            same.shutdown(socket.SHUT_WR)
+        assert await reader.payloads(1) == [b"gone"]
+
+
+async def test_a_damaged_tls_record_ends_the_connection_after_the_sound_ones(serving):
+    async with serving("tls", will=will(b"a", qos=0)) as (broker, device):
+        reader = await broker.subscriber(b"reader", (b"a", 0), clean=True)
+        device.publish(b"a", b"value", 0)
+        with device._writer.get_extra_info("socket").dup() as same:
+            same.send(b"\x17\x03\x03\x00\x20" + bytes(32))
+        assert await reader.payloads(2) == [b"value", b"gone"]
+
+
 async def test_websocket_pings_need_no_answer(serving, monkeypatch):
     monkeypatch.setattr(websocket_transport, "PING_S", 0.005)
     async with serving("ws", keep_alive=600) as (_, device), asyncio.timeout(PATIENCE_S):
