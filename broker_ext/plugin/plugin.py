@@ -37,7 +37,7 @@ from broker_ext.plugin.amqtt_config import (
 )
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.config_file import read_config
-from broker_ext.plugin.context import Context
+from broker_ext.plugin.context import Context, refuse_messages
 from broker_ext.plugin.guard import permits_will, recheck
 from broker_ext.plugin.listeners import Listeners
 from broker_ext.plugin.log_lines import guarded_logs
@@ -254,6 +254,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             if keyring is not None:
                 self._rekeying = Rekeying(disk, self._some_keys)
             if self._member is not None:
+                refuse_messages(self._broker, starting)  # until this node is the owner
                 self._member.attach(starting)
                 self._answer_operators(starting)  # a standby does, too
             await starting.start()
