@@ -91,6 +91,7 @@ NUMBERED: Final = (
     "Trim",
     "Drop",
     "RecordLoss",
+    "Assign",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)
@@ -135,8 +136,7 @@ class _Kind:
         return self._kind(*[getattr(found, name) for name in self._names])
 
 
-_NAMES: Final = list(dict.fromkeys((*NUMBERED, *(kind.__name__ for kind in KINDS))))
-_OF: Final = {kind: _Kind(_NAMES.index(kind.__name__), kind) for kind in KINDS}
+_OF: Final = {kind: _Kind(NUMBERED.index(kind.__name__), kind) for kind in KINDS}
 _KINDS: Final = {kind.number: kind for kind in _OF.values()}
 
 _encode: Final = msgspec.msgpack.Encoder().encode
