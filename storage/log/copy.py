@@ -209,8 +209,10 @@ class Copy:
                 if not is_compared:
                     await self.replica.compare()
                     is_compared = True
-                owner = self.others.owner() if self._silence < WROTE_BEATS else None
+                owner = self.others.owner()
                 await self.replica.catch_up(owner.applied if owner else None)
+                if owner is not None and self._silence >= WROTE_BEATS:
+                    await self.replica.peek()
                 if self._silence >= SILENT_BEATS:
                     return await self._take_over()
                 self._trouble = ""

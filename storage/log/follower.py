@@ -97,6 +97,12 @@ class Follower:
         if is_stuck or self._opened_at > announced:
             await self.read_to_the_end()
 
+    async def peek(self) -> None:
+        """Read once beyond what was announced, unless a large batch is being written: the owner
+        may have died, and its last records should not delay the takeover."""
+        if not self._pieces:
+            await self._read_on(self.at.sequence + 1)
+
     async def _read_on(self, through: float = math.inf) -> None:
         while self.at.sequence < through and (records := await self._log.read_on(self.at.sequence)):
             for record in records:
