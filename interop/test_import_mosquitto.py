@@ -4,6 +4,7 @@ import os
 import re
 import select
 import shlex
+import socket
 import ssl
 import subprocess
 from contextlib import closing, contextmanager
@@ -61,7 +62,7 @@ def import_and_serve():
         ended = run(*arguments)
         assert ended.code == 0, ended
     print(ended.out)
-    return serving(*serve[1:])
+    return serving(*serve[1:], "--log-level", "error")  # nobody reads the pipe of its log
 
 
 async def test_every_kind_of_state_is_imported(port):
@@ -107,6 +108,7 @@ class _Device:
     def connect(self):
         """Returns Session Present."""
         self.paho.connect("127.0.0.1", self.port, keepalive=3600)
+        self.paho.socket().setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         flags, reason = self.answer()
         assert reason == 0
         return flags.session_present

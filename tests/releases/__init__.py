@@ -1,0 +1,1 @@
+"""What earlier releases stored and offered keeps working. ``record.py`` makes the fixtures."""

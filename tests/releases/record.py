@@ -1,0 +1,74 @@
+"""Record a release: `python -m tests.releases.record stores|surface VENV/bin/python`.
+
+VENV has the release installed. `stores` writes fixtures/FORMAT-KIND-VARIANT.tar.xz: the data
+directory of a broker that was killed, its backup, its keys, and what its own code read from it.
+`surface` adds what the release offers to surface.txt.
+
+Format 3 was recorded from commit 5b06100, and format 12 from e2a4495.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+import sys
+import tarfile
+from itertools import product
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.releases import surface, traffic
+from tests.releases.deployment import Deployment
+
+FIXTURES = Path(__file__).with_name("fixtures")
+
+
+async def record_store(site, variant):
+    """An encrypted store ends up with plain rows, and with rows of two keys."""
+    async with site.serving():
+        await traffic.early(site)
+    if variant != "plain":
+        site.run("keygen", site.folder / "keys", "--id", "older")
+    site.inside("seed", site.kind, site.data, site.keys)
+    if variant != "plain":
+        site.run("keygen", site.keys, "--id", "newer")
+    fixture = site.folder / "fixture"
+    async with site.serving(**({"seal_topics": True} if variant == "topics" else {})):
+        ids = await traffic.late(site)
+        site.command("backup", fixture / "backup")
+    shutil.copytree(site.data, fixture / "data", ignore=shutil.ignore_patterns("*.sock"))
+    if site.keys:
+        shutil.copy(site.keys, fixture)
+    (sidecar,) = fixture.glob("data/*.identity.json")
+    sidecar.write_text(json.dumps(json.loads(sidecar.read_text()) | {"machine": "", "path": ""}))
+    content = site.inside("dump", site.kind, site.data, site.keys)
+    (fixture / "content.json").write_text(json.dumps(content))
+    (fixture / "packet_ids.json").write_text(json.dumps(ids))
+    name = f"{content['format']}-{site.kind}-{variant}.tar.xz"
+    with tarfile.open(FIXTURES / name, "w:xz") as archive:
+        archive.add(fixture, ".")
+
+
+def record_stores(python, folder):
+    variants = ["plain", "sealed"]
+    if "option seal_topics" in Deployment(folder, "sqlite", python).inside("declared"):
+        variants.append("topics")
+    for kind, variant in product(("sqlite", "lmdb"), variants):
+        site = Deployment(folder / f"{kind}-{variant}", kind, python)
+        site.folder.mkdir()
+        asyncio.run(record_store(site, variant))
+
+
+def record_surface(python, folder):
+    site = Deployment(folder, "sqlite", python)
+    lines = {*surface.LIST.read_text().splitlines(), *site.inside("declared")}
+    lines |= asyncio.run(surface.answered(site))
+    os.environ["TMPDIR"] = str(folder)
+    lines.update(surface.printed(site, "demo", *surface.DEMO))
+    surface.LIST.write_text("".join(f"{line}\n" for line in sorted(lines)))
+
+
+if __name__ == "__main__":
+    with TemporaryDirectory() as scratch:
+        record = {"stores": record_stores, "surface": record_surface}[sys.argv[1]]
+        record(sys.argv[2], Path(scratch))

@@ -1,0 +1,308 @@
+"""Stores and backups that each release wrote open whole. ``record.py`` made the fixtures."""
+
+import asyncio
+import json
+import logging
+import os
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+import tarfile
+from contextlib import closing
+from functools import partial
+from itertools import count
+
+import pytest
+
+from storage import open_store
+from storage.errors import (
+    SealKeyMissing,
+    SealKeyWrong,
+    StoreCorrupt,
+    StoreFull,
+    StoreOfOtherVersion,
+    StoreUnavailable,
+)
+from storage.maintenance.files import KINDS, database_file, sidecar_file, silent
+from storage.rows.checksum import with_crc
+from storage.rows.meta import FORMAT, Applied
+from storage.sealing.keys import add_key
+from storage.upgrade import convert
+from storage.upgrade.directory import upgrade
+from storage.upgrade.layouts import format_of
+from storage.upgrade.trees import open_trees
+from tests.programs import forking
+from tests.releases import inside, traffic
+from tests.releases.deployment import Deployment
+from tests.releases.record import FIXTURES
+
+ALL = sorted(path.name.removesuffix(".tar.xz") for path in FIXTURES.iterdir())
+SOME = ["3-sqlite-topics", "3-lmdb-plain", "12-sqlite-plain", "12-lmdb-sealed"]
+EACH = [name if name in SOME else pytest.param(name, marks=pytest.mark.campaign) for name in ALL]
+
+DERIVED = {"format", "bytes", "blocks", "marks", "indexed", "boot"}
+"""Fields that an upgrade computes again."""
+REMOVED = {"next_topic", "gone", "worker"}
+
+
+class Fixture(Deployment):
+    """A fixture, unpacked as if its broker had been killed right here."""
+
+    def __init__(self, folder, name):
+        super().__init__(folder, name.split("-")[1])
+        with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
+            archive.extractall(folder, filter="data")
+        self.file, self.sidecar = (at(self.data, self.kind) for at in (database_file, sidecar_file))
+        place = {"path": str(self.file.resolve()), "inode": self.file.stat().st_ino}
+        self.sidecar.write_text(json.dumps(json.loads(self.sidecar.read_text()) | place))
+        self.content = json.loads((folder / "content.json").read_text())
+        self.packet_ids = json.loads((folder / "packet_ids.json").read_text())
+        self.generation = self.content["log"]["generation"]
+
+    async def dump(self):
+        return await inside.dump(self.kind, self.data, self.keys)
+
+    async def must_be_whole(self):
+        found, recorded = await self.dump(), self.content
+        if recorded["format"] == 3:
+            recorded = in_todays_terms(recorded, found)
+        ignored = DERIVED | REMOVED if recorded["format"] < FORMAT else set()
+        assert list(differences(recorded, found, ignored)) == []
+        return found
+
+    def must_be_unchanged(self):
+        with open_trees(self.file, self.kind) as trees:
+            assert format_of(trees) == self.content["format"]
+        assert not [path for path in self.data.iterdir() if path.is_dir()]
+
+    def replace(self, tree, key, value):
+        with open_trees(self.file, self.kind, writes=True) as trees:
+            trees.replace(tree, key, value)
+
+
+def in_todays_terms(recorded, found):
+    """Apply the three translations of storage.upgrade.format3."""
+    numbers = [message["offset"] for message in found["retained"]]
+    assert sorted(numbers) == list(range(1, len(numbers) + 1))
+    for message, number in zip(recorded["retained"], numbers, strict=True):
+        message["offset"] = number
+    for session in recorded["sessions"]:
+        for subscription in session["subscriptions"]:
+            session["consumer"]["next_packet_id"] = session["consumer"]["next_packet_id"] or 1
+            if subscription["options"] == 0x40:
+                subscription.update(options=0, retained={"through": len(numbers), "after": ""})
+    return recorded
+
+
+def differences(recorded, found, ignored, path=""):
+    """Compare all that was recorded. Later formats may have more fields."""
+    if isinstance(recorded, dict) and isinstance(found, dict):
+        for key in recorded.keys() - ignored:
+            yield from differences(recorded[key], found.get(key), ignored, f"{path}.{key}")
+    elif isinstance(recorded, list) and len(recorded) == len(found):
+        for number, pair in enumerate(zip(recorded, found, strict=True)):
+            yield from differences(*pair, ignored, f"{path}[{number}]")
+    elif recorded != found:
+        yield path, recorded, found
+
+
+def test_each_format_has_fixtures_and_each_old_one_a_reader():
+    assert {int(name.partition("-")[0]) for name in ALL} == {*convert.READERS, FORMAT}
+
+
+@pytest.mark.parametrize("name", ALL)
+async def test_a_store_has_all_that_its_own_release_read_from_it(tmp_path, name):
+    """If this fails for the current format, a layout has changed: see storage/upgrade."""
+    site = Fixture(tmp_path, name)
+    found = await site.must_be_whole()
+    if site.content["format"] == FORMAT:
+        assert list(found["ends"]) == list(site.content["ends"]), "fields were swapped or added"
+    else:
+        stored = site.file.read_bytes()
+        assert (b"exactly once" in stored) == name.endswith("plain")
+        assert (b"firmware/" in stored) != name.endswith("topics")
+    assert not await inside.seed(site.kind, site.data, site.keys), "the idempotency key is lost"
+
+
+@pytest.mark.parametrize("name", EACH)
+async def test_clients_resume_after_the_broker_has_upgraded(tmp_path, name):
+    site = Fixture(tmp_path, name)
+    async with site.serving(on_generation_change="reset"):
+        assert await traffic.resume_code(site, b"log/pruned", site.generation) == 0x83
+        assert await traffic.resume_code(site, b"log/other", site.generation) == 1
+        await traffic.come_back(site, site.packet_ids)
+    is_old = site.content["format"] < FORMAT
+    assert ("upgrade: copying messages: 100 %" in (tmp_path / "log").read_text()) == is_old
+
+
+@pytest.mark.parametrize("name", EACH)
+async def test_clients_resume_from_a_backup(tmp_path, name):
+    site = Fixture(tmp_path, name)
+    assert "resume unchecked" in site.command("restore", tmp_path / "backup", "--force")
+    async with site.serving():
+        assert (await site.ask("figures"))["history"]["generation"] != site.generation
+        await traffic.come_back(site, site.packet_ids)
+
+
+def _upgrade_until_killed(data, calls):
+    """SIGKILL this process before its nth call that changes or syncs a file."""
+    left = count(calls, -1)
+
+    def guarded(original, *arguments, **options):
+        if next(left) == 0:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return original(*arguments, **options)
+
+    for name in ("fsync", "replace", "link", "unlink", "mkdir", "rmdir"):
+        setattr(os, name, partial(guarded, getattr(os, name)))
+    upgrade(data, keyring=None, step=partial(guarded, silent))
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("name", ["12-sqlite-plain", "3-lmdb-plain"])
+async def test_a_kill_at_any_step_keeps_content_and_generation(tmp_path, name):
+    for calls in count():
+        site = Fixture(tmp_path / "site", name)
+        process = forking.Process(target=_upgrade_until_killed, args=(site.data, calls))
+        process.start()
+        process.join()
+        await site.must_be_whole()
+        assert len(list(site.data.glob("format-*/*"))) == 1
+        shutil.rmtree(site.folder)
+        if process.exitcode != -signal.SIGKILL:
+            break
+    assert process.exitcode == 0
+    assert calls > 20
+
+
+async def test_a_cancelled_start_lets_go_of_the_directory(tmp_path, caplog):
+    site = Fixture(tmp_path, "12-lmdb-plain")
+    caplog.set_level(logging.INFO)
+    opening = asyncio.ensure_future(site.dump())
+    cancel = partial(asyncio.get_running_loop().call_soon_threadsafe, opening.cancel)
+
+    def cancel_once(record):
+        return "converting" in record.getMessage() and cancel()
+
+    caplog.handler.addFilter(cancel_once)
+    await asyncio.wait([opening])
+    caplog.handler.removeFilter(cancel_once)
+    assert opening.cancelled()
+    await site.must_be_whole()
+
+
+async def test_a_copied_store_still_gets_a_new_generation(tmp_path):
+    site = Fixture(tmp_path, "12-sqlite-plain")
+    site.data = shutil.copytree(site.data, tmp_path / "copy")
+    assert (await site.dump())["log"]["generation"] != site.generation
+
+
+async def test_a_replica_keeps_its_generation_and_its_place_in_the_log(tmp_path):
+    site, applied = Fixture(tmp_path, "12-lmdb-plain"), Applied(7, b"d" * 16)
+    site.replace("meta", b"applied", with_crc((7).to_bytes(8) + applied.digest))
+    site.sidecar.unlink()
+    store = open_store(site.kind, site.data)
+    found, log = await store.open_copy()
+    await store.close()
+    assert (found, log.generation) == (applied, site.generation)
+
+
+@pytest.mark.parametrize("name", ["3-lmdb-sealed", "12-sqlite-sealed"])
+async def test_missing_keys_or_disk_space_change_nothing(tmp_path, monkeypatch, name):
+    site = Fixture(tmp_path, name)
+    add_key(tmp_path / "wrong", "newer")
+    for keys, error in (("", SealKeyMissing), (tmp_path / "wrong", SealKeyWrong)):
+        with pytest.raises(error, match="newer"):
+            await inside.dump(site.kind, site.data, keys)
+    with monkeypatch.context() as patch:
+        patch.setattr(convert, "SPARE_BYTES", 1 << 60)
+        with pytest.raises(StoreFull, match="MiB of free disk space"):
+            await site.dump()
+    site.must_be_unchanged()
+    await site.must_be_whole()
+
+
+@pytest.mark.parametrize("tree", ["history", "consumer", "claim", "retained", "outbox_body"])
+@pytest.mark.parametrize("harm", [lambda raw: raw[:-1] + bytes((raw[-1] ^ 1,)), lambda _: b"x"])
+async def test_a_damaged_row_stops_the_upgrade(tmp_path, tree, harm):
+    site = Fixture(tmp_path, "3-lmdb-plain")
+    with open_trees(site.file, site.kind) as trees:
+        key, raw = next(trees.scan(tree))
+    site.replace(tree, key, harm(raw))
+    with pytest.raises(StoreCorrupt, match="check --repair"):
+        await site.dump()
+    site.must_be_unchanged()
+
+
+async def test_a_copy_that_lacks_a_row_does_not_replace_the_store(tmp_path, monkeypatch):
+    site = Fixture(tmp_path, "12-sqlite-plain")
+    monkeypatch.setattr(convert.Builder, "will", lambda *_: None)
+    with pytest.raises(StoreCorrupt, match="0 of its 1 rows of kind will"):
+        await site.dump()
+    site.must_be_unchanged()
+
+
+async def test_a_store_that_another_program_has_open_is_not_replaced(tmp_path):
+    site = Fixture(tmp_path, "12-sqlite-plain")
+    with closing(sqlite3.connect(site.file)) as console:
+        console.execute("SELECT count(*) FROM meta").fetchall()
+        with pytest.raises(StoreUnavailable, match="open in another program"):
+            upgrade(site.data, keyring=None, step=silent)
+    await site.must_be_whole()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("number", [7, FORMAT + 1])
+async def test_a_format_of_no_release_is_refused_by_name(tmp_path, kind, number):
+    site = Fixture(tmp_path, f"12-{kind}-plain")
+    site.replace("meta", b"format", with_crc(number.to_bytes(4)))
+    with pytest.raises(StoreOfOtherVersion, match=f"it has format {number},"):
+        await site.dump()
+    assert f"it has format {number}," in site.run("check", "--data", site.data).err
+
+
+def test_a_newer_manifest_is_refused_by_name(tmp_path):
+    (tmp_path / "manifest.json").write_text('{"version": 99, "files": []}')
+    site = Deployment(tmp_path, "sqlite")
+    assert "has version 99" in site.run("restore", tmp_path, "--data", site.data).err
+
+
+@pytest.mark.parametrize("name", ["3-sqlite-sealed", "12-lmdb-sealed"])
+async def test_backup_and_check_leave_an_old_store_as_it_is(tmp_path, name):
+    site = Fixture(tmp_path, name)
+    site.command("backup", tmp_path / "again")
+    found = json.loads(site.command("check", "--json", "--key-file", site.keys))
+    assert (found["mints"], found["key_ids"]) == ("", ["newer", "older"])
+    wanted = {"groups": 1, "inbound": 1, "wills": 1, "retained": 302, "outbox_dead": 2}
+    assert wanted.items() <= found["figures"].items()
+    site.must_be_unchanged()
+    assert site.run("check", "--data", tmp_path / "again", "--key-file", site.keys).code == 0
+    site.command("restore", tmp_path / "again", "--force")
+    assert (await site.dump())["history"] == site.content["history"]
+
+
+async def test_upgrade_and_migrate_take_an_old_store(tmp_path):
+    site = Fixture(tmp_path / "a", "3-sqlite-plain")
+    assert f"from format 3 to {FORMAT}" in site.command("upgrade")
+    assert "has the current format" in site.command("upgrade")
+    await site.must_be_whole()
+    site = Fixture(tmp_path / "b", "3-sqlite-plain")
+    site.command("migrate", "--from", "sqlite", "--to", "lmdb")
+    assert (await inside.dump("lmdb", site.data, ""))["history"] == site.content["history"]
+
+
+def test_the_broker_does_not_import_old_layouts():
+    modules = "broker_ext.cli.running, broker_ext.plugin.plugin, broker_ext.plugin.member"
+    program = f"import sys, {modules}; sys.exit('storage.upgrade' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_repair_reports_how_many_messages_it_lost(tmp_path):
+    site = Fixture(tmp_path, f"{FORMAT}-lmdb-plain")
+    site.file.write_bytes(site.file.read_bytes().replace(b"exactly once", b"exactly 0nce"))
+    found = json.loads(site.command("check", "--repair", "--json"))
+    lost = [e for e in site.content["history"] if e["offset"] <= found["repaired"]["lost_through"]]
+    assert (found["repaired"]["lost_entries"], found["repaired"]["done"]) == (len(lost), [])
+    assert lost[-1]["payload"] == "exactly once"

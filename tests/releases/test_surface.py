@@ -1,0 +1,59 @@
+"""All that a release has offered is still there. Additions pass, removals fail."""
+
+import json
+
+import pytest
+
+import broker_ext
+from storage.committer import Committer
+from storage.outbox import Failure, Schedule, State
+from storage.roles import Producer, Worker
+from tests.clock import ManualClock
+from tests.releases import inside, surface
+from tests.releases.deployment import Deployment
+
+RELEASED = set(surface.LIST.read_text().splitlines())
+DECLARED = {line for line in RELEASED if line.startswith(("import", "python", "option", "command"))}
+OF_DEMO = {line for line in RELEASED if line.startswith("json demo")}
+
+
+def test_names_options_and_flags_stay():
+    assert sorted(DECLARED - set(inside.declared())) == []
+
+
+def test_each_public_name_imports_from_broker_ext():
+    for module, names in inside.DOCUMENTED.items():
+        for name in names.split():
+            assert inside.find(f"{module}:{name}") is getattr(broker_ext, name), (module, name)
+
+
+async def test_routes_json_keys_and_metrics_stay(tmp_path):
+    answered = await surface.answered(Deployment(tmp_path, "sqlite"))
+    assert sorted(RELEASED - DECLARED - OF_DEMO - answered) == []
+
+
+@pytest.mark.campaign
+def test_the_json_keys_of_the_demo_stay(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    facts = json.loads(Deployment(tmp_path, "sqlite").run(*surface.DEMO, "--json").out)
+    assert sorted(OF_DEMO - set(surface.keys("json demo ", facts))) == []
+    assert facts["run"]["seed"] == 7
+    assert facts["total"]["lost"] > 0
+    assert (facts["ok"], facts["session_present"]) == (False, False)
+
+
+async def test_a_worker_of_the_first_release_has_its_schedule_and_erases(tmp_path):
+    store, clock = broker_ext.open_store("sqlite", tmp_path), ManualClock()
+    await store.open(now_ms=clock.now_ms())
+    committer = Committer(store, clock, head=0)
+    worker = Worker(committer, b"mail", schedule=Schedule((7_000,), jitter=0))
+    await Producer(committer, b"mail").enqueue(broker_ext.Entry(0, b"alarm", b"on fire", 1))
+    (message,) = (await worker.claim()).messages
+    await worker.failed(message, Failure.UNAVAILABLE, retry_at_ms=None)
+    clock.advance(ms=7_000)
+    (message,) = (await worker.claim()).messages
+    assert message.due_ms == clock.now_ms()
+    assert await worker.failed(message, Failure.REJECTED, erase=True) is State.DEAD
+    assert (await store.outbox.show(message.id)).message is None
+    committer.close()
+    await store.close()
