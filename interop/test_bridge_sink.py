@@ -103,3 +103,15 @@ async def test_a_broker_without_qos_1_pauses_the_sink():
             await publish(broker, b"1")
             assert "Maximum QoS 0" in await until(lambda: sink(broker).trouble)
             assert (await backlog(broker)).waiting == 1
+
+
+@pytest.mark.parametrize(("version", "dead"), [(4, 0), (5, 2)])
+async def test_only_mqtt_5_reveals_what_mosquitto_discards(version, dead, tmp_path):
+    """The manual warns of this."""
+    (tmp_path / "acl").write_text("topic readwrite alerts/#\n")
+    async with bridged("acl_file acl\nmessage_size_limit 9", version=version) as (broker, arrived):
+        await publish(broker, b"denied", topic=b"other")
+        await publish(broker, bytes(10), b"fine")
+        await done(broker, 3 - dead)
+        assert await until(lambda: arrived) == [b"fine"]
+        assert len(await dead_letters(broker)) == dead
