@@ -122,7 +122,7 @@ class Losses:
         why = f"history after {position} is lost through {lost_through}"
         self.events.add("skipped", client_id, why=why)
         now_ms = self._committer.clock.now_ms()
-        self._store(LostBacklog(client_id, now_ms, "skipped", 410, reason, position, lost_through))
+        self.record(LostBacklog(client_id, now_ms, "skipped", 410, reason, position, lost_through))
 
     def skipped(self, client_id: bytes, error: ResumeHistoryUnavailable) -> None:
         """Report the ``gap`` that a read has found."""
@@ -138,9 +138,10 @@ class Losses:
         about = client_id, self._committer.clock.now_ms(), "denied", 0, "denial_grace"
         after = min(subscription.from_offset for subscription in denied)
         filters = tuple((s.filter, s.from_offset) for s in denied[:FILTERS_MAX])
-        self._store(LostBacklog(*about, after, through, messages, filters))
+        self.record(LostBacklog(*about, after, through, messages, filters))
 
-    def _store(self, lost: LostBacklog) -> None:
+    def record(self, lost: LostBacklog) -> None:
+        """Store a loss, without counting it."""
         self.recent.append(lost)
         self._committer.submit(RecordLoss(lost))
 
