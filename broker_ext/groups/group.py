@@ -382,7 +382,8 @@ class Group:
         elif qos:
             flight.qos = qos
             member.add(flight, options)
-            self.turns.keep_topic(flight, member, entry.topic)
+            if self.turns.by_topic:
+                self.turns.keep_topic(flight, member, entry.topic)
             if flight.offset > 0:
                 self.record.claim(flight)
             else:
@@ -492,7 +493,8 @@ class Group:
 
     def settle(self, flight: GroupDelivery) -> None:
         """End a delivery, whether a member has it or not."""
-        self.turns.release_topic(flight)
+        if flight.holder is not None:
+            self.turns.release_topic(flight)
         if flight.state & SETTLED:
             return
         if flight.member is not None:

@@ -35,7 +35,7 @@ class Turns:
         self.topics: dict[bytes, Holder] = {}
         self._line: OrderedDict[Member, MemberOptions] = OrderedDict()
         """Those that may have room."""
-        self._by_topic = by_topic
+        self.by_topic = by_topic
 
     def add(self, member: Member, joined: MemberOptions) -> None:
         """Add a member, whose turn is next, or change the options of one."""
@@ -72,7 +72,7 @@ class Turns:
     def choose(self, entry: Entry, refused: Sequence[Member] = ()) -> tuple[Member | None, bool]:
         """Choose a member for a message, but none of ``refused``. Returns None if no member has
         room, and whether the message is small enough for any of them."""
-        if self._by_topic and (holder := self.topics.get(entry.topic)) is not None:
+        if self.by_topic and (holder := self.topics.get(entry.topic)) is not None:
             member = holder.member
             if member in self.members and self._fits(member, entry, refused):
                 needs_place = entry.qos and self.members[member].qos
@@ -125,9 +125,7 @@ class Turns:
             self._line.move_to_end(member)
 
     def keep_topic(self, flight: GroupDelivery, member: Member, topic: bytes) -> None:
-        """Let the topic of a delivery stay with this member, if topics do."""
-        if not self._by_topic:
-            return
+        """Let the topic of a delivery stay with this member."""
         holder = self.topics.get(topic)
         if holder is None or holder.member is not member:
             holder = self.topics[topic] = Holder(topic, member)

@@ -62,6 +62,24 @@ class Cursor:
     subscription that was paused. They are dropped: nobody knows for sure that they were not sent.
     """
 
+    __slots__ = (
+        "_at",
+        "_changes",
+        "_committer",
+        "_holds",
+        "_lost_through",
+        "_piece",
+        "_piece_through",
+        "_reader",
+        "_ref",
+        "catches_up",
+        "denied_through",
+        "live",
+        "qos0_after",
+        "reading",
+        "retained",
+    )
+
     def __init__(
         self,
         taker: Taker,

@@ -34,6 +34,8 @@ class Owner(Protocol):
 class RetainedBacklog:
     """The retained messages for one session, by subscription. changed: since ``collect``."""
 
+    __slots__ = ("_is_searching", "_out", "_queues", "_ref", "_store", "changed")
+
     def __init__(self, session: Owner, store: RetainedStore) -> None:
         self._ref = ref(session)  # weak: so a session is freed as soon as it has ended
         self._store = store

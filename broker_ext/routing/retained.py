@@ -97,7 +97,7 @@ class RetainedStore:
                 if self._expired(message):
                     self._delete(message)
                 else:
-                    self._set(message)
+                    self._set(message, message.size)
             after = page[-1].topic
 
     def __len__(self) -> int:
@@ -182,17 +182,18 @@ class RetainedStore:
         Returns whether the open batch writes a change.
         """
         old = self._topics.values.get(topic)
+        fields = self.newest + 1, topic, payload, qos, 0, origin, expires_ms, properties
+        message = tuple.__new__(Entry, fields)  # a named tuple's own __new__ is a Python function
+        growth = message.size if old is None else message.size - old.size
         if not payload:
             if old is None:
                 return False
             self._drop(topic, old)
-        elif not self._room(topic, payload, properties, old):
+        elif self._has_room(growth, old):
+            self._set(message, growth)
+        else:
             self._refuse()
             return False
-        fields = self.newest + 1, topic, payload, qos, 0, origin, expires_ms, properties
-        message = tuple.__new__(Entry, fields)  # a named tuple's own __new__ is a Python function
-        if payload:
-            self._set(message)
         self.committer.submit(Retain(message))
         if self.on_change is not None:
             self.on_change(message)
@@ -200,14 +201,13 @@ class RetainedStore:
 
     def takes(self, topic: bytes, payload: bytes, properties: bytes = b"") -> bool:
         """Whether there is room for a message."""
-        return not payload or self._room(topic, payload, properties, self._topics.values.get(topic))
-
-    def _room(self, topic: bytes, payload: bytes, properties: bytes, old: Entry | None) -> bool:
+        old = self._topics.values.get(topic)
         size = len(topic) + len(payload) + len(properties)
-        freed = old.size if old is not None else 0
-        if (old is not None or len(self) < self.messages_max) and (
-            self.bytes + size - freed <= self.bytes_max
-        ):
+        return not payload or self._has_room(size if old is None else size - old.size, old)
+
+    def _has_room(self, growth: int, old: Entry | None) -> bool:
+        has_place = old is not None or len(self) < self.messages_max
+        if has_place and self.bytes + growth <= self.bytes_max:
             self._full_logged = False
             return True
         return False
@@ -223,13 +223,11 @@ class RetainedStore:
                 self.bytes,
             )
 
-    def _set(self, message: Entry) -> None:
-        old = self._topics.values.get(message.topic)
-        if old is not None:
-            self.bytes -= old.size
+    def _set(self, message: Entry, growth: int) -> None:
+        """growth: its size, less that of the message that it replaces."""
         self._topics.put(message.topic, message)
         self.newest = max(self.newest, message.offset)
-        self.bytes += message.size
+        self.bytes += growth
         if message.expires_ms:
             self._note_deadline(message)
 

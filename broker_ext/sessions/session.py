@@ -38,6 +38,29 @@ class Session:
     send_more: call it after acknowledgements were handled, and when the socket has room again.
     """
 
+    __slots__ = (
+        "__weakref__",
+        "_changes",
+        "_gate",
+        "client",
+        "client_id",
+        "consumer_id",
+        "cursor",
+        "denials",
+        "durable",
+        "expiry_s",
+        "incarnation",
+        "login",
+        "out",
+        "peer",
+        "publisher",
+        "record",
+        "send_more",
+        "subscriber",
+        "subscriptions",
+        "user",
+    )
+
     def __init__(
         self, parts: BrokerParts, request: Request, snapshot: Snapshot, *, needs_bind: bool = False
     ) -> None:

@@ -176,7 +176,8 @@ class Subscriber:
         """Continue to send: packets were handled, or the socket has room again."""
         if self.client.state is not ACTIVE:
             return
-        self.sender.send()
+        if self.out.ready or self.out.qos0_bytes or self.member is not None:
+            self.sender.send()
         if not self.cursor.live and self.out.low:
             self.cursor.pump()
         if self.member is not None:
