@@ -14,9 +14,11 @@ import asyncio
 import json
 import logging
 from base64 import b64decode
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 
 from nats.aio.client import Client
@@ -27,7 +29,7 @@ from nats.js.errors import APIError, NotFoundError
 
 from storage.errors import StoreUnavailable, StoreUnusable
 from storage.log.api import LogEnds
-from storage.log.links import TICK_S, Links
+from storage.log.links import TICK_S, Connection, Links
 from storage.log.login import Login
 from storage.log.servers import QUESTION, check
 from storage.log.tasks import abandon
@@ -149,6 +151,9 @@ class JetStream:
         self._heard: Callable[[bytes], None] = lambda _: None
         self._leader: str | None = None
         """The server that leads the stream; None = it has to be asked for."""
+        self._appends = count()
+        self._awaited: dict[str, Future[bytes]] = {}
+        """Reply subject -> the answer that the committing thread waits for."""
         self._direct_from_s = 0.0
         self._leader_reads = 1
         name = f"amqtt-durable {node}".strip()
@@ -156,17 +161,22 @@ class JetStream:
 
     # ------------------------------------------------------------------------- setting up
 
-    async def _subscribe(self, client: Client) -> None:
+    async def _subscribe(self, client: Connection) -> None:
         """Also tries each subject, so that a missing permission shows now, not at a failover."""
 
         async def told(message: Msg) -> None:
             if message.data:
                 self._heard(message.data)
 
+        async def acknowledged(message: Msg) -> None:
+            answer = self._awaited.pop(message.subject, None)
+            if answer is not None and not answer.done():
+                answer.set_result(message.data)
+
         subjects = self._subjects
         await client.subscribe(subjects.beat, cb=told)
-        inbox = await client.subscribe(client.new_inbox())
-        await inbox.unsubscribe()
+        client.inbox = client.new_inbox()
+        await client.subscribe(f"{client.inbox}.*", cb=acknowledged)
         for subject in (subjects.beat, subjects.info, subjects.get, subjects.direct):
             await client.publish(subject)
         await client.publish(subjects.log, headers={_EXPECTED: str(1 << 59)})  # never stored
@@ -292,10 +302,15 @@ class JetStream:
         raise failure
 
     async def _at_leader(self, work: Callable[[Client], Coroutine[Any, Any, T]], size: int) -> T:
-        """Make requests that move about ``size`` bytes. A slow answer is waited for, but not one
-        of a server that has lost the lead. Raises StoreUnavailable."""
-        leader = self._leader
-        client = self.links.clients(leader or "")[0]
+        """Make requests that move about ``size`` bytes. Raises StoreUnavailable."""
+        client = self.links.clients(self._leader or "")[0]
+        return await self._while_leading(work(client), client, self._leader, size)
+
+    async def _while_leading(
+        self, work: Awaitable[T] | Future[T], client: Client, leader: str | None, size: int
+    ) -> T:
+        """Wait for a slow answer, but not for one of a server that has lost the lead. Raises
+        StoreUnavailable."""
 
         async def deposed() -> None:
             while client.is_connected and self._leader == leader:
@@ -303,14 +318,13 @@ class JetStream:
                 with suppress(StoreUnavailable):
                     await self._info()
 
-        answer = asyncio.ensure_future(work(client))
-        tasks: list[asyncio.Task[Any]] = [answer]
+        answer = (
+            asyncio.wrap_future(work) if isinstance(work, Future) else asyncio.ensure_future(work)
+        )
+        tasks: list[asyncio.Future[Any]] = [answer, asyncio.ensure_future(deposed())]
         try:
-            await asyncio.wait(tasks, timeout=TICK_S)
-            if not answer.done():
-                tasks.append(asyncio.ensure_future(deposed()))
-                limit_s = ANSWER_S + size / SLOWEST_BYTES_PER_S
-                await asyncio.wait(tasks, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+            limit_s = ANSWER_S + size / SLOWEST_BYTES_PER_S
+            await asyncio.wait(tasks, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
             if not answer.done() or answer.exception():
                 self._leader = None
             if not answer.done():
@@ -333,11 +347,23 @@ class JetStream:
     # ---------------------------------------------------------------------------- records
 
     def append(self, before: int, record: bytes) -> bool:
-        subject, headers = self._subjects.log, {_EXPECTED: str(before)}
-        work = self._at_leader(lambda at: _request(at, subject, record, headers), len(record))
+        """Every commit waits for this, so the answer goes straight to the thread. Through nats-py's
+        ``request`` it would take several more turns of a busy event loop."""
+        leader = self._leader
+        answer: Future[bytes] = Future()
         try:
-            return self._wait_for(work).get("seq") == before + 1
+            client = self.links.clients(leader or "")[0]
+            reply = f"{client.inbox}.{next(self._appends)}"
+            self._awaited = {reply: answer}
+            sending = _publish(client, self._subjects.log, record, reply, {_EXPECTED: str(before)})
+            self._loop.call_soon_threadsafe(self._loop.create_task, sending)
+            try:
+                said = answer.result(TICK_S)
+            except TimeoutError:
+                said = self._wait_for(self._while_leading(answer, client, leader, len(record)))
+            return _read(said).get("seq") == before + 1
         except StoreUnavailable:
+            self._leader = None
             return False
 
     def look(self, number: int) -> bytes | None:
@@ -414,8 +440,7 @@ class JetStream:
 
     async def beat(self, beat: bytes) -> None:
         for client in self.links.clients():
-            with suppress(Error, OSError):  # the other servers carry it
-                await client.publish(self._subjects.beat, beat)
+            await _publish(client, self._subjects.beat, beat)
 
     async def listen(self, heard: Callable[[bytes], None]) -> None:
         self._heard = heard
@@ -433,15 +458,28 @@ def _unanswered() -> Iterator[None]:
         raise StoreUnavailable(f"JetStream: {reason}") from error
 
 
-async def _request(
-    client: Client, subject: str, body: bytes, headers: dict[str, str] | None = None
-) -> dict[str, Any]:
-    """What JetStream answers, {} = there is no such record. Raises StoreUnavailable."""
+async def _publish(
+    client: Client,
+    subject: str,
+    body: bytes,
+    reply: str = "",
+    headers: dict[str, str] | None = None,
+) -> None:
+    with suppress(Error, OSError):  # the same as a message that is lost on its way
+        await client.publish(subject, body, reply, headers)
+
+
+async def _request(client: Client, subject: str, body: bytes) -> dict[str, Any]:
+    """Raises StoreUnavailable."""
     with _unanswered():
-        answer = await client.request(subject, body, ANSWER_S_MAX, headers=headers)
-    if not answer.data:  # only a status
+        return _read((await client.request(subject, body, ANSWER_S_MAX)).data)
+
+
+def _read(answer: bytes) -> dict[str, Any]:
+    """What JetStream says, {} = there is no such record. Raises StoreUnavailable."""
+    if not answer:  # only a status
         raise StoreUnavailable("JetStream: no leader")
-    found: dict[str, Any] = json.loads(answer.data)
+    found: dict[str, Any] = json.loads(answer)
     if "error" not in found:
         return found
     if found["error"].get("err_code") == _NO_MESSAGE:

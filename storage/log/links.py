@@ -34,9 +34,11 @@ LINKS_MAX: Final = 16
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-class _Client(Client):
+class Connection(Client):
     """Adds what nats-py keeps private."""
 
+    inbox = ""
+    """Prefix of the subjects for answers to appends."""
     denied = ""
     """The server's words when it refused a subject that the node needs."""
 
@@ -66,7 +68,7 @@ class Link:
 
     url: str = field(repr=False)
     tls_hostname: str | None = None
-    client: _Client | None = None
+    client: Connection | None = None
     server: str = ""
     problem: str = ""
     is_refused: bool = False
@@ -89,7 +91,7 @@ class Links:
         servers: Sequence[str],
         login: Login,
         name: str,
-        prepare: Callable[[Client], Awaitable[None]],
+        prepare: Callable[[Connection], Awaitable[None]],
         optional: Sequence[str],
     ) -> None:
         self.all = [Link(url) for url in servers]
@@ -107,10 +109,10 @@ class Links:
         """Read certificates and credentials, for new connections. Raises StoreUnusable."""
         self._options = self._login.options(self.all[0].url)
 
-    def clients(self, preferred: str = "") -> list[_Client]:
+    def clients(self, preferred: str = "") -> list[Connection]:
         """A connection to each server, responsive ones first. Raises StoreUnavailable if none."""
         ranked = sorted(self.all, key=lambda link: (link.silent > 0, link.server != preferred))
-        found: dict[str, _Client] = {}
+        found: dict[str, Connection] = {}
         for link in ranked:
             if link.client is not None and link.client.is_connected:
                 found.setdefault(link.server, link.client)
@@ -128,7 +130,7 @@ class Links:
 
     async def _keep(self, link: Link) -> None:
         while True:
-            client = _Client()
+            client = Connection()
             try:
                 await self._connect(link, client)
                 await self._ping(link, client)
@@ -139,7 +141,7 @@ class Links:
                 await client.abort()
             await asyncio.sleep(TICK_S)
 
-    async def _connect(self, link: Link, client: _Client) -> None:
+    async def _connect(self, link: Link, client: Connection) -> None:
         async def failed(error: Exception) -> None:
             text = str(error).lower()
             if "permissions violation" in text:
@@ -169,7 +171,7 @@ class Links:
         link.client, link.server = client, client.greeting["server_name"]
         link.problem, link.is_refused, link.silent = "", False, 0
 
-    async def _ping(self, link: Link, client: _Client) -> None:
+    async def _ping(self, link: Link, client: Connection) -> None:
         """Watch a connection. Raises when it is of no use any more."""
         while client.is_connected and not client.denied:
             self._discover(link, client)
@@ -197,7 +199,7 @@ class Links:
                 self.all.append(found)
                 self._tasks.spawn(self._keep(found))
 
-    def _note(self, link: Link, client: _Client, error: Exception) -> None:
+    def _note(self, link: Link, client: Connection, error: Exception) -> None:
         refusal = self._refusal(client, error, was_up=link.client is not None)
         problem = f"NATS refuses this node: {refusal}" if refusal else str(error) or "no answer"
         if isinstance(error, TimeoutError) and client.tcp and not (client.greeting or link.server):
@@ -206,7 +208,7 @@ class Links:
             log.warning("no connection to NATS at %s: %s", link.where, problem)
         link.problem, link.is_refused = problem, bool(refusal)
 
-    def _refusal(self, client: _Client, error: Exception, *, was_up: bool) -> str:
+    def _refusal(self, client: Connection, error: Exception, *, was_up: bool) -> str:
         """What is wrong between the configurations of node and server; "" = nothing is known."""
         text = str(error).lower()
         reason = ""
@@ -243,7 +245,7 @@ def is_address(host: str | None) -> bool:
     return True
 
 
-def _rejects_certificate(client: _Client, error: Exception) -> bool:
+def _rejects_certificate(client: Connection, error: Exception) -> bool:
     """In TLS 1.3 the verdict follows the handshake, and a reset may overtake the alert."""
     if isinstance(error, ssl.SSLError):
         return "ALERT" in str(error)
