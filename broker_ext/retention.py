@@ -33,7 +33,7 @@ from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
 from broker_ext.sessions.connect import GaveUpError, Registry
 from broker_ext.sessions.peer import reset_by
-from storage.api import Erase, Holder, LogState, Queued
+from storage.api import Erase, Holder, LogState, LostBacklog, Queued
 from storage.errors import EntryDamaged, ResumeHistoryUnavailable, StoreError
 from storage.rows.filters import Filters
 
@@ -205,12 +205,14 @@ class Retention:
         """Erase messages that no consumer needs, and reset sessions that need most, until the
         history fits. Returns whether it does."""
         skipped: dict[int, int] = {}
+        cut_through: dict[int, int] = {}
         count = 1
         while option := await self._exceeded():
             self._compaction.admit(await self._store.log(), beyond=True)  # a census may take long
             census, holdings = await self._take_census(skipped)
             largest = _largest(holdings, option, count)
             await self._erase(census, largest, makes_room=True)
+            await self._record_cuts(census, skipped, option, cut_through)
             if not await self._exceeded():
                 break
             if not largest:
@@ -227,6 +229,22 @@ class Retention:
                 await self._take_from(holding, option, census.head, skipped)
             count *= 2  # thousands may need the same messages
         return True
+
+    async def _record_cuts(
+        self, census: Census, skipped: Mapping[int, int], option: str, recorded: dict[int, int]
+    ) -> None:
+        """Record what groups and sinks have lost. A stalled one finds its gap, and counts it, much
+        later. recorded: consumer -> the end of the loss that is recorded already."""
+        for holder in census.holders:
+            if holder.consumer_id not in skipped:
+                continue
+            snapshot = await self._store.snapshot(holder.client_id)
+            through = snapshot.loss.pruned_through if snapshot and snapshot.loss else 0
+            after = recorded.get(holder.consumer_id, holder.position)
+            if through > after:
+                recorded[holder.consumer_id] = through
+                about = holder.client_id, self._committer.clock.now_ms(), "skipped", 410, option
+                self._registry.losses.record(LostBacklog(*about, after, through, 0, holder.filters))
 
     def _may_catch_up(self, holder: Holder) -> bool:
         return not _is_session(holder) or holder.client_id in self._registry.owners

@@ -101,6 +101,8 @@ class Account:
 
     def slowest_at_rest(self, txn: ReadTxn) -> int:
         """Return the lowest position of its subscribers at rest, MAX_OFFSET = it has none."""
+        if self.active is not None and len(self.active) == self.subscribers:
+            return MAX_OFFSET
         if self.resting is None:
             row = next(txn.scan(Space.POSITION, U64.pack(self.id), U64.pack(self.id + 1)), None)
             self.resting = MAX_OFFSET if row is None else int.from_bytes(row[0][8:16], "big")
@@ -146,7 +148,9 @@ class Accounts:
 
     def count(self, txn: WriteTxn, ends: Ends, topic_filter: bytes, change: int) -> Account:
         """Add or remove a subscriber. An account lasts as long as it has one."""
-        account = self.get(topic_filter) or self._add(Account(ends.take("account"), topic_filter))
+        account = self.get(topic_filter) or self._add(
+            Account(ends.take("account"), topic_filter, is_indexed=False)
+        )
         account.subscribers += change
         if account.subscribers > 0:
             account.write(txn)

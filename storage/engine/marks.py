@@ -92,9 +92,12 @@ def fold(txn: WriteTxn, ends: Ends, marks_max: int) -> None:
     ordered = sorted(marks.items(), key=itemgetter(1))
     ends.marks = 0
     while ordered and ends.marks < marks_max:
-        count = min(ROW_MARKS, marks_max - ends.marks)
-        _put(txn, ends, dict(ordered[-count:]))
-        del ordered[-count:]
+        room = min(ROW_MARKS, marks_max - ends.marks)
+        row = dict(ordered[-room:])
+        while len(row) > 1 and weight(row) > room:  # long topics
+            row = dict(ordered[-(len(row) // 2) :])
+        del ordered[-len(row) :]
+        _put(txn, ends, row)
     if ordered:
         ends.coarse = max(ends.coarse, ordered[-1][1])
     ends.marks_merged = ends.marks

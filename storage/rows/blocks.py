@@ -331,8 +331,17 @@ def encode_message(message: Entry, number: int = 0, *, note: bytes = b"") -> byt
     number: of a retained message. It stands where a block has its time.
     note: about the message. It is a second entry, if the block has room.
     """
-    entries = (message, Entry(1, b"", note, 0)) if note else (message,)
-    return _joined(0, number, *_columns(entries, BLOCK_BYTES_MAX))
+    _, topic, body, qos, flags, origin, expires_ms, properties = message
+    if note or expires_ms or properties or origin == topic:
+        entries = (message, Entry(1, b"", note, 0)) if note else (message,)
+        return _joined(0, number, *_columns(entries, BLOCK_BYTES_MAX))
+    # the same bytes at less cost: each retained PUBLISH comes here
+    names = _U16.pack(len(topic)) + topic
+    if origin:
+        names += _U16.pack(len(origin)) + origin
+    head = _HEAD.pack(0, 1, number, len(names))
+    middle = names + _ROW.pack(len(body), crc32(body), qos | flags, 0, 1 if origin else _NONE)
+    return b"".join((head, _U32.pack(crc32(middle, crc32(head))), middle, body))
 
 
 def decode_note(raw: bytes) -> bytes:

@@ -202,6 +202,13 @@ async def test_a_group_that_holds_most_loses_the_older_half(
         await prune(broker)
         assert not broker.hub.figures.resets
         assert "max_messages takes the older half of what waits for [b'jobs']" in caplog.text
+        (lost,) = broker.hub.registry.losses.recent
+        assert (lost.kind, lost.reason, lost.after, lost.through) == (
+            "skipped",
+            "max_messages",
+            3,
+            6,
+        )
         await broker.restart(max_messages=32)
         assert await resumes(broker, b"victim", 3)
         worker = await broker.connect(b"worker")

@@ -125,6 +125,7 @@ def test_bodies_that_changed_places_are_damaged() -> None:
 def test_a_message_by_itself_comes_back_and_tells_damage() -> None:
     for entry in ENTRIES:
         assert decode_message(encode_message(entry)) == entry._replace(offset=0)
+        assert encode_message(entry, 9) == encode_block([entry._replace(offset=0)], 0, 9).raw
     raw = encode_message(ENTRIES[0])
     for at in range(len(raw)):
         spoiled = bytearray(raw)

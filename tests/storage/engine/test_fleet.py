@@ -305,6 +305,37 @@ async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed,
     assert await stored_bytes(db, Space.HISTORY, Space.FILTER_INDEX, Space.CHORE) == 0
 
 
+async def test_long_topics_do_not_grow_the_marks_beyond_their_limit(db):
+    for number in range(20):
+        await db.append(message(b"%d" % number + b"x" * 6400))
+        await compact(db, marks_max=500)
+    assert await stored_bytes(db, Space.MARK) < 40_000
+
+
+async def test_a_writer_that_reloads_its_memory_writes_the_same_rows(db, files, monkeypatch):
+    """As a replica that restarts does. A failed batch makes it reload."""
+    monkeypatch.setattr(journal, "ROOM_BYTES_MIN", 2000)
+    twin = Files(files.kind, files.directory / "twin").database()
+    await twin.open()
+    commit = db.commit
+    spaces = [space for space in Space if space not in {Space.META, Space.CONSUMER}]  # identity
+
+    def rows(txn):
+        return [list(txn.scan(space)) for space in spaces]
+
+    async def commit_both(batch):
+        with pytest.raises(KeyError):
+            await twin.write(*batch.ops, object(), entries=batch.entries)
+        await twin.commit(batch)
+        outcomes = await commit(batch)
+        assert await twin.store._read(rows) == await db.store._read(rows)
+        return outcomes
+
+    db.commit = commit_both
+    await test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, 9, monkeypatch)
+    await twin.stop()
+
+
 async def test_the_newest_losses_survive_a_restart_with_a_bounded_size(db, monkeypatch):
     monkeypatch.setattr(losses, "LOSSES_MAX", 2)
     await deliver_round(db, await devices(db, 1, b"f/%d/+"), 1)
