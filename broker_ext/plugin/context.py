@@ -186,6 +186,8 @@ class Context:
                 over.append(view)
         for view in over:
             self._hide_session(view)
+        if over:
+            self._broker.logger.debug("Expired %d sessions", len(over))  # as amqtt logs it
 
     async def _cleanup_session(self, client_id: str) -> None:
         """In place of amqtt's, which looks through all subscriptions for each session."""
