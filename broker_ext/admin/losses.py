@@ -116,10 +116,11 @@ def _unwanted(broker: Broker) -> Iterator[LostBacklog]:
 def lost_today(broker: Broker) -> dict[bytes, int]:
     """Who lost messages within a day, and when last; newest first."""
     since_ms = broker.clock.now_ms() - DAY_MS
+    groups = group_names(broker)  # a group's losses are recorded under its id or its name
     found: dict[bytes, int] = {}
     for loss in _unwanted(broker):
         if loss.at_ms > since_ms:
-            found.setdefault(loss.client_id, loss.at_ms)
+            found.setdefault(groups.get(loss.client_id, loss.client_id), loss.at_ms)
     return found
 
 

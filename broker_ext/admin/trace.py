@@ -186,7 +186,7 @@ async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
 
 
 def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
-    """The skipped gaps that cover an offset, by client id. They name no filters."""
+    """The skipped gaps that cover an offset, by client id."""
     groups = {name: client_id for client_id, name in group_names(broker).items()}
     return {
         groups.get(loss.client_id, loss.client_id): loss
@@ -250,6 +250,8 @@ async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[Lost
     for number, loss in enumerate(list(broker.losses.recent)):
         if not number % PAGE:
             await asyncio.sleep(0)
+        if loss.kind == "skipped":  # what is left of a gap is still delivered: see _gaps
+            continue
         if traced.offset > loss.through or not any(
             since < traced.offset and matches(name, traced.topic) for name, since in loss.filters
         ):

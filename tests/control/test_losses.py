@@ -202,11 +202,12 @@ async def test_a_shared_subscription_that_loses_messages_is_named(backend):
         for _ in range(4):
             await publish(broker, b"1", topic=b"p")
         await broker.hub.retention.prune()
+        assert (await losses(broker.hub))["last"]["client_id"] == "$share/g/p"
         await broker.restart()
         worker = await broker.connect(b"worker")
         await worker.publishes(1)
         await worker.disconnect()
-        assert (await losses(broker.hub))["last"]["client_id"] == "$share/g/p"
+        assert (await losses(broker.hub))["last"]["others"] == 0
         assert outcomes(await traced(broker, "p", offset=1)) == {"$share/g/p": "lost"}
 
 
