@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import typer
 
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.admin.operations import OPERATIONS
@@ -18,6 +21,7 @@ from storage.committer import Committer
 from storage.disk.store import DurableStore
 from storage.errors import StoreUnusable
 from storage.maintenance.files import kind_in, must_not_be_a_backup
+from storage.upgrade.directory import upgrade
 
 
 async def open_offline(data: Path, keys: Keys) -> tuple[DurableStore, SystemClock, Opened]:
@@ -31,9 +35,15 @@ async def open_offline(data: Path, keys: Keys) -> tuple[DurableStore, SystemCloc
         raise CannotOperate(reason) from error
     clock = SystemClock()
     store = open_store(kind, data, keyring=keys.read())
+    store.upgrade = _upgrade
     opened = await store.open(now_ms=clock.now_ms())
     clock.go_on_from(max(clock.now_ms(), opened.seen_ms))
     return store, clock, opened
+
+
+async def _upgrade(store: DurableStore) -> None:
+    """Upgrade with the steps on stderr: a command has no log."""
+    upgrade(store.directory, keyring=store.keyring, step=partial(typer.echo, err=True))
 
 
 class OfflineStore:

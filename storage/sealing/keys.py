@@ -182,23 +182,3 @@ def add_key(file: Path, key_id: str) -> None:
         write_file(file, f"{key_id} {secret}\n{before}")
     except OSError as error:
         raise KeysUnusable(str(file), error.strerror or "it cannot be written") from error
-
-
-def replace_file(file: Path, text: str) -> None:
-    """Replace a file of secrets, so that a crash leaves the old one or the new one. Its owner and
-    its mode stay: root may change what the broker has to read. A new one is for its maker alone.
-
-    Raises OSError.
-    """
-    before = file.stat() if file.exists() else None
-    fresh = file.with_name(f"{file.name}.new")
-    fresh.unlink(missing_ok=True)
-    fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(fd, "w", encoding="utf-8") as out:
-        if before is not None:
-            os.fchown(fd, before.st_uid, before.st_gid)
-            os.fchmod(fd, stat.S_IMODE(before.st_mode))
-        out.write(text)
-        out.flush()
-        os.fsync(fd)
-    fresh.replace(file)

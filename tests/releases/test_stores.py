@@ -293,6 +293,13 @@ async def test_upgrade_and_migrate_take_an_old_store(tmp_path):
     assert (await inside.dump("lmdb", site.data, ""))["history"] == site.content["history"]
 
 
+def test_a_command_that_upgrades_says_where_the_old_database_is(tmp_path):
+    site = Fixture(tmp_path, "12-sqlite-plain")
+    ended = site.run("outbox", "backlog", "--json", "--data", site.data)
+    assert [queue["queue"] for queue in json.loads(ended.out)] == ["hook", "mail"]
+    assert str(site.data / "format-12") in ended.err
+
+
 def test_the_broker_does_not_import_old_layouts():
     modules = "broker_ext.cli.running, broker_ext.plugin.plugin, broker_ext.plugin.member"
     program = f"import sys, {modules}; sys.exit('storage.upgrade' in sys.modules)"
