@@ -25,7 +25,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
-from functools import partial
+from functools import cache, partial
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from storage.api import Batch, Entry, Op, Outcome, Retain, Store, StoreWill, settle
@@ -120,6 +120,11 @@ def _log_error(name: str, outcome: Outcome) -> None:
         log.error("%s failed: %s", name, outcome)
 
 
+@cache
+def _error_logger(name: str) -> Done:
+    return partial(_log_error, name)
+
+
 def _call(done: Done, outcome: Outcome) -> None:
     try:
         done(outcome)
@@ -205,7 +210,7 @@ class Committer:
         lazy: the operation goes with the next batch (rule 2).
         """
         if done is None:
-            done = partial(_log_error, type(op).__name__)
+            done = _error_logger(type(op).__name__)
         if self._closed:
             if not retry:
                 self._loop.call_soon(_call, done, StoreUnavailable("the store is closed"))

@@ -16,7 +16,7 @@ Rule 2. ``Account.lost`` is at least the highest entry that was deleted above th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from struct import Struct
 from typing import Final
@@ -28,9 +28,12 @@ from storage.rows.blocks import Block
 from storage.rows.checksum import checked, with_crc
 from storage.rows.filters import Filters
 from storage.rows.meta import Ends, MetaDamaged
-from storage.rows.names import is_shared, topic_key
+from storage.rows.names import NameCache, is_shared, topic_key
 
 BUCKET: Final = 512
+TOPICS_MAX: Final = 16_384
+TOPICS_BYTES_MAX: Final = 2 << 20
+"""Topics whose accounts are remembered until a filter comes or goes, and their bytes."""
 NO_LOSS: Final = Loss(b"", 0)
 
 _ACCOUNT: Final = Struct(">QQQH")
@@ -126,12 +129,15 @@ def read_account(txn: ReadTxn, topic_filter: bytes) -> Account | None:
 class Accounts:
     """All accounts, in the memory of the writer."""
 
-    __slots__ = ("_matched", "_shared", "by_id")
+    __slots__ = ("_matched", "_of_topic", "_shared", "by_id")
 
     def __init__(self, accounts: Iterable[Account] = ()) -> None:
         self.by_id: dict[int, Account] = {}
         self._matched: Filters[Account] = Filters()
         self._shared: Filters[Account] = Filters()
+        self._of_topic: NameCache[bytes, tuple[Account, ...]] = NameCache(
+            TOPICS_MAX, TOPICS_BYTES_MAX
+        )
         for account in accounts:
             self._add(account)
 
@@ -139,6 +145,7 @@ class Accounts:
         return self._shared if is_shared(topic_filter) else self._matched
 
     def _add(self, account: Account) -> Account:
+        self._of_topic.clear()
         self.by_id[account.id] = self._table(account.filter)[account.filter] = account
         return account
 
@@ -155,6 +162,7 @@ class Accounts:
         if account.subscribers > 0:
             account.write(txn)
         else:
+            self._of_topic.clear()
             del self.by_id[account.id]
             self._table(topic_filter).drop(topic_filter)
             txn.delete(Space.FILTER, topic_key(txn, topic_filter))
@@ -170,12 +178,22 @@ class Accounts:
         """Return the accounts of a topic. b"" stands for any topic."""
         return self._matched.match(topic) if topic else list(self._matched.values())
 
+    def of_topics(self, topics: Collection[bytes]) -> list[tuple[Account, ...]]:
+        """Return the accounts of each topic."""
+        known = self._of_topic.get
+        return [known(topic) or self._remember(topic) for topic in topics]
+
+    def _remember(self, topic: bytes) -> tuple[Account, ...]:
+        found = tuple(self._matched.match(topic))
+        self._of_topic.keep(topic, found, len(topic) + 8 * len(found))
+        return found
+
     def in_block(self, block: Block) -> dict[Account, list[int]]:
         """Return the positions in a block of the entries of each account, in order."""
         found: dict[Account, list[int]] = {}
-        match = self._matched.match
-        for topic, positions in block.positions().items():
-            for account in match(topic):
+        by_topic = block.positions()
+        for positions, accounts in zip(by_topic.values(), self.of_topics(by_topic), strict=True):
+            for account in accounts:
                 found.setdefault(account, []).extend(positions)
         for positions in found.values():
             positions.sort()

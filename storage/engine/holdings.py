@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from heapq import merge
 from itertools import groupby, islice, takewhile
 from operator import attrgetter
@@ -125,7 +126,7 @@ def _size_behind(txn: ReadTxn, ends: Ends, tail: Tail, starts: Filters[int]) -> 
     def size_in(block: Block | None) -> int:
         if block is None:
             return 0
-        found = matching(block, lowest, sieve, lambda topic: len(starts.match(topic)))
+        found = matching(block, lowest, sieve, cache(lambda topic: len(starts.match(topic))))
         if block.first <= max(starts.values()):
             found = [at for at in found if block.offsets[at] > min(starts.match(block.topics[at]))]
         return block.size(found) if found else 0

@@ -14,7 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from heapq import merge
-from itertools import chain
+from itertools import chain, compress
 from typing import Final
 
 from storage.api import HISTORY_CLIENT_ID, Accept, Chunk, Entry, Loss, Missed
@@ -35,6 +35,8 @@ SLICE_BYTES_MAX: Final = 4 << 20
 get their turn, and old pages of the database can be used again."""
 NEWEST_BYTES_MAX: Final = 64 << 20
 """Blocks that a search for the newest entries of topics reads."""
+SIFT_BYTES_MIN: Final = 128
+"""If the names of a block are shorter, they are so few that each is matched."""
 ROW_BYTES: Final = 1024
 """What finding a block counts for in these limits."""
 
@@ -120,25 +122,31 @@ def _loss_by_topic(
 
 
 def matching(block: Block, after: int, sieve: Sieve, accept: Accept) -> Sequence[int]:
-    """Return the positions of the accepted entries above an offset, in order."""
-    if sieve.excludes(block.packed_names):
+    """Return the positions of the accepted entries above an offset, in order. accept: should
+    remember its answers."""
+    is_sifted = len(block.packed_names) > SIFT_BYTES_MIN
+    if is_sifted and sieve.excludes(block.packed_names):
         return ()
-    topics = sieve.sift(block.text)
+    begin = bisect_right(block.offsets, after)
+    topics = sieve.sift(block.text) if is_sifted else None
     if topics is None:
-        found = [at for topic, at in block.positions().items() if accept(topic)]
-    else:
-        found = [at for topic in topics if (at := block.positions().get(topic)) and accept(topic)]
+        return list(compress(range(begin, block.count), map(accept, block.topics[begin:])))
+    found = [block.positions()[topic] for topic in topics if accept(topic)]
     positions = found[0] if len(found) == 1 else sorted(chain.from_iterable(found))
-    return positions[bisect_left(positions, bisect_right(block.offsets, after)) :]
+    return positions[bisect_left(positions, begin) :]
 
 
 def _entries(block: Block, positions: Iterable[int]) -> Iterator[Entry]:
-    for position in positions:
+    left = iter(positions)
+    while True:
         try:
-            yield block.entry(position)
+            yield from block.entries(left)
         except Damage as damage:
+            position = block.offsets.index(damage.offset)
             if block.is_promised(position):
                 raise EntryDamaged(damage.offset, block.topics[position]) from None
+        else:
+            return
 
 
 def fetch(txn: ReadTxn, offsets: Sequence[int]) -> list[Entry]:
@@ -169,7 +177,7 @@ def newest(txn: ReadTxn, topics: Sequence[bytes], filters: Sequence[bytes] = ())
     read_bytes = 0
     for _, _, raw, block in _backwards(txn, read_ends(txn), _accounts(txn, filters)):
         read_bytes += len(raw) + ROW_BYTES
-        if block is not None and not wanted.isdisjoint(block.names):
+        if block is not None and not wanted.isdisjoint(block.topics):
             last = block.last_promised(range(block.count))
             found.update((topic, last[topic]) for topic in wanted & last.keys())
             wanted -= last.keys()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from itertools import chain
 from operator import itemgetter
 from typing import TypeAlias
 
@@ -63,6 +64,15 @@ class Removal:
             for account, positions in matches.items()
             if (slowest := self.slowest(account)) < offsets[positions[-1]]
         }
+
+    def is_passed(self, block: Block, topics: set[bytes]) -> bool:
+        """Return whether all subscribers have passed a block, and no account keeps track of it.
+        That is the usual case, and needs no look at single entries."""
+        accounts = set(chain.from_iterable(self._history.accounts.of_topics(topics)))
+        return accounts.isdisjoint(self._followed) and all(
+            self.slowest(account) >= block.last and not index.is_indexed(self._txn, account)
+            for account in accounts
+        )
 
     def in_flight(self, block: Block) -> set[int]:
         """Return the positions of the entries that are in flight to any consumer."""
@@ -153,7 +163,7 @@ class Removal:
         """Raise the floor, or cover a deleted block and its empty neighbours with one row."""
         txn, ends = self._txn, self._ends
         first, last = span.first, span.last
-        if last < ends.head and (gap := self._take_gap(last + 1)):
+        if last < ends.judged and (gap := self._take_gap(last + 1)):
             last = gap.last
         if first > ends.floor + 1 and (gap := self._take_gap(first - 1)):
             first, stored_ms = gap.first, gap.stored_ms

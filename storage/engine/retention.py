@@ -77,8 +77,10 @@ class _Pruning:
         return 0 < op.fit_bytes < ends.bytes or 0 < op.fit_messages < ends.messages
 
     def _match(self, block: Block) -> Matches:
-        matches = self._accounts.in_block(block)
-        self._topics += max(len(block.positions()), len(matches))
+        """Return the entries of the accounts that it matters to."""
+        topics = set(block.topics)
+        matches = {} if self.removal.is_passed(block, topics) else self._accounts.in_block(block)
+        self._topics += max(len(topics), len(matches))
         self._bytes += block.raw_bytes
         return matches
 

@@ -29,8 +29,8 @@ moved to another offset is damaged, too. The crc of a body is checked when its e
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Sequence
-from functools import cached_property, lru_cache
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate
 from struct import Struct, pack, unpack_from
 from struct import error as StructError  # noqa: N812 - it is a class
@@ -158,6 +158,15 @@ def _joined(
     return b"".join((head, _U32.pack(crc), middle, *bodies))
 
 
+class _Decoded(NamedTuple):
+    """table: five numbers for each entry, as in its row. starts: where each body begins."""
+
+    names: list[bytes]
+    table: tuple[int, ...]
+    topics: list[bytes]
+    starts: list[int]
+
+
 class Block:
     """A block as it was read. It decodes and checks its entries one by one.
 
@@ -191,34 +200,31 @@ class Block:
         self._table_at: int = table_at
         self._bodies_at: int = bodies_at
         self._positions: dict[bytes, list[int]] | None = None
+        self._parts: _Decoded | None = None
+        self._text = b""
 
-    @cached_property
-    def names(self) -> list[bytes]:
-        """Its topics and origins."""
-        return _split(self.packed_names)
+    def _decoded(self) -> _Decoded:
+        if self._parts is None:
+            names = _split(self.packed_names)
+            table = _rows(self.count).unpack_from(self._raw, self._table_at)
+            try:
+                topics = [names[number] for number in table[3::5]]
+            except IndexError:  # a stranger wrote it
+                raise Damage from None
+            starts = list(accumulate(table[::5], initial=self._bodies_at))
+            self._parts = _Decoded(names, table, topics, starts)
+        return self._parts
 
-    @cached_property
-    def text(self) -> bytes:
-        """Its names, for a Sieve."""
-        return text_of(self.names)
-
-    @cached_property
+    @property
     def topics(self) -> list[bytes]:
         """The topic of each entry."""
-        return list(map(self.names.__getitem__, self._table[3::5]))
+        return self._decoded().topics
 
-    @cached_property
-    def _table(self) -> tuple[int, ...]:
-        """Five numbers for each entry: body_bytes, crc, bits, topic, origin."""
-        return _rows(self.count).unpack_from(self._raw, self._table_at)
-
-    @cached_property
-    def _starts(self) -> list[int]:
-        return list(accumulate(self._table[::5], initial=self._bodies_at))
-
-    @cached_property
-    def _is_all_promised(self) -> bool:
-        return all(bits & _QOS and not bits & _HAS_EXPIRY for bits in set(self._table[2::5]))
+    @property
+    def text(self) -> bytes:
+        """Its topics, for a Sieve."""
+        self._text = self._text or text_of(set(self.topics))
+        return self._text
 
     def positions(self) -> dict[bytes, list[int]]:
         """Return topic -> positions of its entries, in order."""
@@ -235,29 +241,34 @@ class Block:
 
     def entry(self, position: int) -> Entry:
         """Decode an entry. Raises Damage with its offset."""
-        size, crc, bits, topic, origin = self._table[5 * position : 5 * position + 5]
-        offset = self.offsets[position]
-        at = self._starts[position]
-        body = self._raw[at : at + size]
-        if crc32(body) != crc or len(body) != size:
-            raise Damage(offset)
-        try:
-            names = self.names
-            client = b"" if origin == _NONE else names[origin]
-            fields = offset, names[topic], body, bits & _QOS, bits & _FLAGS, client, 0, b""
-            entry: Entry = tuple.__new__(Entry, fields)
-            return entry if bits <= _QOS | _FLAGS else _unpack(body, bits, entry)
-        except (IndexError, StructError):  # a stranger wrote it
-            raise Damage(offset) from None
+        return next(self.entries([position]))
+
+    def entries(self, positions: Iterable[int]) -> Iterator[Entry]:
+        """Decode entries. Raises Damage with the offset of the first that is damaged."""
+        names, table, topics, starts = self._decoded()
+        raw, offsets, new = self._raw, self.offsets, tuple.__new__
+        for position in positions:
+            row, offset = 5 * position, offsets[position]
+            body = raw[starts[position] : starts[position + 1]]
+            if crc32(body) != table[row + 1] or len(body) != table[row]:
+                raise Damage(offset)
+            bits, origin = table[row + 2], table[row + 4]
+            try:
+                client = b"" if origin == _NONE else names[origin]
+                fields = offset, topics[position], body, bits & _QOS, bits & _FLAGS, client, 0, b""
+                entry: Entry = new(Entry, fields)
+                yield entry if bits < _HAS_EXPIRY else _unpack(body, bits, entry)
+            except (IndexError, StructError):  # a stranger wrote it
+                raise Damage(offset) from None
 
     def is_promised(self, position: int, now_ms: int = 0) -> bool:
         """Return whether an entry has QoS >= 1, and has not expired at ``now_ms``."""
-        bits = self._table[5 * position + 2]
+        bits = self._decoded().table[5 * position + 2]
         return bits & _QOS > 0 and not (bits & _HAS_EXPIRY and self._is_over(position, now_ms))
 
     def size(self, positions: Sequence[int]) -> int:
         """Return the size of some entries."""
-        table = self._table
+        table = self._decoded().table
         is_all = len(positions) == self.count
         bodies = table[::5] if is_all else [table[5 * position] for position in positions]
         return len(positions) * (ONE_MESSAGE + _ROW.size) + sum(bodies)
@@ -265,7 +276,7 @@ class Block:
     def last_promised(self, positions: Sequence[int], now_ms: int = 0) -> dict[bytes, int]:
         """Return topic -> the last offset of those of these entries that are promised."""
         topics, offsets = self.topics, self.offsets
-        if not self._is_all_promised:
+        if any(bits & _HAS_EXPIRY or not bits & _QOS for bits in set(self._decoded().table[2::5])):
             positions = [position for position in positions if self.is_promised(position, now_ms)]
         if len(positions) == self.count:
             return dict(zip(topics, offsets, strict=True))
@@ -273,15 +284,15 @@ class Block:
 
     def keeping(self, positions: Sequence[int]) -> bytes:
         """Encode it with these entries only. A damaged body stays damaged."""
+        old_names, old_table, _, starts = self._decoded()
         names: dict[bytes, int] = {}
         table: list[int] = []
         for position in positions:
-            size, crc, bits, topic, origin = self._table[5 * position : 5 * position + 5]
-            topic = names.setdefault(self.names[topic], len(names))
+            size, crc, bits, topic, origin = old_table[5 * position : 5 * position + 5]
+            topic = names.setdefault(old_names[topic], len(names))
             if origin != _NONE:
-                origin = names.setdefault(self.names[origin], len(names))
+                origin = names.setdefault(old_names[origin], len(names))
             table += (size, crc, bits, topic, origin)
-        starts = self._starts
         bodies = [self._raw[starts[position] : starts[position + 1]] for position in positions]
         offsets = _packed_offsets(self.first, self.last, [self.offsets[at] for at in positions])
         return _joined(self.first, self.stored_ms, names, table, bodies, offsets)
@@ -301,9 +312,10 @@ class Block:
 def _split(packed: bytes) -> list[bytes]:
     names: list[bytes] = []
     at = 0
-    while at < len(packed):
+    end = len(packed)
+    while at < end:
         start = at + 2
-        at = start + (packed[at] << 8 | packed[at + 1])
+        at = start + packed[at] * 256 + packed[at + 1]
         names.append(packed[start:at])
     return names
 

@@ -218,7 +218,7 @@ async def test_returning_devices_pass_over_the_tail_without_reading_or_matching(
     await devices(db, 2, b"+/%d/cmd/#", offline=True)
     for block in range(20):
         await db.append(*(message(b"f/%d/up" % (100 * block + n)) for n in range(100)))
-    await db.append(message(b"f/2/cmd"), message(b"f/22/cmd"))
+    await db.append(message(b"f/2/cmd"), *(message(b"f/2%d/cmd" % n) for n in range(50)))
     assert await as_subscriber(db, 0, b"+/1/cmd/#") == []
     calls.clear()
     asked = []
