@@ -88,7 +88,7 @@ async def test_a_damaged_row_about_the_database_itself_is_refused(files: Files, 
     assert f"its {key.decode()} is missing" in str(await refused(files))
 
 
-@pytest.mark.parametrize("number", [FORMAT - 1, FORMAT + 1])
+@pytest.mark.parametrize("number", [11, FORMAT + 1])  # 11 was never released
 async def test_another_format_is_refused_by_name(files: Files, number: int) -> None:
     await made(files)
     later = Space.LENT.name.lower()
