@@ -12,7 +12,7 @@ import logging
 from collections.abc import Iterable
 from typing import ClassVar, Final, Protocol
 
-from broker_ext.delivery.ledger import SETTLED, Changes, Flight
+from broker_ext.delivery.ledger import PAST, SETTLED, Changes, Flight
 from broker_ext.figures import Drop, Figures
 from broker_ext.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.groups.turns import Turns, Unassigned
@@ -144,7 +144,7 @@ class Group:
             if flight.qos < QOS:
                 self.unassigned.put(flight)
         elif member and flight.qos == QOS:
-            self.settle(flight)
+            self.give_up(flight)
         else:
             self.unassigned.put(flight)
 
@@ -232,7 +232,7 @@ class Group:
             if consumer_id:
                 self.groups.keep_for(consumer_id, flight)
             else:
-                self.settle(flight)
+                self.give_up(flight)
             return
         begun = flight.begun
         flight.sent = flight.dup = False
@@ -251,7 +251,7 @@ class Group:
             if was_unassigned:
                 self.record.claim(flight)  # without a member
             else:
-                self.settle(flight)
+                self.give_up(flight)
         elif was_unassigned:
             self.unassigned.remove(flight)
 
@@ -509,6 +509,12 @@ class Group:
             self.discard_if_settled()
             if not (self.record.consumer_id or self.members or self.wanted):
                 self.groups.forget(self)
+
+    def give_up(self, flight: GroupDelivery) -> None:
+        """End a QoS 2 delivery that its member cannot finish, and no other one may have."""
+        if not flight.state & PAST:
+            self.figures.drop(Drop.SESSION_ENDED)
+        self.settle(flight)
 
     def receive(self, flight: GroupDelivery) -> bool:
         return self.record.receive(flight)

@@ -313,7 +313,7 @@ class Groups:
         for flight in self._kept.pop(consumer_id, {}):
             flight.kept_for = 0
             if not flight.is_unassigned:
-                flight.group.settle(flight)
+                flight.group.give_up(flight)
 
     # --------------------------------------------------------------------- by the clock
 

@@ -432,7 +432,7 @@ async def delete_at_rest(
 
 def _is_gone(connection: Peer) -> bool:
     """Whether the client has left."""
-    return connection.ended is not None or connection.closed
+    return connection.ended is not None
 
 
 def _will(request: Request, will: ConnectWill | None) -> Will | None:

@@ -25,7 +25,7 @@ from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.wire import Words
-from storage.api import Consumer, Entry, LostBacklog, Snapshot
+from storage.api import RECEIVED, Consumer, Entry, LostBacklog, Snapshot
 
 TRANSIENT: Final = Snapshot(Consumer(0, b"", b"", b"", "", 1 << 62), (), (), {}, frozenset())
 """Of a transient session. Its cursor is behind every entry, so it reads none."""
@@ -160,7 +160,8 @@ class Session:
         if subscriber.member is not None:
             subscriber.member.end(for_good=record is None or not keeps)
         if record is None:
-            client.figures.drop(Drop.SESSION_ENDED, len(self.out.flights) - self.out.sent)
+            unacknowledged = sum(not f.state & RECEIVED for f in self.out.flights.values())
+            client.figures.drop(Drop.SESSION_ENDED, unacknowledged)
         elif keeps:
             self._save(record, unsent_qos0_after)
         else:

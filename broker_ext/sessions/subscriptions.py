@@ -11,6 +11,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from broker_ext.figures import Drop
 from broker_ext.history.record import Record
 from broker_ext.routing.audience import Receiver
 from broker_ext.sessions.client import ENDED
@@ -235,13 +236,22 @@ class Subscriptions:
         if record is None:
             self._forget(filters)
             return codes
+        backlogs = sum(map(self._has_backlog, self._counted.intersection(filters)))
         with self._subscriber.held():
             op = Unsubscribe(record.consumer_id, record.incarnation, tuple(filters))
             if not await self._save(op):
                 return [REFUSED] * len(filters)
             self._forget(filters)
             self._uncount(filters)
+        # one for each: to know their sizes, the UNSUBACK would have to wait for a scan
+        self._client.figures.drop(Drop.SESSION_ENDED, backlogs)
         return codes
+
+    def _has_backlog(self, topic_filter: bytes) -> bool:
+        """Whether messages may be queued for a subscription that are not claimed yet."""
+        subscription = self._subscriber.subscriptions[topic_filter]
+        at = 0 if subscription.denied_ms else self._subscriber.cursor.at
+        return self._client.router.last_logged([topic_filter]) > max(at, subscription.from_offset)
 
     def _forget(self, filters: Sequence[bytes]) -> None:
         """Remove subscriptions that are saved as removed."""

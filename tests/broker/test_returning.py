@@ -91,6 +91,25 @@ async def test_a_clean_start_counts_the_backlog_that_it_discards(broker):
     assert broker.hub.figures.dropped_session_ended == 2
 
 
+@pytest.mark.parametrize("topic_filter", [b"t", b"$share/g/t"])
+async def test_what_a_clean_session_leaves_unacknowledged_is_counted(broker, topic_filter):
+    client = await broker.subscriber(b"c", (topic_filter, 2), clean=True)
+    await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2", b"3", qos=2)
+    first, *_ = await client.publishes(3, ack=False)
+    client.send(Pubrec(first.packet_id))
+    await client.disconnect()
+    assert broker.hub.figures.dropped_session_ended == 2
+
+
+async def test_the_backlog_of_a_filter_that_is_unsubscribed_counts_as_one_drop(broker):
+    client = await broker.subscriber(b"c", b"t", b"idle")
+    broker.session(b"c").out.limit = 1
+    await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2", b"3")
+    await client.publishes(1, ack=False)
+    await client.unsubscribe(b"t", b"idle")
+    assert broker.hub.figures.dropped_session_ended == 1
+
+
 @pytest.mark.promise("P9")
 async def test_clients_of_a_lost_node_have_time_to_return_before_their_wills_fire(broker):
     await broker.sleeper(b"backend", b"will")

@@ -530,7 +530,7 @@ def _of_groups() -> Iterator[Mutation]:
     yield Mutation(
         "group: what is with a session that ended stays with it",
         "two_who_make_one_group",
-        source(Groups, "ended", "flight.group.settle(flight)", "pass"),
+        source(Groups, "ended", "flight.group.give_up(flight)", "pass"),
     )
     yield Mutation(
         "log: an append does not state the record before it",
