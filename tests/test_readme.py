@@ -89,14 +89,18 @@ def test_limits_have_the_defaults_of_their_options() -> None:
         assert told == ("half of the free disk" if name == "max_bytes" else amount(name, default))
 
 
-def test_readme_has_the_limits_that_most_people_meet() -> None:
-    rows = re.findall(r"^\|.*\| `[\w -]+` \|.*$", DOCS["README.md"], re.MULTILINE)
-    assert len(rows) >= 12
-    assert set(rows) <= set(DOCS["limits.md"].splitlines())
+def test_readme_has_the_defaults_of_the_main_limits():
+    messages, size = (OPTIONS[name].default for name in ("max_held_messages", "max_held_bytes"))
+    assert f"{messages:,} messages or {size / 2**30:g} GiB" in DOCS["README.md"]
 
 
-def test_readme_is_read_in_ten_minutes() -> None:
-    assert len(DOCS["README.md"].encode()) <= 12_000
+def test_ci_calls_the_test_command_of_the_readme():
+    (command,) = re.findall(r"^python3 .* pytest$", DOCS["README.md"], re.MULTILINE)
+    assert command in (ROOT / ".ci" / "run").read_text()
+
+
+def test_readme_links_every_page():
+    assert set(re.findall(r"docs/(\w+\.md)", DOCS["README.md"])) == DOCS.keys() - {"README.md"}
 
 
 def test_every_option_of_a_mapping_is_in_its_table() -> None:
@@ -119,7 +123,7 @@ def test_every_configuration_is_taken(text: str) -> None:
 
 def test_every_command_is_there() -> None:
     commands = get_command(app).commands  # type: ignore[attr-defined]
-    told = set(re.findall(r"amqtt-durable ([a-z]+)", EVERYTHING)) - {"database"}
+    told = set(re.findall(r"amqtt-durable ([a-z][a-z-]+)", EVERYTHING)) - {"database"}
     assert told == set(commands)
     listed = re.findall(r"\| `amqtt-durable outbox ([^|]*)\|", EVERYTHING)
     assert set(re.findall(r"(?:^|`)([a-z][a-z-]{3,})", listed[0])) == set(

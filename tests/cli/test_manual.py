@@ -40,17 +40,18 @@ def made_by(page: str, name: str) -> Any:
     return defined[name]
 
 
-def sh(text: str) -> None:
+def sh(text: str, typed: str = "") -> None:
     """Run a block as a person does who has the package's commands."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["sh", "-ec", text],
-        stdin=subprocess.DEVNULL,
+        input=typed,
         env={**os.environ, "PATH": path},
         capture_output=True,
         text=True,
         timeout=90,
         check=False,
+        start_new_session=True,  # without a terminal a password is read from stdin
     )
     assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}"
 
@@ -81,10 +82,10 @@ def test_commands_for_keys() -> None:
 def test_readme_serves_the_configuration_that_it_prints(folder: Path) -> None:
     readme = "../../README"
     (config,) = blocks(readme, "yaml")
-    (folder / "broker.yaml").write_text(config.replace("/etc/broker/", "").replace("/var/lib/", ""))
-    (folder / "passwd").touch()
+    (folder / "broker.yaml").write_text(config)
     (command,) = [text for text in blocks(readme, "sh") if "--config" in text]
-    sh(f"{command.strip()} --check-config")
+    sh(f"{command.strip()} --check-config", typed="open sesame\n")
+    assert (folder / "passwd").read_text().startswith("sensor-1:")
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl here")
