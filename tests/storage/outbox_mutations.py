@@ -78,9 +78,9 @@ def _table() -> Iterator[Mutation]:
         operation(
             consumers,
             "advance",
-            "_must_hold(txn, record, op)",
+            "_advance_with_rows(txn, history, op)",
             "outbox.add(Tables(txn, history.ends), op.enqueue, (), b'');"
-            " _must_hold(txn, record, op)",
+            " _advance_with_rows(txn, history, op)",
         ),
         test_outbox.test_an_advance_that_is_refused_leaves_nothing_in_the_outbox,
         {"incarnation": A, "settled": [7], "refusal": ClaimNotHeld(1, 7)},
