@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+import weakref
 from pathlib import Path
 from typing import Literal
 
@@ -23,7 +26,7 @@ __all__ = [
 
 
 def open_store(
-    kind: Literal["lmdb", "sqlite"],
+    kind: Literal["lmdb", "sqlite", "memory"],
     data_dir: Path,
     *,
     durability: Literal["fsync", "os"] = "fsync",
@@ -33,7 +36,8 @@ def open_store(
 ) -> DurableStore:
     """Make a store, not opened yet: ``await store.open(now_ms=...)`` does that.
 
-    data_dir: a directory of its own.
+    kind: "memory" is a throwaway store for tests: SQLite in a temporary directory, without syncs.
+    data_dir: a directory of its own; not used by "memory".
     durability: "fsync" = on disk when it is reported, "os" = with the operating system.
     map_bytes_max: "lmdb" only: the largest file; None = 64 GiB, or what the disk has.
     keyring: messages on disk are encrypted (storage.sealing.database); seal_topics: topics too.
@@ -43,6 +47,13 @@ def open_store(
     if seal_topics and keyring is None:
         raise ValueError("seal_topics needs keys: set seal_key_file or seal_key_env")
     store: DurableStore
+    if kind == "memory":
+        scratch = Path(tempfile.mkdtemp(prefix="amqtt-durable-"))
+        store = open_store(
+            "sqlite", scratch, durability="os", keyring=keyring, seal_topics=seal_topics
+        )
+        weakref.finalize(store, shutil.rmtree, scratch, ignore_errors=True)
+        return store
     if kind == "lmdb":
         from storage.disk.lmdb import LmdbStore  # noqa: PLC0415
 
