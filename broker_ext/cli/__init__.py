@@ -198,7 +198,7 @@ def demo(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Kill a real broker in mid-traffic and count what was lost.
+    """Kill a broker in mid-traffic and count what was lost.
 
     A fleet of sensors publishes at QoS 1 and 2 to a gateway that is offline; the broker is
     killed with SIGKILL and started again on its data; the gateway comes back. Exits with 1 when
@@ -286,7 +286,7 @@ def migrate(
         typer.Option(help="Put the new store there, and leave the old one.", show_default=False),
     ] = None,
 ) -> None:
-    """Move the store to the other backend, while no broker runs.
+    """Move a stopped store to the other backend.
 
     The new one is compared with the old one and checked. The old files are kept beside it. A crash
     in the middle leaves them untouched.
@@ -308,7 +308,7 @@ def check(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Check a store that no broker serves, and print its statistics.
+    """Check a stopped store, and print its statistics.
 
     Exits with 0 if it is sound (or was repaired), else 1.
     """

@@ -41,7 +41,7 @@ def import_mosquitto(  # noqa: PLR0917 - each is an option
         bool, typer.Option("--dry-run", help="Check everything, print the YAML, write nothing.")
     ] = False,
 ) -> None:
-    """Import the configuration and sessions of a stopped Mosquitto.
+    """Import a stopped Mosquitto with its sessions.
 
     Sessions keep their subscriptions and their queued and in-flight messages. Mosquitto's files and
     an existing store are never changed.

@@ -12,7 +12,7 @@ app = typer.Typer()
 @app.command()
 @at_store
 def upgrade(store: Store) -> None:
-    """Upgrade the store of an earlier release, while no broker runs.
+    """Upgrade a stopped store of an earlier release.
 
     The broker does this by itself when it starts. Use the command for a large store, if your
     service manager limits the time of a start.

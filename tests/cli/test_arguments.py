@@ -32,7 +32,7 @@ def test_help_is_whole_and_plain(command: list[str], columns: int) -> None:
     assert "\x1b" not in told.output
     assert "…" not in told.output
     if columns == 80:
-        assert "..." not in re.sub(r"[{[](ID|ARGS)[]}][.]{3}", "", told.output)
+        assert "..." not in re.sub(r"[{[](ID|ARGS|HOST)[]}][.]{3}", "", told.output)
         assert ("--data" in told.output) == ("default: amqtt-durable-data" in told.output)
 
 
@@ -111,4 +111,5 @@ def test_keys_that_are_made_in_the_same_second_have_their_own_ids(tmp_path: Path
     keys = tmp_path / "keys"
     for _ in range(3):
         assert run("keygen", str(keys)).exit_code == 0
-    assert len(keys.read_text().splitlines()) == 3
+    lines = [line for line in keys.read_text().splitlines() if not line.startswith("#")]
+    assert len({line.split()[0] for line in lines}) == 3
