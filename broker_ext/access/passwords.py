@@ -18,6 +18,7 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
@@ -34,18 +35,28 @@ NICENESS: Final = 10
 
 def read_users(file: Path) -> dict[str, str]:
     """Return user -> hash. Raises ValueError with file and line."""
-    return _read(file, Hashes(), strict=True)[0]
+    return _read(file, Hashes(), _Refuse.ALL)[0]
 
 
-def _read(file: Path, hashes: Hashes, *, strict: bool) -> tuple[dict[str, str], list[str]]:
+class _Refuse(Enum):
+    """Which problems make a whole file unusable."""
+
+    ALL = auto()
+    MALFORMED = auto()
+    NONE = auto()
+
+
+def _read(file: Path, hashes: Hashes, refuse: _Refuse) -> tuple[dict[str, str], list[str]]:
     """Return the users and the problems of a file. Raises ValueError if it cannot be read, and for
-    its first problem if ``strict``."""
+    the first problem that is refused."""
     users: dict[str, str] = {}
     problems = []
     for number, line in read_lines(file):
         user, colon, stored = (part.strip(BLANKS) for part in line.partition(":"))
         if not (user and colon):
             problems.append(f"{file}:{number}: expected user:hash")
+            if refuse is _Refuse.MALFORMED:
+                raise ValueError(problems[-1])
             continue
         if users.pop(user, None) is not None:
             problems.append(f"{file}:{number}: the user already has an earlier line")
@@ -53,7 +64,7 @@ def _read(file: Path, hashes: Hashes, *, strict: bool) -> tuple[dict[str, str], 
             users[user] = stored
         else:
             problems.append(f"{file}:{number}: the hash is not a complete $6$, $7$ or argon2 hash")
-    if strict and problems:
+    if refuse is _Refuse.ALL and problems:
         raise ValueError(problems[0])
     return users, problems
 
@@ -61,13 +72,15 @@ def _read(file: Path, hashes: Hashes, *, strict: bool) -> tuple[dict[str, str], 
 class PasswordFile:
     """The users of one file. Raises ValueError.
 
-    strict: if false, bad lines are listed in ``problems`` instead of refused, until the
-    file has been read once without any.
+    strict: if false, bad lines are listed in ``problems`` instead of refused: as in amqtt, an
+    unusable hash locks its user out, and a user's last line counts. Only a malformed line in a file
+    that was sound is refused.
     """
 
     def __init__(self, file: Path, hashes: Hashes, *, strict: bool = True) -> None:
         self._file = file.expanduser()
         self._hashes = hashes
+        self._refuse = _Refuse.ALL if strict else _Refuse.NONE
         self._seen = self._stamp()
         self._key = os.urandom(32)
         self._verified: dict[str, bytes] = {}
@@ -76,7 +89,7 @@ class PasswordFile:
         self._threads = _threads()
         self.deleted: set[str] = set()
         """Users who have logged in, and are no longer in the file."""
-        self._use(*_read(self._file, hashes, strict=strict))
+        self._use(*_read(self._file, hashes, self._refuse))
 
     def close(self) -> None:
         """Let the threads end. The next slow hash starts new ones."""
@@ -131,9 +144,11 @@ class PasswordFile:
 
     async def _reload(self) -> None:
         stamp = self._stamp()
-        strict = not self.problems
+        refuse = self._refuse
+        if refuse is _Refuse.NONE and not self.problems:
+            refuse = _Refuse.MALFORMED
         try:
-            self._use(*await asyncio.to_thread(_read, self._file, self._hashes, strict=strict))
+            self._use(*await asyncio.to_thread(_read, self._file, self._hashes, refuse))
         except ValueError as error:
             self._seen = stamp
             raise ValueError(f"{error}; its users stay as they were") from None

@@ -223,6 +223,12 @@ def _admit_local_clients(
     """Return the plugin that admits everybody, if some listener has no access options. Raises
     CannotServe unless those listeners are on loopback."""
     unguarded = {name: one for name, one in listeners.items() if not access.of(name).admits_clients}
+    for name in unguarded:
+        if access.of(name).proxy_from:
+            raise CannotServe(
+                f"listener {name!r} is behind a proxy, so others can connect: give it a "
+                "password_file, user_from or allow_anonymous"
+            )
     for _, bind in bound(unguarded):
         if not bind.is_loopback():
             raise CannotServe(

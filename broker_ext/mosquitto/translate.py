@@ -88,10 +88,24 @@ class _Translator:
         self._persistence()
         self._out.options["access"] = {"listeners": {}}
         # amqtt's listeners inherit from the one named "default": a plain one has least to pass on
-        for section in sorted(listeners, key=lambda one: len(one.paths("certfile", "cafile"))):
+        listeners.sort(key=lambda one: len(one.paths("certfile", "cafile")))
+        for section in listeners:
             self._add_listener(section)
+        if any(self._out.verifies.values()):
+            self._report_claimed_names(listeners)
         self._out.dropped.sort(key=lambda one: (one.directive.file, one.directive.line))
         return self._out
+
+    def _report_claimed_names(self, listeners: Sequence[_Section]) -> None:
+        """Beside a listener that verifies users, a claimed name has only anonymous rights."""
+        rules = self._out.options["access"]["listeners"].values()
+        for section, access in zip(listeners, rules, strict=True):
+            if "acl_file" in access and not access.keys() & {"password_file", "user_from"}:
+                self._drop(
+                    section.get("acl_file") or self._broker["acl_file"],
+                    "on a listener without passwords, `user` and %u rules do not apply: give its "
+                    "clients passwords first, or their messages are dropped",
+                )
 
     def _sort(self, directives: Sequence[Directive]) -> None:
         """Put each directive in its section. A listener's section ends with its file."""
