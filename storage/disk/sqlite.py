@@ -35,6 +35,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
 import aiosqlite
 
@@ -127,10 +128,20 @@ def _place(space: Space, key: bytes) -> bytearray | int:
 class _Txn:
     """storage.kv.WriteTxn over a connection with an open transaction."""
 
-    __slots__ = ("_execute",)
+    __slots__ = ("_execute", "_scans")
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._execute = connection.execute
+        self._scans: WeakSet[sqlite3.Cursor] = WeakSet()
+
+    def run(self, work: Callable[[WriteTxn], T]) -> T:
+        """Run ``work`` and close its scans. One that a traceback keeps alive would hold the
+        connection at this snapshot, even after the transaction has ended."""
+        try:
+            return work(self)
+        finally:
+            for rows in self._scans:
+                rows.close()
 
     def get(self, space: Space, key: bytes) -> bytes | None:
         row = self._execute(_GET[space], (_place(space, key),)).fetchone()
@@ -148,6 +159,7 @@ class _Txn:
         sql = (_SCAN_DOWN if reverse else _SCAN_UP)[space]
         end = ENDS[space] if stop is None else _place(space, stop)
         rows = self._execute(sql, (_place(space, start), end))
+        self._scans.add(rows)
         if space not in NUMBERED_SPACES:
             return rows
         return ((U64.pack(offset), block) for offset, block in rows)
@@ -256,7 +268,7 @@ class SqliteDatabase:
             connection.execute(_BEGIN_WRITE)
             try:
                 wal = self._wal_index()
-                result = work(_Txn(connection))
+                result = _Txn(connection).run(work)
                 connection.execute(_COMMIT)
             except BaseException:
                 if connection.in_transaction:
@@ -357,7 +369,7 @@ class SqliteDatabase:
         try:
             connection.execute(_BEGIN_READ)
             try:
-                return work(_Txn(connection))
+                return _Txn(connection).run(work)
             finally:
                 if connection.in_transaction:
                     connection.execute(_ROLLBACK)
