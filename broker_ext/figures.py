@@ -40,7 +40,7 @@ class Drop(StrEnum):
     SESSION_EXPIRED = "dropped_session_expired"
     """It was queued for a session that expired."""
     SESSION_ENDED = "dropped_session_ended"
-    """It was queued for a session that its client or an operator ended."""
+    """It was queued or in flight when a client or an operator ended its session or subscription."""
     RETENTION = "dropped_retention"
     """A limit on the history deleted it, and the subscriber went on without it."""
     DAMAGED = "dropped_damaged"

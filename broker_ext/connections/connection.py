@@ -56,6 +56,8 @@ log = logging.getLogger("amqtt_durable.connection")
 
 DRAIN_S: Final = 60.0
 """How long the packets of a client that has hung up may wait for plugins and the store."""
+READ_AGAIN_S: Final = 0.01
+"""Time for the event loop to read a socket that was paused."""
 DRAINING_BYTES: Final = 8 << 10
 """About the memory of such a connection, beside its packets."""
 BRIDGE_INFLIGHT_MAX: Final = 20
@@ -160,8 +162,9 @@ class Connection(asyncio.Protocol):
         return self.peername.rpartition(":")[0]
 
     @property
-    def closed(self) -> bool:
-        return self.state is State.CLOSED
+    def has_hung_up(self) -> bool:
+        """Whether the socket is gone, and only its last packets are still handled."""
+        return self.state is State.DRAINING
 
     def _note(self, kind: str, **about: object) -> None:
         """Record an event of this connection."""
@@ -528,9 +531,15 @@ class Connection(asyncio.Protocol):
     async def drained(self) -> None:
         """Wait for the last packets of a client that has left, before its next connection takes
         over. Half of the time of that CONNECT is left to it."""
-        inbox = self.inbound.inbox if self.inbound is not None else None
-        if inbox is not None and (self.state is State.DRAINING or inbox.disconnect is not None):
-            await asyncio.wait([inbox.task], timeout=self.registry.settings.takeover_timeout_s / 2)
+        loop = self.reception.loop
+        until_s = loop.time() + self.registry.settings.takeover_timeout_s / 2
+        while self.inbound and (inbox := self.inbound.inbox) and loop.time() < until_s:
+            # behind a full inbox the socket is not read, so a hang-up does not show
+            if not (self.state is State.DRAINING or inbox.disconnect is not None or inbox.is_full):
+                return
+            await asyncio.wait([inbox.task], timeout=until_s - loop.time())
+            if self.ended is None:
+                await asyncio.sleep(READ_AGAIN_S)
 
     def _release(self) -> None:
         self.state = State.CLOSED

@@ -285,7 +285,7 @@ class Inbound:
     def _queue(self, packets: list[Packet]) -> None:
         link = self._link
         for packet in packets:
-            if type(packet) in _NEVER_QUEUED:
+            if type(packet) in _NEVER_QUEUED and not (self.inbox and self.inbox.holds_back(packet)):
                 link.guard.packet_received(packet)
                 self._handle_out_of_turn(packet)
                 continue
@@ -300,13 +300,13 @@ class Inbound:
             link.channel.pause(Pause.INBOX)
 
     async def _handle_inbox(self) -> None:
-        link = self._link
-        assert self.inbox is not None
-        packets = self.inbox.packets
+        link, inbox = self._link, self.inbox
+        assert inbox is not None
+        packets = inbox.packets
         try:
             while packets and link.ended is None:
                 await self._handle_in_turn(packets[0])
-                packets.popleft()
+                inbox.pop()
         except MalformedPacket as error:
             self.inbox = None  # what follows it counts for nothing
             link.malformed(error)
@@ -334,6 +334,8 @@ class Inbound:
                 await subscribe(link, self._session, packet)
             case Unsubscribe():
                 await unsubscribe(link, self._session, packet)
+            case Pubrel():
+                self._session.publisher.pubrel(packet.packet_id)
             case Disconnect():
                 self._disconnect(packet)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from typing import Final
 
-from broker_ext.wire import Disconnect, Packet, Properties, Publish, Subscribe, Unsubscribe
+from broker_ext.wire import Disconnect, Packet, Properties, Publish, Pubrel, Subscribe, Unsubscribe
 
 BYTES_MAX: Final = 256 << 10
 """Size of the packets in the inbox. Beyond it the broker does not read from the socket."""
@@ -21,11 +21,13 @@ class Inbox:
     added. disconnect: the client's DISCONNECT, if that is among them.
     """
 
-    __slots__ = ("bytes", "disconnect", "packets", "task")
+    __slots__ = ("_qos2", "bytes", "disconnect", "packets", "task")
 
     def __init__(self, task: asyncio.Task[None]) -> None:
         self.task = task
         self.packets: deque[Packet] = deque()
+        self._qos2: dict[int, int] = {}
+        """How many PUBLISH packets with QoS 2 wait, by packet id."""
         self.bytes = 0
         self.disconnect: Disconnect | None = None
 
@@ -46,6 +48,18 @@ class Inbox:
             self.bytes += _size(packet)
             if type(packet) is Disconnect:
                 self.disconnect = packet
+            elif type(packet) is Publish and packet.qos == 2:
+                self._qos2[packet.packet_id] = self._qos2.get(packet.packet_id, 0) + 1
+
+    def pop(self) -> None:
+        """Remove the first packet, which is handled."""
+        packet = self.packets.popleft()
+        if type(packet) is Publish and packet.qos == 2:
+            self._qos2[packet.packet_id] -= 1
+
+    def holds_back(self, packet: Packet) -> bool:
+        """Whether a PUBREL must wait for a resent PUBLISH, which would look new after it (P5)."""
+        return type(packet) is Pubrel and bool(self._qos2.get(packet.packet_id))
 
 
 def _size(packet: Packet) -> int:
