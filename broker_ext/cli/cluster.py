@@ -78,7 +78,7 @@ def _move(data: Path, node: str, apply_limits: bool) -> dict[str, Any]:
 def init_cluster(
     target: Annotated[Path, typer.Argument(metavar="DIR", help="A new directory for the files.")],
     hosts: Annotated[
-        list[str], typer.Argument(metavar="HOST...", help="Three or more names or IP addresses.")
+        list[str], typer.Argument(metavar="HOST", help="Three or more names or IP addresses.")
     ],
     mqtt_name: Annotated[
         list[str] | None,
@@ -87,7 +87,7 @@ def init_cluster(
     config_dir: Annotated[
         Path, typer.Option(help="Where each host will keep its folder's files.")
     ] = Path("/etc/amqtt-durable"),
-    data_dir: Annotated[Path, typer.Option(help="Data directory of each node.")] = Path(
+    node_dir: Annotated[Path, typer.Option(help="Data directory of each node.")] = Path(
         "/var/lib/amqtt-durable"
     ),
     nats_dir: Annotated[Path, typer.Option(help="Data directory of each NATS server.")] = Path(
@@ -95,7 +95,7 @@ def init_cluster(
     ),
     log_name: Annotated[str, typer.Option(help="Name of the cluster's log in NATS.")] = "0",
 ) -> None:
-    """Write NATS and broker configurations, and certificates, for the hosts of a cluster.
+    """Write the configurations and certificates of a cluster.
 
     Every host runs a node, and the first three run NATS. Every link is encrypted and authenticated.
     If a broker already has a store, name its host first.
@@ -105,7 +105,7 @@ def init_cluster(
     except ModuleNotFoundError as error:
         raise CannotOperate(f"{error}: install the extra `cluster`") from error
     try:
-        Deployment(hosts, mqtt_name or [], config_dir, data_dir, nats_dir, log_name).write(target)
+        Deployment(hosts, mqtt_name or [], config_dir, node_dir, nats_dir, log_name).write(target)
     except (ValueError, OSError) as error:
         raise CannotOperate(str(error)) from error
     typer.echo(

@@ -152,7 +152,7 @@ class Host:
 @contextmanager
 def generated(folder, names):
     """Write the files. Whatever is started on the hosts is killed when the block ends."""
-    places = ["--config-dir", ".", "--data-dir", "data", "--nats-dir", "jetstream"]
+    places = ["--config-dir", ".", "--node-dir", "data", "--nats-dir", "jetstream"]
     result = CliRunner().invoke(app, ["cluster-init", str(folder), *names, *places])
     assert result.exit_code == 0, result
     hosts = [Host(folder / name) for name in names]
