@@ -8,7 +8,7 @@ Rule 3. The time from authentication to CONNACK is at most ``takeover_timeout_s`
         CONNECT that gives up keeps its place in the line until the one before it is done. So no
         other passes a session that is still loading.
 Rule 4. If its client leaves, a CONNECT stops after the current step and takes nothing over. What it
-        has made is undone.
+        has made is undone. One with messages behind it goes on, unless the client has reconnected.
 Rule 5. A client id that connects too often waits in its own line, so other clients do not wait for
         it (``max_connects_per_second``).
 Rule 6. A CONNECT of another user does not wait in the line, and does not use up the allowance
@@ -23,6 +23,7 @@ import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import count
 from typing import Final, NamedTuple
 
 from broker_ext.history.record import acquire
@@ -105,6 +106,7 @@ class Registry:
         """The broker stops, and accepts no CONNECT."""
         self.owners: dict[bytes, Session] = {}
         self.allowance = Allowance(self.settings.max_connects_per_second)
+        self._arrivals = count()
         self._lines: dict[bytes, asyncio.Future[None]] = {}
 
     def clean_up(self, gone: Expired, words: Words) -> None:
@@ -192,6 +194,7 @@ class Registry:
         if refusal is not None:
             connection.refuse(refusal)
             return
+        arrival = next(self._arrivals)
         user = await connection.authenticate(packet)
         if isinstance(user, Reason):
             connection.refuse(user)
@@ -204,7 +207,7 @@ class Registry:
                 if not _is_gone(connection):
                     await self._wait_for_allowance(client_id, user)
                 if not _is_gone(connection):
-                    await self._take(connection, packet, user)
+                    await self._take(connection, packet, user, arrival)
         except GaveUpError:
             self._too_late(connection)
         except NotOwner:
@@ -249,7 +252,7 @@ class Registry:
             self.figures.connects_delayed += 1
             await asyncio.sleep(wait_s)
 
-    async def _take(self, connection: Peer, packet: Connect, user: bytes) -> None:
+    async def _take(self, connection: Peer, packet: Connect, user: bytes, arrival: int) -> None:
         """In its turn: take over from the older session, make the new one, and answer."""
         client_id = packet.client_id
         expiry_s = connection.expiry_s(packet)
@@ -259,11 +262,12 @@ class Registry:
         self._must_own(client_id, user, stored)
         if client_id in self.owners:
             await self.owners[client_id].peer.drained()
-        if _is_gone(connection):
-            return
         older = self.owners.get(client_id)
+        has_reconnected = older is not None and older.arrival > arrival and connection.has_hung_up
+        if has_reconnected or _is_gone(connection):
+            return
         incarnation = os.urandom(INCARNATION_BYTES)
-        request = Request(connection, packet, user, incarnation, expiry_s)
+        request = Request(connection, packet, user, incarnation, expiry_s, arrival)
         will = _will(request, packet.will)
         if not self.wills.has_room(will, older):
             connection.refuse(Reason.QUOTA_EXCEEDED, b"too many wills with a delay")

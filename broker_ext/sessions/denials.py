@@ -108,6 +108,7 @@ class Denials:
         )
         if not names:
             return
+        subscriber.sender.defer_behind_unsent()
         subscriber.rewind()
         now_ms = client.committer.clock.now_ms()
         paused = [self._at_cursor(name)._replace(denied_ms=now_ms) for name in names]
@@ -124,6 +125,7 @@ class Denials:
         names = sorted({name for name in filters if name in self.filters})
         if not names or client.state is ENDED:
             return
+        subscriber.sender.defer_behind_unsent()
         subscriber.rewind()
         resumed = [subscriber.subscriptions[name]._replace(denied_ms=0) for name in names]
         at = subscriber.cursor.at

@@ -29,6 +29,7 @@ from storage.api import Entry
 log = logging.getLogger("amqtt_durable.session")
 
 PLUGIN_FAILED: Final = End("topic plugin failed", reason=Reason.UNSPECIFIED_ERROR)
+FEED_DENIED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
 TOPICS_LOGGED_MAX: Final = 10
 """Denied topics that are logged for one connection, once each."""
 
@@ -91,13 +92,17 @@ class Gate:
             answer = _raising(error)
         if answer is True:
             return True
-        if answer is False and flight.owner is None:  # nothing is stored that could be kept
+        if answer is False and not self._is_stored(flight):
             self._skip(queue.popleft(), entry)
             return False
         self._question = _Question(queue, flight, entry, answer)
         if self._task is None:
             self._task = asyncio.ensure_future(self._ask())
         return False
+
+    def _is_stored(self, flight: Flight) -> bool:
+        """Whether the client could get a delivery later."""
+        return flight.owner is not None or bool(self._subscriber.feeds)
 
     async def _ask(self) -> None:
         """Decide one question after the other, until sending raises no new one."""
@@ -118,9 +123,12 @@ class Gate:
     async def _decide(self, question: _Question) -> None:
         queue, flight, entry, answer = question
         is_permitted = await _resolved(answer)
-        if not is_permitted and flight.owner is not None:
+        if not is_permitted and self._is_stored(flight):
             behind = self._denials.subscriptions_of(flight, entry)
             denied = await denied_of(self._peer, [s.filter for s in behind if not s.denied_ms])
+            if denied and flight.owner is None:  # of a feed: the client keeps the position
+                self._subscriber.client.close(FEED_DENIED)
+                return
             if denied:
                 await self._denials.deny(denied)
                 return

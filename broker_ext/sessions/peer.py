@@ -93,6 +93,8 @@ class Peer(Protocol):
     """When its CONNECT was answered."""
 
     @property
+    def has_hung_up(self) -> bool: ...
+    @property
     def will_flags(self) -> int: ...
     async def drained(self) -> None: ...
     async def authenticate(self, connect: Connect) -> bytes | Reason: ...
@@ -124,7 +126,7 @@ class Request(NamedTuple):
     """A CONNECT in its turn.
 
     user: b"" = anonymous. incarnation: of the session. expiry_s: how long the session is kept after
-    its connection, None = for ever.
+    its connection, None = for ever. arrival: a CONNECT that came later has a higher one.
     """
 
     connection: Peer
@@ -132,6 +134,7 @@ class Request(NamedTuple):
     user: bytes
     incarnation: bytes
     expiry_s: int | None
+    arrival: int
 
     @property
     def login(self) -> bytes:

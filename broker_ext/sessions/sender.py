@@ -6,7 +6,8 @@ Rule 2. QoS 0 takes its place in the same queue, so messages keep their order ac
         session reads a backlog, live QoS 0 is *deferred* until the cursor has passed everything
         that was published before it.
 Rule 3. QoS 0 overtakes if the queue has not moved for STALL_S, the store cannot write (P11), or
-        ``max_queued_bytes`` of it wait. It is dropped if the socket is full.
+        ``max_queued_bytes`` of it wait. It is dropped if the socket is full. Behind a slow
+        plugin it does not overtake, which would starve QoS 1; the excess is dropped instead.
 Rule 4. Shared subscriptions have a queue of their own, which goes first.
 """
 
@@ -229,7 +230,7 @@ class Sender:
         if not out.qos0_bytes:
             return
         is_full = out.qos0_bytes >= client.parts.settings.max_queued_bytes
-        if is_full or client.committer.failing_since is not None:
+        if (is_full and not self._is_asking) or client.committer.failing_since is not None:
             self._overtake()
         elif self._stall_timer is None:
             self._watch_for_stall()
@@ -242,6 +243,26 @@ class Sender:
             out.qos0_bytes -= qos0_bytes(flight)
             out.add_qos0(flight, out.ready)
 
+    def defer_behind_unsent(self) -> None:
+        """Defer the QoS 0 messages behind deliveries that are about to be given back."""
+        out, after = self._out, 0
+        behind: deque[tuple[int, Flight]] = deque()
+        for _ in range(len(out.ready)):
+            flight = out.ready.popleft()
+            if not (flight.dup or flight.state & (HELD | PAST)):
+                if flight.qos and flight.owner is not None:
+                    after = flight.offset
+                elif after:
+                    out.unsent_bytes -= qos0_bytes(flight)
+                    behind.append((after, flight))
+                    continue
+            out.ready.append(flight)
+        if behind:
+            behind.extend(self.deferred or ())
+            self.deferred = behind
+            if self._stall_timer is None:
+                self._watch_for_stall()
+
     def _watch_for_stall(self) -> None:
         self._has_moved = False
         self._stall_timer = asyncio.get_running_loop().call_later(STALL_S, self._check_stall)
@@ -250,7 +271,7 @@ class Sender:
         self._stall_timer = None
         if not self._out.qos0_bytes:
             return
-        if self._has_moved:
+        if self._has_moved or self._is_asking:  # behind a slow plugin, overtaking starves QoS 1
             self._watch_for_stall()
         else:
             self._overtake()

@@ -42,6 +42,7 @@ class Session:
         "__weakref__",
         "_changes",
         "_gate",
+        "arrival",
         "client",
         "client_id",
         "consumer_id",
@@ -67,6 +68,7 @@ class Session:
         self.peer = request.connection
         self.client_id = request.packet.client_id
         self.user = request.user
+        self.arrival = request.arrival
         self.login = request.login
         self.incarnation = request.incarnation
         self.expiry_s = request.expiry_s

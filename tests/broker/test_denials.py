@@ -11,6 +11,7 @@ from broker_ext.sessions import subscriber
 from broker_ext.sessions.denials import RECHECK_MS_MAX
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.broker.mqtt import Guard, running
+from tests.broker.test_feed import last
 
 HOUR_MS = 3_600_000
 
@@ -291,3 +292,49 @@ async def test_random_outages_and_crashes_deliver_all_once_and_in_order(disk, mo
             await site.allow()
             await device.read(client)
         assert sorted(device.got, key=lambda t: t[:1]) == sorted(sent, key=lambda t: t[:1])
+
+
+async def test_a_feed_does_not_move_past_messages_during_an_outage(broker, monkeypatch):
+    site = Site(broker, monkeypatch)
+    await broker.sleeper(b"keeper", b"a/#")
+    client = await broker.connect(b"c", version=5, clean=True)
+    assert await client.subscribe(b"a/#", properties=last(0)) == b"\1"
+    session = broker.session(b"c")
+    site.denied = (b"a",)
+    await site.publish(b"a/during")
+    await broker.turns(lambda: session.sealed or broker.hub.figures.forbidden)
+    assert broker.hub.figures.forbidden == 0
+
+
+async def test_more_qos_0_than_the_plugin_can_check_does_not_starve_qos_1(monkeypatch):
+    async with running(max_queued_bytes=4096) as broker:
+        site, router = Site(broker, monkeypatch), broker.hub.router
+        client = await broker.subscriber(b"c", b"#")
+        asked = []
+
+        async def may_receive(_, topic):
+            asked.append(topic)
+            if len(asked) == 50:
+                await site.publish(b"alarm")
+            if len(asked) < 500:  # two messages arrive during each question
+                router.publish(b"value", b"", 0)
+                router.publish(b"value", b"", 0)
+            await asyncio.sleep(0)
+            return True
+
+        monkeypatch.setattr(Guard, "may_receive", may_receive)
+        router.publish(b"value", b"", 0)
+        before = 0
+        while (await client.next(Publish)).topic != b"alarm":
+            before += 1
+        assert before < 100
+
+
+async def test_pausing_one_subscription_keeps_the_order_of_another(broker, monkeypatch):
+    site, router = Site(broker, monkeypatch), broker.hub.router
+    client = await broker.subscriber(b"c", b"a", b"status")
+    site.denied = (b"a",)
+    router.publish(b"a", b"", 1)
+    router.publish(b"status", b"Offline", 1)
+    router.publish(b"status", b"Online", 0)
+    assert await client.payloads(2) == [b"Offline", b"Online"]

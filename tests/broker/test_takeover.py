@@ -437,3 +437,19 @@ async def test_another_user_uses_up_nothing_of_the_allowance_of_a_client_id(onli
             assert (await thief.connect(b"c", user=b"mallory")).reason == NOT_AUTHORIZED
         assert (await broker.connect(b"c", user=b"alice")).connack.session_present
         assert broker.hub.figures.connects_delayed == 0
+
+
+async def test_a_connect_whose_client_has_left_does_not_take_over_its_retry(broker):
+    slow_login = broker.authenticating = asyncio.Event()
+    first = await broker.dial()
+    first.send(first.connect_packet(b"sensor"))
+    first.publish(b"t", b"old", 0)
+    await first.close()
+    connections = broker.hub.reception.connections
+    await broker.turns(lambda: any(one.has_hung_up for one in connections))
+    broker.authenticating = None
+    retry = await broker.connect(b"sensor")
+    slow_login.set()
+    await first.gone()
+    assert (b"sensor", "taken over") not in broker.ends
+    await retry.quiet()
