@@ -67,13 +67,11 @@ class Compaction:
         """Compact what is committed, and return the state of the history afterwards.
 
         older_than_ms: delete needed messages from before then, too. forces: and the oldest ones,
-        until the history is within its limits. holds: publishers wait, until ``admit``.
+        until the history is within its limits. holds: admit no publishers meanwhile.
         """
         committer = self._committer
         now_ms, head = committer.clock.now_ms(), committer.head
         self._ahead_at = committer.appended_bytes + AHEAD_BYTES_MAX
-        if holds:
-            committer.pace(Pace(pause_at=0))
         prune = Prune(
             0,
             now_ms - int(self._settings.retain_for_s * 1000),
@@ -121,6 +119,10 @@ class Compaction:
         room = 0 if room < 0 else max(min(room, self._ahead_at - at), STEP_BYTES_MIN)
         step = max(min(room / 2, STEP_BYTES_MAX), STEP_BYTES_MIN)
         self._committer.pace(Pace(self._wake, at + step, at + room))
+
+    def hold(self) -> None:
+        """Make publishers wait, until ``admit`` or ``give_up``."""
+        self._committer.pace(Pace(pause_at=0))
 
     def give_up(self) -> None:
         """Let publishers go on, because no room can be made now."""

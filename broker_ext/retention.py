@@ -197,8 +197,8 @@ class Retention:
     async def _exceeded(self) -> str:
         """Stop publishers, delete what no consumer needs, and return the option whose limit the
         history still exceeds, "" = none."""
-        if not self._committer.full:
-            await self._history.checkpoint()
+        self._compaction.hold()
+        await self._save_positions()
         return self._compaction.exceeded(await self._compaction.run(holds=True))
 
     async def _reset_largest(self) -> bool:
@@ -383,11 +383,19 @@ class Retention:
 
     # ---------------------------------------------------------------------------- the census
 
+    async def _save_positions(self) -> None:
+        """Store the cursors that have passed messages without a delivery (No Local, QoS 0)."""
+        for session in self._registry.owners.values():
+            session.subscriber.checkpoint()
+        if not self._committer.full:
+            await self._history.checkpoint()
+        await self._committer.delete(Erase(()))  # they are written last in their batch
+
     async def _take_census(self, skipped: Mapping[int, int]) -> tuple[Census, list[Holding]]:
         """Count how much history each consumer needs. skipped: consumer -> offset up to which it
         will not get messages."""
         head = self._committer.prunable
-        await self._committer.delete(Erase(()))  # so all subscriptions up to there are stored
+        await self._save_positions()  # all subscriptions up to there are stored by then
         return await self._ask_store(head, skipped)
 
     async def _ask_store(
@@ -408,7 +416,12 @@ class Retention:
         for holder in census.holders:
             if not len(holdings) % PAGE:
                 await asyncio.sleep(0)
-            holdings.append(census.weigh(holder))
+            holding = census.weigh(holder)
+            if len(holder.under_way) > holding.messages:  # deliveries outlive their subscription
+                queued = await store.backlog(holder.client_id)
+                oldest = min(holding.oldest, *holder.under_way)
+                holding = Holding(queued.messages, queued.bytes, holder, oldest)
+            holdings.append(holding)
         return census, holdings
 
     async def urgent(self) -> dict[bytes, Holding]:

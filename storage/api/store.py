@@ -177,7 +177,8 @@ class Store(Protocol):
             stored position. Then the read costs only what is queued for these filters, and may
             leave out entries that no subscriber of them needs.
         entries_max, bytes_max: of the chunk. It has at least one entry if there is one.
-        Raises EntryDamaged if an entry is damaged that matches, or may match; StoreUnavailable.
+        Raises EntryDamaged if an entry is damaged that matches, or may match. The sound entries
+        before it are returned first. Raises StoreUnavailable.
         """
         ...
 

@@ -73,17 +73,22 @@ def read(
         )
     taken: list[tuple[Entry, int]] = []
     read_bytes = 0
-    for first, _, raw, block in spans:
-        if read_bytes > SLICE_BYTES_MAX:
-            return Chunk(taken, first - 1, ends.head, loss)
-        if block is None:
-            raise EntryDamaged(max(first, after + 1))
-        read_bytes += len(raw) + ROW_BYTES
-        for entry in _entries(block, matching(block, after, sieve, grant)):
-            bytes_max -= len(entry.topic) + len(entry.payload)
-            if taken and (len(taken) == entries_max or bytes_max < 0):
-                return Chunk(taken, entry.offset - 1, ends.head, loss)
-            taken.append((entry, grant(entry.topic)))
+    try:
+        for first, _, raw, block in spans:
+            if read_bytes > SLICE_BYTES_MAX:
+                return Chunk(taken, first - 1, ends.head, loss)
+            if block is None:
+                raise EntryDamaged(max(first, after + 1))  # noqa: TRY301 - as for an entry
+            read_bytes += len(raw) + ROW_BYTES
+            for entry in _entries(block, matching(block, after, sieve, grant)):
+                bytes_max -= len(entry.topic) + len(entry.payload)
+                if taken and (len(taken) == entries_max or bytes_max < 0):
+                    return Chunk(taken, entry.offset - 1, ends.head, loss)
+                taken.append((entry, grant(entry.topic)))
+    except EntryDamaged as damage:
+        if not taken:
+            raise
+        return Chunk(taken, damage.offset - 1, ends.head, loss)  # the next read raises it
     return Chunk(taken, ends.head, ends.head, loss)
 
 

@@ -45,13 +45,14 @@ def prune(txn: WriteTxn, history: History, op: Prune) -> Pruned:
     pruning = _Pruning(txn, history, op)
     has_more_to_release = pruning.release()
     more = pruning.force() or pruning.revisit() or pruning.sweep()
+    more = more or has_more_to_release or pruning.unpin()
     pruning.removal.close()
     marks.fold(txn, history.ends, op.marks_max)
-    return Pruned(history.ends.floor, pruning.removal.blocks, more or has_more_to_release)
+    return Pruned(history.ends.floor, pruning.removal.blocks, more)
 
 
 class _Pruning:
-    """One Prune. Each of its four steps returns whether it has left work undone."""
+    """One Prune. Each of its steps returns whether it has left work undone."""
 
     def __init__(self, txn: WriteTxn, history: History, op: Prune) -> None:
         self._txn = txn
@@ -166,7 +167,7 @@ class _Pruning:
 
     def revisit(self) -> bool:
         """Clean the scheduled blocks again."""
-        txn, ends = self._txn, self._ends
+        txn = self._txn
         for chore in (Chore.RIPE, Chore.UNRIPE):
             while last := chore.next(txn):
                 if self._is_spent:
@@ -174,16 +175,21 @@ class _Pruning:
                 self._clean_again(chore, last)
                 if chore is Chore.UNRIPE and not self._is_pressed:
                     break
-        if not self._is_spent:
-            ends.revisited = Chore.PINNED.next(txn, ends.revisited) or Chore.PINNED.next(txn)
-            if ends.revisited:
-                work = (
-                    self._topics,
-                    self._bytes,
-                )  # it may stay pinned, and must not starve the sweep
-                self._clean_again(Chore.PINNED, ends.revisited)
-                self._topics, self._bytes = work
         return False
+
+    def unpin(self) -> bool:
+        """Clean the next pinned block again; near a limit, all up to the last one."""
+        txn, ends = self._txn, self._ends
+        if self.removal.blocks >= self._op.blocks_max:
+            return self._is_pressed
+        last = Chore.PINNED.next(txn, ends.revisited) or Chore.PINNED.next(txn)
+        while last:
+            ends.revisited = last
+            self._clean_again(Chore.PINNED, last)
+            last = Chore.PINNED.next(txn, last) if self._is_pressed else 0
+            if self._is_spent:
+                break
+        return bool(last)
 
     def _clean_again(self, chore: Chore, last: int) -> None:
         ends = self._ends

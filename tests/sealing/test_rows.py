@@ -186,7 +186,7 @@ async def test_a_block_that_was_moved_does_not_open(
     store = files.store()
     await store.open()
     with pytest.raises(EntryDamaged) as caught:
-        await store.read()
+        await store.history()
     assert caught.value.offset == 2
     with pytest.raises(EntryDamaged):
         await store.store.fetch([2])

@@ -165,7 +165,9 @@ async def two_topics(files: Files) -> None:
 async def damaged(db: Database, *topics: bytes) -> int:
     """Where a read of topics is refused; 0 = it is not."""
     try:
-        await as_subscriber(db, 0, *topics)
+        after = 0
+        while found := await as_subscriber(db, after, *topics):
+            after = found[-1].offset
     except EntryDamaged as error:
         return error.offset
     return 0
