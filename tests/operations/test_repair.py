@@ -460,7 +460,8 @@ async def test_a_page_in_the_place_of_another_takes_nothing_from_anybody_in_sile
         for at, page in pages.items()
         if page.count(row) > 9
     }
-    first = max(whose)  # LMDB leaves old copies of pages in the file, so some share consumers
+    # LMDB leaves remnants of pages in the file, so some share consumers
+    first = max(whose, key=lambda at: (len(whose[at]), at))
     if is_of_claims:
         other = next(at for at, numbers in whose.items() if numbers.isdisjoint(whose[first]))
     else:
