@@ -7,6 +7,7 @@ when an operator says so.
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping
 from dataclasses import fields, replace
@@ -32,7 +33,9 @@ LIMITS: Final = (
     "keep_done_s",
     "keep_dead_s",
     "session_expiry_interval_s",
+    "denial_grace_s",
     "filters",
+    "history_filters",
 )
 """Options by which the broker deletes what is stored."""
 LOCAL: Final = frozenset(
@@ -44,6 +47,7 @@ LOCAL: Final = frozenset(
 def _values(settings: Settings) -> dict[str, Value]:
     values = {one.name: getattr(settings, one.name) for one in fields(settings)}
     values["sinks"] = sorted((sink.name, sink.filters) for sink in settings.sinks)  # no secrets
+    values["history_filters"] = json.dumps(sorted(settings.history_filters))
     values["encryption"] = bool(settings.seal_key_file or settings.seal_key_env)
     return {name: _short(value) for name, value in values.items() if name not in LOCAL}
 
@@ -103,6 +107,10 @@ def inherit(
         if name == "filters":
             if settings.filters and value != own[name]:  # rules have no order: use none
                 limits[name], changes[name] = (value, source), ()
+        elif name == "history_filters":
+            if missing := set(json.loads(str(value))) - set(settings.history_filters):
+                both = sorted({*settings.history_filters, *missing})
+                limits[name], changes[name] = (json.dumps(both), source), tuple(both)
         elif room(name, value) > room(name, own[name]):
             limits[name], changes[name] = (value, source), value
     return replace(settings, **changes), limits
