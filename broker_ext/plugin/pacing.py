@@ -1,0 +1,41 @@
+"""Spreads the TLS handshakes of a reconnecting fleet over the turns of the event loop.
+
+Hundreds in one turn would hold up every commit, and a cluster would take its owner for dead.
+
+The newest client goes first. In order of arrival, a queue that is longer than the clients' patience
+would spend all handshakes on clients that have left, and their retries would keep it that long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+PER_TURN: Final = 4
+
+
+class Pacer:
+    """Lets PER_TURN callers of ``wait`` go on in each turn."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[asyncio.Future[None], None] = {}
+        self._next: asyncio.Handle | None = None
+
+    async def wait(self, timeout_s: float) -> None:
+        """Raises TimeoutError."""
+        loop = asyncio.get_running_loop()
+        turn = loop.create_future()
+        self._waiting[turn] = None
+        self._next = self._next or loop.call_soon(self._release)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await turn
+        finally:
+            self._waiting.pop(turn, None)
+
+    def _release(self) -> None:
+        for _ in range(min(PER_TURN, len(self._waiting))):
+            turn = self._waiting.popitem()[0]
+            if not turn.done():
+                turn.set_result(None)
+        self._next = asyncio.get_running_loop().call_soon(self._release) if self._waiting else None

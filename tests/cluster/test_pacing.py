@@ -1,0 +1,22 @@
+import asyncio
+
+import pytest
+
+from broker_ext.plugin.pacing import PER_TURN, Pacer
+
+
+async def test_a_crowd_goes_on_a_few_in_each_turn_and_the_newest_first():
+    pacer, served = Pacer(), []
+
+    async def client(number):
+        await pacer.wait(0 if number == 0 else 60)
+        served.append(number)
+
+    impatient, *others = [asyncio.ensure_future(client(number)) for number in range(100)]
+    while len(served) < len(others):
+        before = len(served)
+        await asyncio.sleep(0)
+        assert len(served) - before <= PER_TURN
+    assert served == list(range(99, 0, -1))
+    with pytest.raises(TimeoutError):
+        await impatient
