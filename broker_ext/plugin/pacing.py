@@ -9,9 +9,10 @@ would spend all handshakes on clients that have left, and their retries would ke
 from __future__ import annotations
 
 import asyncio
+import socket
 from typing import Final
 
-PER_TURN: Final = 4
+PER_TURN: Final = 2
 
 
 class Pacer:
@@ -21,16 +22,25 @@ class Pacer:
         self._waiting: dict[asyncio.Future[None], None] = {}
         self._next: asyncio.Handle | None = None
 
-    async def wait(self, timeout_s: float) -> None:
-        """Raises TimeoutError."""
+    async def wait(self, client: socket.socket, timeout_s: float) -> None:
+        """Wait until a client has sent something, which is when its handshake takes CPU, and then
+        for its turn. Raises ConnectionAbortedError after the timeout."""
         loop = asyncio.get_running_loop()
         turn = loop.create_future()
-        self._waiting[turn] = None
-        self._next = self._next or loop.call_soon(self._release)
+
+        def readable() -> None:
+            loop.remove_reader(client)
+            self._waiting[turn] = None
+            self._next = self._next or loop.call_soon(self._release)
+
+        loop.add_reader(client, readable)
         try:
             async with asyncio.timeout(timeout_s):
                 await turn
+        except TimeoutError:
+            raise ConnectionAbortedError("timed out") from None
         finally:
+            loop.remove_reader(client)
             self._waiting.pop(turn, None)
 
     def _release(self) -> None:

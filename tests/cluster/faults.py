@@ -29,7 +29,7 @@ from tests.cluster import network
 from tests.cluster.fleet import Fleet, Probe, Wire
 from tests.cluster.hosts import generated, start, until
 
-STEADY_S = 3
+STEADY_S = 2
 ELECTED = re.compile(r"\] (\S+ \S+) \[INF\] JetStream cluster new stream leader")
 FAULTS = (
     ("owner", "killed"),

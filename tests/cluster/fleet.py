@@ -111,12 +111,12 @@ class Fleet:
         await asyncio.sleep(self._chance.random() * self.PERIOD_S)
         while True:
             with suppress(OSError, EOFError):
-                async with asyncio.timeout(self.PERIOD_S):
+                async with asyncio.timeout(self.ANSWER_S):
                     wire = await Wire.open(self._chance.choice(self.hosts), f"d{number}", will=True)
                 with closing(wire):
                     await self._talk(number, wire)
             self.online.discard(number)
-            await asyncio.sleep(self._chance.uniform(0.5, 3))
+            await asyncio.sleep(self._chance.uniform(1, 5))
 
     async def _talk(self, number, wire):
         wire.received = self.received
@@ -154,10 +154,18 @@ class Probe:
     def __init__(self, host):
         self._host = host
         self._served = []
+        self._is_running = True
 
     async def run(self):
+        """In a thread, so that the fleet's own handshakes in this process are not measured."""
+        try:
+            await asyncio.to_thread(asyncio.run, self._attempts())
+        finally:
+            self._is_running = False
+
+    async def _attempts(self):
         async with asyncio.TaskGroup() as attempts:
-            while True:
+            while self._is_running:
                 attempts.create_task(self._attempt())
                 await asyncio.sleep(0.25)
 

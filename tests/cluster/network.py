@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -28,6 +29,7 @@ def isolate():
         command = [*UNSHARE, sys.executable, *sys.orig_argv[1:]]
         os.execvpe(command[0], command, os.environ | {"IS_ISOLATED": "1"})  # noqa: S606
     assert os.getpid() == 1
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))  # process 1 would ignore it
 
 
 def run(*commands):

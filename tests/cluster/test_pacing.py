@@ -1,4 +1,5 @@
 import asyncio
+import socket
 
 import pytest
 
@@ -9,14 +10,17 @@ async def test_a_crowd_goes_on_a_few_in_each_turn_and_the_newest_first():
     pacer, served = Pacer(), []
 
     async def client(number):
-        await pacer.wait(0 if number == 0 else 60)
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            theirs.send(b"hello" if number else b"")
+            await pacer.wait(ours, 60 if number else 0.1)
         served.append(number)
 
-    impatient, *others = [asyncio.ensure_future(client(number)) for number in range(100)]
+    silent, *others = [asyncio.ensure_future(client(number)) for number in range(100)]
     while len(served) < len(others):
         before = len(served)
         await asyncio.sleep(0)
         assert len(served) - before <= PER_TURN
     assert served == list(range(99, 0, -1))
-    with pytest.raises(TimeoutError):
-        await impatient
+    with pytest.raises(ConnectionAbortedError):
+        await silent
