@@ -120,9 +120,9 @@ class Compaction:
         step = max(min(room / 2, STEP_BYTES_MAX), STEP_BYTES_MIN)
         self._committer.pace(Pace(self._wake, at + step, at + room))
 
-    def hold(self) -> None:
-        """Make publishers wait, until ``admit`` or ``give_up``."""
-        self._committer.pace(Pace(pause_at=0))
+    def hold(self, *, hears_subscribers: bool = False) -> None:
+        """Make publishers wait, until ``admit`` or ``give_up``. The argument: see ``Pace``."""
+        self._committer.pace(Pace(pause_at=0, hears_subscribers=hears_subscribers))
 
     def give_up(self) -> None:
         """Let publishers go on, because no room can be made now."""

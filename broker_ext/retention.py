@@ -222,6 +222,7 @@ class Retention:
             ):
                 return True  # their end would have to be written, and there is no room
             if any(self._may_catch_up(holding.holder) for holding in largest):
+                self._compaction.hold(hears_subscribers=True)
                 await asyncio.sleep(GRACE_S)
                 if not await self._exceeded():
                     break

@@ -62,11 +62,13 @@ class Pace(NamedTuple):
     """How retention keeps up with publishers, in terms of ``Committer.appended_bytes``.
 
     From ``wake_at`` on each commit calls ``wake``. From ``pause_at`` on publishers wait.
+    hears_subscribers: except those with deliveries in flight, whose acknowledgements make room.
     """
 
     wake: Callable[[], None] = lambda: None
     wake_at: float = math.inf
     pause_at: float = math.inf
+    hears_subscribers: bool = False
 
 
 class _Open:
@@ -171,6 +173,7 @@ class Committer:
         self._pace = Pace()
         self._protected: dict[object, int] = {}
         self._recent = Recent()
+        self._waiting_subscribers: list[Callable[[], None]] = []
         self._waiting: list[Callable[[], None]] = []
         self._watchers: list[asyncio.Future[None]] = []
         self._idle: asyncio.Event = asyncio.Event()
@@ -380,7 +383,7 @@ class Committer:
             for watcher in watchers:
                 if not watcher.done():
                     watcher.set_result(None)
-        if self.is_crowded or self._waiting:
+        if self.is_crowded or self._waiting or self._waiting_subscribers:
             self._make_room()
 
     def _run_after(self, batch: _Open) -> None:
@@ -465,12 +468,17 @@ class Committer:
 
     # --------------------------------------------------------------------- back pressure
 
-    def must_wait(self) -> bool:
-        """Whether the caller must stop reading from its client, and call ``when_room``."""
+    def must_wait(self, *, owes_acks: bool = False) -> bool:
+        """Whether the caller must stop reading from its client, and call ``when_room``.
+
+        owes_acks: the client has deliveries in flight.
+        """
         waiting = self._bytes + self.open_batch.appended_bytes  # asked for each chunk that is read
         self.is_crowded = (
             waiting > self.bytes_max or self.appended_bytes + waiting > self._pace.pause_at
         )
+        if owes_acks and self._pace.hears_subscribers:
+            return waiting > self.bytes_max
         return self.is_crowded
 
     @property
@@ -493,16 +501,21 @@ class Committer:
         """Bytes that are not committed yet. ``bytes_max`` limits them."""
         return self._bytes + self.open_batch.appended_bytes
 
-    def when_room(self, call: Callable[[], None]) -> None:
-        """Run ``call`` once when there is room again."""
-        self._waiting.append(call)
+    def when_room(self, call: Callable[[], None], *, owes_acks: bool = False) -> None:
+        """Run ``call`` once when there is room again. owes_acks: as in ``must_wait``."""
+        (self._waiting_subscribers if owes_acks else self._waiting).append(call)
 
     def _make_room(self) -> None:
-        if self.waiting_bytes <= self.bytes_max // 2 and not self._is_ahead:
+        if self.waiting_bytes > self.bytes_max // 2:
+            return
+        due: list[Callable[[], None]] = []
+        if self._pace.hears_subscribers or not self._is_ahead:
+            due, self._waiting_subscribers = self._waiting_subscribers, []
+        if not self._is_ahead:
             self.is_crowded = False
-            waiting, self._waiting = self._waiting, []
-            for call in waiting:
-                call()
+            due, self._waiting = due + self._waiting, []
+        for call in due:
+            call()
 
     # ------------------------------------------------------------------------ retention
 

@@ -164,11 +164,11 @@ class Channel:
             self._transport.pause_reading()
         self.paused += (reason,)
 
-    def pause_for_store(self) -> None:
-        """Stop reading until the store has room."""
+    def pause_for_store(self, *, owes_acks: bool) -> None:
+        """Stop reading until the store has room. owes_acks: deliveries are in flight."""
         if Pause.STORE not in self.paused:
             self.pause(Pause.STORE)
-            self._committer.when_room(lambda: self.resume(Pause.STORE))
+            self._committer.when_room(lambda: self.resume(Pause.STORE), owes_acks=owes_acks)
 
     def resume(self, reason: Pause) -> None:
         """Withdraw a reason to pause, and read again if it was the last one."""

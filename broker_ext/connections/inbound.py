@@ -115,9 +115,9 @@ class Inbound:
     def _throttle(self, waiting_bytes: int) -> None:
         """Pause a client that has added to a crowded store. Other clients are served while a disk
         hangs (P11). waiting_bytes: of the store before."""
-        committer = self._committer
-        if committer.must_wait() and committer.waiting_bytes > waiting_bytes:
-            self._link.channel.pause_for_store()
+        committer, owes_acks = self._committer, self._session.out.sent > 0
+        if committer.must_wait(owes_acks=owes_acks) and committer.waiting_bytes > waiting_bytes:
+            self._link.channel.pause_for_store(owes_acks=owes_acks)
 
     def close(self, end: End) -> End:
         """Give up the packets that still wait. Returns how the session ends: without its will if

@@ -104,7 +104,8 @@ async def test_deliveries_of_an_ended_subscription_reset_no_other(backend, ackno
         assert (await broker.snapshot(b"device")).subscriptions
 
 
-async def test_a_subscriber_may_catch_up_at_a_limit(backend, monkeypatch):
+@pytest.mark.parametrize("replies", ["never", "before the grace", "in the grace"])
+async def test_a_subscriber_may_catch_up_at_a_limit(backend, replies, monkeypatch):
     monkeypatch.setattr(retention, "GRACE_S", 1)
     async with running(backend, max_messages=20) as broker:
         await broker.sleeper(b"device", b"cmd")
@@ -113,8 +114,13 @@ async def test_a_subscriber_may_catch_up_at_a_limit(backend, monkeypatch):
         got = await service.publishes(30, ack=False)
         in_grace, may_catch_up = asyncio.Event(), broker.hub.retention._may_catch_up
         broker.hub.retention._may_catch_up = lambda holder: in_grace.set() or may_catch_up(holder)
+        if replies == "before the grace":
+            broker.hub.retention._compaction.hold()
+            await service.deliver(b"cmd", b"reply")
         pruning = asyncio.ensure_future(prune(broker))
         await in_grace.wait()
+        if replies == "in the grace":
+            await service.deliver(b"cmd", b"reply")
         service.send(*[Puback(one.packet_id) for one in got])
         await pruning
         assert not broker.hub.figures.resets
