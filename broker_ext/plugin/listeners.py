@@ -29,6 +29,7 @@ from broker_ext.plugin.access import Access
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
 from broker_ext.plugin.guard import PluginGuard
+from broker_ext.plugin.pacing import Pacer
 from broker_ext.plugin.topic_checks import run_now
 from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
@@ -72,6 +73,7 @@ class Listeners:
             if options.proxy_from
         }
         self._websockets: set[str] = set()
+        self._handshakes = Pacer()
         self._ports: dict[str, int] = {}
         self.reference = ""
         """HOST or HOST:PORT. The broker sends MQTT 5 clients here that other nodes pass on."""
@@ -197,6 +199,9 @@ class Listeners:
 
         timeout_s = self._hub.settings.connect_timeout_s
         try:
+            begun_s = self._broker._loop.time()
+            await self._handshakes.wait(client, timeout_s)
+            timeout_s -= self._broker._loop.time() - begun_s
             await accept_tls(partial(_Arrival, verified), client, tls.context, timeout_s)
         except OSError as error:
             self._handshake_failed(view, handshake_problem(error))
