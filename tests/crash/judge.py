@@ -9,7 +9,8 @@ broken promise and not a matter of taste:
   first sent, and nothing that may end that subscription was sent later;
 * a delivery may come again, with DUP and its packet id, until it is *settled*: its PUBACK was sent,
   a PINGRESP to a later PINGREQ arrived, and then something that was asked for after that was
-  answered out of a commit. Commits are first in, first out, so the settlement was in it;
+  answered out of a commit. Commits are first in, first out, so the settlement was in it. A
+  SUBSCRIBE that changes nothing is answered without a commit;
 * QoS 2 is stricter: once PUBREL arrived, its PUBLISH must never come again, settled or not;
 * a QoS 1 message that its publisher sent k times may be delivered k times, two of them under one
   packet id, if the first of these is settled, and one that is sent
@@ -451,7 +452,10 @@ class _Judge:
             if code != place.changes[i].qos:
                 self.verdict.add("qos", f"{fact.client}: SUBACK {code} at {self.now}")
             place.acked[i] = self.now
-            self._committed(place.changes[i].sent)
+            # it may repeat the last change that was answered, or any since; then nothing is written
+            answered = max((n for n in place.acked if n < i), default=0)
+            if all(change.qos != code for change in place.changes[answered:i]):
+                self._committed(place.changes[i].sent)
             if place is session.filters.get(self.group.name):
                 self.group.since = self.group.since or self.now
             if place in map(session.filters.get, ("#", f"{self.anchor}#", self.group.name)):
