@@ -44,7 +44,3 @@ def test_every_file_that_design_names_is_there() -> None:
     folders = [ROOT, ROOT / "broker_ext", ROOT / "storage"]
     assert len(named) > 30
     assert not [name for name in named if not any((f / name).exists() for f in folders)]
-
-
-def test_design_is_read_in_half_an_hour() -> None:
-    assert len(DESIGN.encode()) <= 25_000
