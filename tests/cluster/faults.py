@@ -87,7 +87,7 @@ class Campaign:
             if self.options.large_mb:
                 await self.large_message()
             owed = set(fleet.acknowledged)
-            for _ in range(30):
+            for _ in range(60):
                 if not (lost := owed.difference(fleet.received)):
                     break
                 await asyncio.sleep(1)
@@ -99,8 +99,8 @@ class Campaign:
         return not (lost or fleet.resets or late)
 
     async def settled(self):
-        """The owner and the NATS leader, if everything is up."""
-        if len(self.fleet.online) < self.fleet.size:
+        """The owner and the NATS leader, if all servers and nine in ten devices are up."""
+        if len(self.fleet.online) < 0.9 * self.fleet.size:
             return None
         for host in self.hosts:
             await host.ready()

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import ssl
 from contextlib import suppress
 from random import Random
 
@@ -77,6 +78,16 @@ async def pair(tmp_path):
 async def test_both_ends_must_be_those_of_the_heartbeat(pair, change, told):
     with pytest.raises(ConnectionError, match=told):
         await dial(replace(pair.beat, **change), Purpose.TUNNEL)
+
+
+@pytest.mark.parametrize(("version", "purpose"), [(VERSION + 1, Purpose.TUNNEL), (VERSION, 99)])
+async def test_an_unknown_greeting_is_refused(pair, version, purpose):
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    reader, writer = await asyncio.open_connection(*pair.beat.address, ssl=tls)
+    writer.write(bytes((version, purpose)) + pair.beat.key)
+    assert await reader.read(1) == b""
+    writer.close()
 
 
 async def test_every_byte_arrives_before_the_end_in_both_directions(pair):

@@ -1,10 +1,11 @@
-"""Clients that connect to a node which does not own the cell."""
+"""Clients that connect to a node which is a standby."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,11 @@ import pytest
 import websockets
 from paho.mqtt.enums import CallbackAPIVersion
 
-from broker_ext.cluster.front import Front, Passed
-from broker_ext.plugin import door as door_module
-from broker_ext.plugin.door import Door
+from broker_ext.cluster import peers
+from broker_ext.cluster.front import Front
+from broker_ext.plugin.forwarded import serve_tunnel
 from broker_ext.wire import Connack, Connect, encode
-from storage.log.beats import Beat
+from storage.log.beats import VERSION, Beat, Profile
 from tests.broker.mqtt import Client, open_connection
 from tests.programs import HOST, free_port
 from tests.seam.amqtt_broker import Running, running
@@ -31,9 +32,11 @@ KEY = b"k" * 16
 async def passing_on(broker: Running, key: bytes = KEY) -> AsyncIterator[int]:
     """A port whose clients are passed on to the broker."""
     listeners: Any = broker.broker._create_server_instance
-    door, port = Door(HOST, 0), free_port()
-    front = Front(lambda: Beat("one", b"", 0, owns=1, address=door.address, key=key))
-    door.open(KEY, listeners.__self__.take)
+    door, port = peers.PeerListener(HOST, 0, Path(broker.hub.settings.data)), free_port()
+    address, profile = (HOST, door.port), Profile(door.certificate)
+    beat = Beat("one", b"m", 0, 1, address=address, key=key, version=VERSION, profile=profile)
+    front = Front(lambda: beat)
+    door.open(KEY, {peers.Purpose.TUNNEL: partial(serve_tunnel, listeners.__self__)})
     await front.listen("default", HOST, port)
     try:
         yield port
@@ -125,15 +128,12 @@ async def test_a_node_that_does_not_know_the_key_is_refused(tmp_path: Path) -> N
         assert not broker.hub.reception.connections
 
 
-async def test_strangers_at_the_door_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def take(*_: object) -> None:
-        raise AssertionError("nobody said who comes")
-
-    monkeypatch.setattr(door_module, "STRANGERS_MAX", 1)
-    door = Door(HOST, 0)
-    door.open(KEY, take)
-    silent, first = await open_connection(door.address[1])
-    reader, second = await open_connection(door.address[1])
+async def test_unauthenticated_peers_are_limited(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(peers, "UNAUTHENTICATED_MAX", 1)
+    door = peers.PeerListener(HOST, 0, tmp_path)
+    door.open(KEY, {})
+    silent, first = await open_connection(door.port)
+    reader, second = await open_connection(door.port)
     assert await reader.read() == b""
     assert not silent.at_eof()
     first.close()
@@ -141,16 +141,10 @@ async def test_strangers_at_the_door_are_limited(monkeypatch: pytest.MonkeyPatch
     await door.close()
 
 
-async def test_a_client_is_closed_at_once_while_nobody_owns_the_cell() -> None:
+async def test_a_client_is_closed_if_no_owner_turns_up() -> None:
     front, port = Front(lambda: None), free_port()
     await front.listen("default", HOST, port)
     reader, writer = await open_connection(port)
     assert await reader.read() == b""
     writer.close()
     await front.close()
-
-
-@pytest.mark.parametrize("text", [b"", b"{}", b"[1,2,3,4]", b'["k","l","h","1"]', b"\xff"])
-def test_what_is_no_greeting_is_refused(text: bytes) -> None:
-    with pytest.raises(ValueError):  # noqa: PT011 - JSON has its own words
-        Passed.read(text)
