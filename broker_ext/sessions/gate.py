@@ -111,6 +111,7 @@ class Gate:
             while self._question is not None and client.state is not ENDED:
                 await self._decide(self._question)
                 self._question = None
+                self._subscriber.sender.answered()
                 self._subscriber.send_more()
         except Exception:
             # no answer is no permission; the client reconnects, and the plugin is asked again

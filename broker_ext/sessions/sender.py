@@ -72,6 +72,7 @@ class Sender:
         "_out",
         "_overtaking",
         "_stall_timer",
+        "_watches_after_answer",
         "deferred",
         "gate",
         "packet_bytes_max",
@@ -89,6 +90,7 @@ class Sender:
         self._stall_timer: asyncio.TimerHandle | None = None
         self._has_moved = False
         self._is_behind = False
+        self._watches_after_answer = False
         self._dead_bytes = 0
         self._checks_each = bool(
             self.packet_bytes_max
@@ -263,15 +265,22 @@ class Sender:
             if self._stall_timer is None:
                 self._watch_for_stall()
 
+    def answered(self) -> None:
+        """The gate has its answer: watch for a stall again, if the question interrupted that."""
+        if self._watches_after_answer and self._client.state is ACTIVE:
+            self._watch_for_stall()
+
     def _watch_for_stall(self) -> None:
-        self._has_moved = False
+        self._has_moved = self._watches_after_answer = False
         self._stall_timer = asyncio.get_running_loop().call_later(STALL_S, self._check_stall)
 
     def _check_stall(self) -> None:
         self._stall_timer = None
         if not self._out.qos0_bytes:
             return
-        if self._has_moved or self._is_asking:  # behind a slow plugin, overtaking starves QoS 1
+        if self._is_asking:  # behind a slow plugin, overtaking starves QoS 1
+            self._watches_after_answer = True
+        elif self._has_moved:
             self._watch_for_stall()
         else:
             self._overtake()
