@@ -72,6 +72,8 @@ SIDECAR: Final = ".identity.json"
 BYTES_MAX_LEAST: Final = 1 << 30
 """The least Opened.bytes_max, for a database that begins on a disk that is nearly full."""
 
+LARGE_BATCH_OPS: Final = 32
+"""From here on the loop rests while a batch is applied (storage.disk.thread)."""
 LOOK_MS: Final = 1000
 """How often a commit looks whether the files are in place. If somebody deletes them, this is the
 time in which acknowledged messages can be lost."""
@@ -374,7 +376,8 @@ class DurableStore(ABC):
             error = StoreUnavailable("the store is not open")
             asyncio.get_running_loop().call_soon(done, error)
             return
-        self._writer.post(partial(self._commit, batch, confirm), done)
+        is_large = len(batch.ops) >= LARGE_BATCH_OPS
+        self._writer.post(partial(self._commit, batch, confirm), done, is_large=is_large)
 
     def go_on(self) -> None:
         """Let the event loop go on, for a ``confirm`` that begins to wait."""

@@ -6,7 +6,7 @@ one queue entry and one call into the loop, and no future, unless somebody await
 Only one thread can run Python at a time, and a thread that has to wait for the other one may wait
 for 5 ms, each time it has used the disk. So a busy loop rests when it has given a job, until the
 thread waits for the disk itself (``go_on``). It is busy if it has the next job ready when one is
-done.
+done, or if the job is large.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from storage.api import settle
 
 T = TypeVar("T")
 
-HEAD_START_S: Final = 0.005
-"""How long the loop rests at most. It is what a thread waits for another one at most, too."""
+HEAD_START_S: Final = 0.025
+"""How long the loop rests at most: enough for the rows of a thousand clients."""
 
 
 class Worker(ABC):
@@ -41,10 +41,12 @@ class Worker(ABC):
         """The loop gets it when it may go on."""
         self._is_telling = False
 
-    def post(self, job: Callable[[Any], Any], done: Callable[[Any], None]) -> None:
+    def post(
+        self, job: Callable[[Any], Any], done: Callable[[Any], None], *, is_large: bool = False
+    ) -> None:
         """Do a job. ``done`` gets its result or exception, in the event loop. If ``done`` posts the
-        next job, the loop rests until that one calls ``go_on``, or has ended."""
-        if not self._is_telling:
+        next job, or a job is large, the loop rests until it calls ``go_on``, or has ended."""
+        if not (self._is_telling or is_large):
             self._queue.put((job, done))
             return
         self._rest.acquire(blocking=False)

@@ -85,3 +85,9 @@ async def test_an_idle_loop_does_not_rest(worker: Worker) -> None:
     worker.post(lambda _: went_on.wait(10), ended.set_result)
     went_on.set()
     assert await ended
+
+
+async def test_an_idle_loop_rests_for_a_large_job(worker):
+    applied = []
+    worker.post(applied.append, lambda _: None, is_large=True)
+    assert applied
