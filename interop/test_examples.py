@@ -28,6 +28,8 @@ from tests.cli.test_manual import PATIENCE_S, wait_until
 from tests.programs import free_port
 from tests.seam.conftest import make_certificate
 
+pytestmark = pytest.mark.campaign
+
 EXAMPLES: Final = Path(__file__).parent / "examples"
 USERS: Final = """\
 alice:$7$101$Jje/2SAr5WJN6jZA$0VzzCrA37c5PtaWv3TbUnegMHEZQN9JSnKOcMb2/85EUnb4NiJqexCP2JWF6JoLO7nAU3QPgkfBZ+bD7Tqi+zQ==

@@ -21,6 +21,8 @@ from interop.mqtt5.gmqtt_device import GmqttDevice
 from interop.mqtt5.mqttjs_device import MqttjsDevice, Node, NotInstalled
 from interop.mqtt5.paho_device import PahoDevice
 
+pytestmark = pytest.mark.campaign
+
 RUNS: Final = (
     ("paho", "sqlite"),
     ("paho", "lmdb"),

@@ -1,4 +1,4 @@
-"""What every test shares: the ``--long`` option, one worker for each core, files in memory, and no
+"""What every test shares: the ``--long`` option, parallel workers, files in memory, and no
 task left behind."""
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ os.register_at_fork(after_in_child=faulthandler.disable)
 
 
 WORKERS_MAX = 4
-"""A container may show more cores than it may use."""
+"""There is one more than cores, since many tests wait. A container may show more than it has."""
 
 # where pytest makes its directories: a sync costs nothing in memory, and nothing here loses power
 IN_MEMORY = Path("/dev/shm")  # noqa: S108 - what is made there has a name of its own
@@ -43,12 +43,12 @@ if IN_MEMORY.is_dir() and shutil.disk_usage(IN_MEMORY).free > 2 << 30:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Run whole folders with a worker for each core; some files alone are done sooner without."""
+    """Run whole folders in parallel; some files alone are done sooner without."""
     option = config.option
     if getattr(option, "numprocesses", 0) is not None or "PYTEST_XDIST_WORKER" in os.environ:
         return  # chosen by hand, or one of the workers
     if not option.usepdb and not _names_files(config):
-        option.numprocesses = min(os.cpu_count() or 1, WORKERS_MAX)
+        option.numprocesses = min((os.cpu_count() or 1) + 1, WORKERS_MAX)
         option.dist = "worksteal"
 
 

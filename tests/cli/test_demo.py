@@ -11,6 +11,8 @@ import pytest
 
 from tests.cli.processes import COMMAND, executed, run
 
+pytestmark = pytest.mark.campaign
+
 SHORT = ("--seconds", "3", "--sensors", "5", "--rate", "300")
 
 

@@ -17,6 +17,8 @@ import pytest
 from tests.crash.campaign import Kind, run
 from tests.crash.points import POINTS, arm
 
+pytestmark = pytest.mark.campaign
+
 KILLS = 7
 KILLS_FEW = 4
 KILLS_LONG = 200

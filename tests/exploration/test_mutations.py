@@ -6,6 +6,8 @@ import pytest
 
 from tests.exploration.mutations import MUTATIONS, TABLE, Mutation, caught, row
 
+pytestmark = pytest.mark.campaign
+
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # of a broker that was broken
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda m: m.name)

@@ -9,6 +9,8 @@ import pytest
 from tests.exploration.explore import Scenario, explore, replay
 from tests.exploration.scenarios import SCENARIOS
 
+pytestmark = pytest.mark.campaign
+
 
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=lambda s: s.name)

@@ -24,6 +24,8 @@ from tests.cli.processes import Ended, Serving, run, serving
 from tests.operations.devices import Flood, device, publish
 from tests.operations.stores import Files
 
+pytestmark = pytest.mark.campaign
+
 
 @contextmanager
 def broker(

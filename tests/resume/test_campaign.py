@@ -28,6 +28,8 @@ from tests.resume.judge import (
 from tests.storage.engine.raw import KINDS, Kind
 from tests.storage.harness import scratch
 
+pytestmark = pytest.mark.campaign
+
 A, B = b"t/1", b"t/2"
 WANTS = {"one": (b"t/1",)}
 

@@ -16,6 +16,8 @@ from broker_ext.admin.client import call
 from tests.cli.processes import serving
 from tests.cli.test_outbox import publish, receiving, until
 
+pytestmark = pytest.mark.campaign
+
 STORES = pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 
 

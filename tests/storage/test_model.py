@@ -82,6 +82,8 @@ from tests.storage.harness import (
 )
 from tests.storage.model.memory import _needing, _position, _start
 
+pytestmark = pytest.mark.campaign
+
 OTHERS: Final = {name: make for name, make in BACKENDS.items() if name != "memory"} | {
     name: SEALED[name] for name in ("lmdb, sealed", "sqlite, sealed")
 }

@@ -43,6 +43,8 @@ from storage.api.outbox import (
 from storage.errors import ClaimNotHeld, ReissueRefused
 from tests.storage.harness import BACKENDS, NOW_MS, A, B, Database, message, scratch
 
+pytestmark = pytest.mark.campaign
+
 QUEUES: Final = (b"hook", b"hook", b"hook", b"hoo", b"q" * 255)
 KEYS: Final = (b"", b"", b"a", b"k" * 5000)
 TIMES_MS: Final = (0, 1, 999, 1000, 5000, 30_000)

@@ -6,6 +6,8 @@ import pytest
 
 from tests.storage.outbox_mutations import MUTATIONS, Mutation, caught, outcome
 
+pytestmark = pytest.mark.campaign
+
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda m: f"{m.rule}: {m.taken_out}")
 @pytest.mark.promise("P16")
