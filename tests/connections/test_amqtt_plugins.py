@@ -6,6 +6,7 @@ import time
 
 import jwt
 import pytest
+from aiohttp import test_utils, web
 
 from broker_ext.plugin import topic_checks
 from broker_ext.wire import Puback, Publish
@@ -143,3 +144,26 @@ async def test_a_shadow_update_is_answered_by_whether_it_is_applied(tmp_path):
         assert await answer_to(lamp, update, b'{"state": {"reported": {"on": 1}}}') == 0
         (accepted,) = await lamp.payloads(1)
         assert json.loads(accepted)["state"]["reported"] == {"on": 1}
+
+
+async def test_a_backlog_outlives_a_503_behind_the_http_plugin(tmp_path):
+    status = 200
+
+    async def answer(_):
+        return web.json_response({"ok": True}, status=status)
+
+    payloads = [b"%d" % n for n in range(50)]
+    async with test_utils.RawTestServer(answer) as server:
+        http = {
+            "amqtt.contrib.http.TopicAuthHttpPlugin": {"host": server.host, "port": server.port}
+        }
+        async with running(tmp_path, plugins={**ANONYMOUS, **http}) as broker:
+            await (await broker.subscriber(b"device", b"cmd/#")).disconnect()
+            backend = await broker.connect(b"backend", clean=True)
+            for payload in payloads:
+                await backend.deliver(b"cmd/1", payload)
+            status = 503
+            device = await broker.connect(b"device")
+            await device.quiet()
+            status = 200
+            assert await device.payloads(50) == payloads
