@@ -273,7 +273,7 @@ class DurableStore(ABC):
 
     async def sync(self) -> None:
         """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
-        await self._in_writer(lambda database: database.sync())
+        await self._ask(self._writer, lambda database: database.sync())
 
     def _unlock(self, is_new: bool, database: Database) -> tuple[Database, History]:
         """Check the format and the keys. Returns the database as it is read with the keys."""
