@@ -7,9 +7,9 @@ import pytest
 from broker_ext.sink_settings import BridgeSettings
 from interop.test_examples import client
 from interop.test_mosquitto import mosquitto, needs_mosquitto, subscribe
-from tests.broker.mqtt import running
+from tests.broker_ext.mqtt import running
+from tests.broker_ext.sinks.steps import backlog, dead_letters, done, publish, sink, until
 from tests.programs import free_port
-from tests.sinks.steps import backlog, dead_letters, done, publish, sink, until
 
 pytestmark = [needs_mosquitto, pytest.mark.promise("P17")]
 

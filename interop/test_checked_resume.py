@@ -21,8 +21,8 @@ from broker_ext.client import (
     Refused,
     ResumeError,
 )
-from tests.cli.processes import run
-from tests.cli.test_manual import PATIENCE_S, blocks, wait_until
+from tests.broker_ext.cli.processes import run
+from tests.broker_ext.cli.test_manual import PATIENCE_S, blocks, wait_until
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -37,7 +37,7 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.broker.mqtt import running
+from tests.broker_ext.mqtt import running
 
 PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "clients.md").read_text()
 HOST: Final = "127.0.0.1"

@@ -17,7 +17,7 @@ from typing import Final
 import pytest
 import yaml
 
-from tests.cli.processes import Process, run, serving
+from tests.broker_ext.cli.processes import Process, run, serving
 
 DEPLOY: Final = Path(__file__).parent / "deploy"
 NAME: Final = re.compile(r"amqtt_durable_\w+")

@@ -23,10 +23,10 @@ import yaml
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
-from tests.cli.processes import executed, serving
-from tests.cli.test_manual import PATIENCE_S, wait_until
+from tests.broker_ext.cli.processes import executed, serving
+from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
+from tests.broker_ext.plugin.conftest import make_certificate
 from tests.programs import free_port
-from tests.seam.conftest import make_certificate
 
 pytestmark = pytest.mark.campaign
 

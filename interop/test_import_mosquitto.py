@@ -15,9 +15,9 @@ import trustme
 from paho.mqtt import client as paho
 
 from interop.test_mosquitto import answers, needs_mosquitto
-from tests.cli.processes import run, serving
-from tests.cli.test_manual import PAGES, wait_until
-from tests.mosquitto import traffic
+from tests.broker_ext.cli.processes import run, serving
+from tests.broker_ext.cli.test_manual import PAGES, wait_until
+from tests.broker_ext.mosquitto import traffic
 from tests.programs import free_port
 from tests.remote import Remote
 

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from interop.test_examples import client
-from tests.cli.processes import serving
-from tests.cli.test_manual import PAGES, PATIENCE_S, sh, wait_until
+from tests.broker_ext.cli.processes import serving
+from tests.broker_ext.cli.test_manual import PAGES, PATIENCE_S, sh, wait_until
 from tests.programs import free_port
 
 MOSQUITTO = shutil.which("mosquitto")

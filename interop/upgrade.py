@@ -28,7 +28,7 @@ from broker_ext.cli.configuration import ANONYMOUS, PLUGIN
 from broker_ext.cli.demo.clients import Gateway, Sensor
 from broker_ext.cli.demo.facts import Run, judge
 from broker_ext.wire import Puback
-from tests.cli.test_manual import wait_until
+from tests.broker_ext.cli.test_manual import wait_until
 from tests.programs import free_port
 from tests.remote import Remote
 

@@ -2,7 +2,8 @@
 
 ``requires`` lists every attribute of amqtt that is used here and is not documented for plugins, as
 read in amqtt 0.12.1. They are compared with the installed amqtt before anything is replaced, so
-that an upgrade fails by name before it fails a device; ``tests/seam/test_check.py`` pins each.
+that an upgrade fails by name before it fails a device; ``tests/broker_ext/plugin/test_check.py``
+pins each.
 
 How it works: in ``on_broker_pre_start``, calls of the broker object are replaced by ours: those
 that bind a listener or take a connection (``external_connected``), and those behind its plugin

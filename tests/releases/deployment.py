@@ -10,7 +10,7 @@ import aiohttp
 from aiohttp import web
 
 from broker_ext.admin.client import address
-from tests.cli import processes
+from tests.broker_ext.cli import processes
 from tests.programs import free_port
 from tests.remote import Remote
 

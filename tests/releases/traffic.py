@@ -2,7 +2,7 @@
 
 from broker_ext.wire import Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker_ext.wire.properties import Property
-from tests.broker.mqtt import will
+from tests.broker_ext.mqtt import will
 from tests.releases.deployment import CENTURY_S, until
 
 LONG_TOPIC = b"cmd/" + b"x" * 600

@@ -34,7 +34,7 @@ from broker_ext.wire import (
     SubscribeFilter,
     encode,
 )
-from tests.broker.mqtt import Broker
+from tests.broker_ext.mqtt import Broker
 from tests.resume.judge import (
     Accepted,
     Answered,

@@ -7,7 +7,7 @@ import pytest
 from broker_ext import retention
 from broker_ext.wire import Puback
 from storage.errors import EntryDamaged
-from tests.broker.mqtt import running
+from tests.broker_ext.mqtt import running
 from tests.resume.test_caps import backend, prune, publish, resumes  # noqa: F401
 from tests.storage.engine.raw import KINDS, Files
 from tests.storage.harness import everything, message

@@ -8,7 +8,7 @@ from broker_ext import compaction
 from broker_ext.wire import Puback
 from storage.api import Retain
 from storage.engine import batch
-from tests.broker.mqtt import running
+from tests.broker_ext.mqtt import running
 from tests.resume.test_caps import backend, prune, publish, resumes  # noqa: F401
 
 # ruff: noqa: F811 - the fixture is imported

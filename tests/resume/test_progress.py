@@ -39,7 +39,7 @@ from broker_ext.wire import (
 )
 from storage.api import Entry, Snapshot
 from storage.rows.filters import matches
-from tests.broker.mqtt import Broker, Client, running
+from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage.harness import BACKENDS, Backend, Memory, scratch
 
 TOPICS: Final = (b"a", b"b", b"c")

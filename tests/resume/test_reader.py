@@ -1,6 +1,7 @@
 """``plugin.history`` is held to what sessions are: what it hands out is complete, or it refuses.
 
-Its own behaviour is in ``tests/broker/test_history.py``; here are stores, crashes and damage.
+Its own behaviour is in ``tests/broker_ext/history/test_history.py``; here are stores, crashes and
+damage.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from storage.errors import (
     ResumeHistoryUnavailable,
     StoreUnavailable,
 )
-from tests.broker.mqtt import Broker, running
+from tests.broker_ext.mqtt import Broker, running
 from tests.storage.harness import BACKENDS, Backend, scratch
 
 KEPT: dict[str, Any] = {"history_filters": ("a/#",), "retain_for_s": 1e6}

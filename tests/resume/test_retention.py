@@ -14,7 +14,7 @@ import pytest
 from broker_ext import compaction
 from broker_ext.wire import Puback, Publish
 from storage.api import Prune
-from tests.broker.mqtt import Broker, Client, running
+from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage.harness import BACKENDS, Backend, scratch
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from broker_ext.admin.sessions import sessions
-from tests.broker.mqtt import Broker, running
+from tests.broker_ext.mqtt import Broker, running
 from tests.storage import faults
 from tests.storage.harness import BACKENDS, Backend, scratch
 

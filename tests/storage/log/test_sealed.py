@@ -12,9 +12,9 @@ from storage.api import Batch, Entry
 from storage.errors import SealKeyMissing, SealKeyWrong, StoreFull
 from storage.log.records import pack, unpack
 from storage.sealing.keys import Key, Keyring
-from tests.sealing.conftest import BOTH, NEW, OLD, OTHER
 from tests.storage.harness import message
 from tests.storage.log.shared import MOMENT_S, SharedLog, Site
+from tests.storage.sealing.conftest import BOTH, NEW, OLD, OTHER
 
 SECRET = b"the boiler is at 90 degrees"
 

@@ -1,0 +1,30 @@
+"""Each test runs in a folder of its own, so that configurations can name files as operators do."""
+
+import asyncio
+
+import pytest
+import uvloop
+
+from tests.broker_ext.access.deployment import Authority
+
+
+def pytest_asyncio_loop_factories(config, item):  # noqa: ARG001
+    """Sockets and TLS differ between the loop of `amqtt -c` and that of `serve`."""
+    loops = {"asyncio": asyncio.new_event_loop}
+    if item.path.stem in {"test_certificates", "test_proxy"}:
+        loops["uvloop"] = uvloop.new_event_loop
+    return loops
+
+
+@pytest.fixture(autouse=True)
+def _in_its_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def ca():
+    """ca.crt, an empty ca.crl, and server.crt with server.key for localhost."""
+    authority = Authority("ca")
+    authority.issue("server")
+    authority.revoke()
+    return authority

@@ -1,0 +1,132 @@
+"""Password and ACL files, as editors and people write them."""
+
+import asyncio
+import threading
+from pathlib import Path
+
+import pytest
+from hypothesis import given, seed, settings
+from hypothesis import strategies as st
+from pwdlib.hashers.argon2 import Argon2Hasher
+
+from broker_ext.access import files
+from broker_ext.access.acl import CACHED_MAX, read_acl
+from broker_ext.access.hashes import Hashes
+from broker_ext.access.passwords import PasswordFile, read_users
+from tests.broker_ext.access.deployment import users, write
+
+SAVED_AS = {
+    "bom": lambda text: "\ufeff" + text,
+    "concatenated": lambda text: text.replace("\n", "\n\ufeff"),
+    "crlf": lambda text: text.replace("\n", "\r\n"),
+    "cr": lambda text: text.replace("\n", "\r"),
+    "utf-16": lambda text: text.encode("utf-16"),
+    "blanks": lambda text: text.replace("\n", " \t\n\n\t ").replace(":", " : "),
+    "tabs": lambda text: text.replace(" ", "\t "),
+    "no last newline": str.rstrip,
+}
+ARGON2 = Argon2Hasher(time_cost=1, memory_cost=8, parallelism=1).hash("pw")
+
+
+@pytest.mark.parametrize("saved", SAVED_AS.values(), ids=list(SAVED_AS))
+def test_how_a_file_was_saved_changes_nothing(saved):
+    passwd = write("passwd", saved(users("zoë", "#old") + f"bob:{ARGON2}\n"))
+    assert read_users(passwd) == {"zoë": users("")[1:-1], "bob": ARGON2}
+    rules = "user guest\ntopic read news\n# topic #\nuser zoë\ntopic #\npattern write d/%c\n"
+    acl = read_acl(write("acl", saved(rules)))
+    assert acl.users == {b"guest": {b"news": 1}, "zoë".encode(): {b"#": 3}}
+    assert acl.patterns == [(b"d/%c", 2)]
+
+
+@pytest.mark.promise("P13")
+@pytest.mark.parametrize(
+    "line",
+    [
+        "bob sesame",
+        "bob:sesame",
+        "bob:",
+        "bob:$argon2id$sesame",
+        "bob:$6$sesame",
+        users(""),
+        users("bob")[:-9],
+        users("bob").replace("$101$", "$0$"),
+        users("alice"),
+    ],
+)
+def test_a_bad_password_line_is_named_but_not_quoted(line):
+    with pytest.raises(ValueError, match=r"^passwd:3: ") as refused:
+        read_users(write("passwd", users("alice") + "\n" + line))
+    assert "sesame" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"user",
+        b"topic",
+        b"User bob",
+        b"topic raed a",
+        b"topic a/#/b",
+        b"pattern a/%u+",
+        b"topic read a # news",
+        b"user zo\xeb",
+    ],
+)
+def test_a_bad_acl_line_is_named(line):
+    with pytest.raises(ValueError, match=r"^acl:2: "):
+        read_acl(write("acl", b"user alice\n" + line))
+
+
+def test_an_empty_acl_file_is_refused():
+    with pytest.raises(ValueError, match="has no rules"):
+        read_acl(write("acl", ""))
+
+
+def test_a_file_beyond_the_limit_is_refused(monkeypatch):
+    monkeypatch.setattr(files, "FILE_BYTES_MAX", 10)
+    with pytest.raises(ValueError, match="acl: the file is larger"):
+        read_acl(write("acl", "topic a/b/c"))
+
+
+WORDS = ["user ", "topic ", "pattern ", "deny ", "%u", "a", "#", "+", "/", ":", "\n", users("a")]
+
+
+@seed(1)
+@settings(max_examples=200, database=None)
+@given(st.lists(st.sampled_from(WORDS).map(str.encode) | st.binary(max_size=2), max_size=12))
+def test_any_file_is_read_or_refused_with_a_line(parts):
+    write("file", b"".join(parts))
+    for read in (read_acl, read_users):
+        try:
+            read(Path("file"))
+        except ValueError as error:
+            name, line, _ = str(error).split(":", 2)
+            assert name == "file"
+            assert int(line) >= 1
+
+
+@pytest.mark.promise("P12")
+def test_a_client_with_many_topics_caches_few():
+    may = read_acl(write("acl", "pattern d/%u/#")).of(b"7", b"id")
+    for number in range(3 * CACHED_MAX):
+        assert may.may_publish(b"d/7/%d" % number)
+        assert not may.may_publish(b"d/8/%d" % number)
+    assert len(may._writable) <= CACHED_MAX
+
+
+async def test_a_user_deleted_while_the_hash_is_computed_is_refused():
+    go_on, computing = threading.Event(), asyncio.Event()
+
+    class Slow(Hashes):
+        def verify(self, password, stored):
+            return go_on.wait(20) and super().verify(password, stored)
+
+    file = PasswordFile(write("passwd", f"bob:{ARGON2}"), Slow())
+    login = asyncio.ensure_future(file.verify("bob", b"pw", computing.set))
+    await computing.wait()
+    write("passwd", f"eve:{ARGON2}")
+    await file.reload()
+    go_on.set()
+    assert not await login
+    assert await file.verify("eve", b"pw", computing.set)
+    file.close()

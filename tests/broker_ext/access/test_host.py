@@ -1,0 +1,91 @@
+"""The plugin beside a host program and its other plugins."""
+
+import asyncio
+import logging
+import threading
+from pathlib import Path
+
+from amqtt.broker import Broker
+from amqtt.contrib.persistence import RetainedMessage, SessionDBPlugin, StoredSession
+from amqtt.plugins.base import BaseAuthPlugin
+
+from broker_ext import DurableSessionPlugin
+from broker_ext.plugin.context import AT_REST_SHOWN_MAX
+from broker_ext.plugin.requires import PATCHES
+from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
+from tests.broker_ext.access.test_files import ARGON2
+from tests.broker_ext.plugin.amqtt_broker import configuration
+from tests.broker_ext.plugin.test_passwords import until
+
+OPEN = {"allow_anonymous": True}
+
+
+class BadFormat(BaseAuthPlugin):
+    async def authenticate(self, *, session):
+        self.context.logger.warning("user %d", session.username)
+        return True
+
+
+async def test_a_bad_log_format_of_a_plugin_refuses_no_client(monkeypatch):
+    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler()])  # pytest's raise
+    async with deployed(plugins={f"{__name__}.BadFormat": {}}) as broker:
+        assert await broker.admits(b"alice")
+
+
+async def test_errors_of_the_host_are_logged_whole_and_nothing_is_left_behind(caplog):
+    write("passwd", f"alice:{ARGON2}")
+    filters = list(logging.getLogger("amqtt.broker").filters)
+    async with deployed(access={"password_file": "passwd"}) as broker:
+        assert await broker.admits(b"alice")
+        threads = [one for one in threading.enumerate() if one.name.startswith("password")]
+        for _ in range(150):
+            asyncio.get_running_loop().call_exception_handler({"message": "of\nthe host"})
+    assert caplog.messages.count("of\nthe host") == 150
+    assert logging.getLogger("amqtt.broker").filters == filters
+    assert threads
+    await until(lambda: not any(one.is_alive() for one in threads))
+
+
+async def test_every_patch_of_the_broker_is_listed():
+    broker = Broker(configuration(Path("data")))
+    before = dict(vars(broker))
+    plugin = DurableSessionPlugin.of(broker)
+    await plugin.on_broker_pre_start()
+    patched = {name for name, value in vars(broker).items() if before.get(name) is not value}
+    await plugin.close()
+    assert patched == set(PATCHES["Broker"])
+
+
+async def test_a_broker_starts_again_with_its_tls_and_names_only_a_new_store(ca, caplog, tmp_path):
+    caplog.set_level("INFO", "amqtt_durable")
+    access = {"listeners": {"default": MTLS}}
+    async with deployed({"default": TLS}, access, data=Path("here")) as broker:
+        await broker.broker.shutdown()
+        await broker.broker.start()
+        assert await broker.admits(None, tls=ca.issue("device"))
+    assert caplog.messages.count(f"created a new sqlite store in {tmp_path / 'here'}") == 1
+
+
+async def test_a_host_is_told_what_a_listener_inherits(caplog):
+    async with deployed({"default": TCP | {"type": "ws"}, "b": TCP | {"type": "tcp"}}, OPEN):
+        assert "listener 'b' has type ws like 'default'" in caplog.text
+
+
+async def test_the_queue_of_session_db_plugin_arrives_once():
+    write("passwd", users("0"))
+    options = {"connection": "sqlite+aiosqlite:///old.db", "clear_on_shutdown": False}
+    plugins = {f"{SessionDBPlugin.__module__}.SessionDBPlugin": options}
+    plain = Broker({"listeners": {"default": TCP}, "plugins": plugins})
+    await plain.start()
+    async with plain.plugins_manager.plugins[0]._db_session_maker.begin() as database:
+        for number in range(AT_REST_SHOWN_MAX + 1):
+            queue = [RetainedMessage("a", "old", 1)]
+            database.add(StoredSession(client_id=str(number), clean_session=False, retained=queue))
+    await plain.shutdown()
+    for expected in ([b"old", b"new"], [b"new"]):
+        async with deployed(access={"password_file": "passwd"}, plugins=plugins) as broker:
+            await broker.plugin.context.add_subscription("0", "a", 1)
+            device = await broker.login(b"0")
+            await broker.plugin.context.broadcast_message("a", b"new", 1)
+            assert await device.payloads(len(expected)) == expected
+            await device.quiet()

@@ -1,0 +1,135 @@
+"""The pages `security` and `embedding`, as printed. Only the addresses are changed."""
+
+import asyncio
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from importlib.resources import files
+
+import aiohttp
+import pytest
+import yaml
+
+from broker_ext.access.settings import LISTENER_OPTIONS
+from tests.broker_ext.access.deployment import (
+    client_context,
+    dial,
+    printed,
+    program,
+    server,
+    started,
+    users,
+    write,
+)
+from tests.broker_ext.cli.processes import COMMAND, serving
+from tests.programs import free_port
+
+
+def at(text, plain=0, tls=0):
+    return re.sub(r"[\d.]+:(1|8)883", lambda m: f"127.0.0.1:{plain if m[1] == '1' else tls}", text)
+
+
+def shell(script, typed=""):
+    subprocess.run(["sh", "-ec", script], input=typed, text=True, check=True)
+
+
+@pytest.fixture
+def _certificates():
+    program("openssl")
+    shell(printed("security", "a CA and two certificates, for a first try (OpenSSL 3)"))
+    write("acl", printed("security", "acl"))
+
+
+async def confined(device, backend):
+    await backend.subscribe(b"#")
+    await device.deliver(b"devices/sensor-2/telemetry", b"forged")
+    await device.deliver(b"devices/sensor-1/telemetry", b"own")
+    assert await backend.payloads(1) == [b"own"]
+    await device.disconnect()
+    await backend.disconnect()
+
+
+def test_the_page_has_every_option():
+    page = (files("broker_ext") / "docs" / "security.md").read_text()
+    assert re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE) == list(LISTENER_OPTIONS)
+
+
+@pytest.mark.campaign
+async def test_passwords_and_an_acl():
+    write("broker.yaml", at(printed("security", "broker.yaml")))
+    write("acl", printed("security", "acl"))
+    *commands, serve = printed("security", "add users, check, serve").splitlines()
+    for command in commands:
+        shell(command.replace("amqtt-durable", shlex.join(COMMAND)), "pw\n")
+    with serving(*serve.split()[2:]) as broker:
+        device, backend = await dial(broker.port), await dial(broker.port)
+        await device.connect(b"1", user=b"sensor-1", password=b"pw")
+        await backend.connect(b"2", user=b"backend", password=b"pw")
+        await confined(device, backend)
+
+
+@pytest.mark.usefixtures("_certificates")
+async def test_mtls():
+    write("passwd", users("backend"))
+    async with started(yaml.safe_load(at(printed("security", "mtls.yaml")))) as broker:
+        device = await broker.login(None, "devices", tls=client_context("sensor-1"))
+        await confined(device, await broker.login(b"backend"))
+
+
+@pytest.mark.usefixtures("_certificates")
+async def test_tls_offload():
+    async with started(yaml.safe_load(at(printed("security", "offload.yaml")))) as broker:
+        port = free_port()
+        write("haproxy.cfg", at(printed("security", "haproxy.cfg"), broker.port(), port))
+        async with server("haproxy", "-n", "20", "-f", "haproxy.cfg", port=port):
+            device = await dial(port, client_context("sensor-1"))
+            await device.connect(b"id")
+            await device.subscribe(b"#")
+            for name in ("sensor-2", "sensor-1"):
+                topic = f"devices/{name}/commands"
+                await broker.plugin.context.broadcast_message(topic, name.encode(), 1)
+            assert await device.payloads(1) == [b"sensor-1"]
+            device.abort()
+
+
+async def test_asyncio():
+    write("clock.py", at(printed("embedding", "clock.py"), port := free_port()))
+    async with server(sys.executable, "clock.py", port=port) as process:
+        client = await dial(port)
+        await client.connect(b"id")
+        await client.subscribe(b"clock")
+        assert re.search(rb"\d\d:\d\d:\d\d", (await client.payloads(1))[0])
+        process.send_signal(signal.SIGINT)
+        await client.closed()
+        assert await process.wait() == -signal.SIGINT
+
+
+@pytest.mark.campaign
+async def test_fastapi_keeps_an_accepted_command_through_a_kill():
+    port, http = free_port(), free_port()
+    write("clock.py", at(printed("embedding", "clock.py"), port))
+    write("app.py", printed("embedding", "app.py"))
+    uvicorn = (sys.executable, "-m", "uvicorn", "app:app", "--port", str(http))
+    async with server(*uvicorn, port=http):
+        device = await dial(port)
+        await device.connect(b"7")
+        await device.subscribe(b"devices/7/commands")
+        await device.disconnect()
+        url = f"http://127.0.0.1:{http}/devices/7/commands"
+        async with aiohttp.request("POST", url, data=b"open") as answer:
+            assert answer.status == 202
+    async with server(*uvicorn, port=http) as process:
+        device = await dial(port)
+        assert (await device.connect(b"7")).session_present
+        assert await device.payloads(1) == [b"open"]
+        process.terminate()
+        await device.closed()
+        await asyncio.wait_for(process.wait(), 30)
+
+
+@pytest.mark.campaign
+def test_pytest_fixture():
+    write("test_device.py", printed("embedding", "test_device.py"))
+    assert "1 passed" in subprocess.check_output([sys.executable, "-m", "pytest"], text=True)

@@ -1,0 +1,34 @@
+"""Fixtures of the control socket's tests, and of those of the page."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+
+import pytest
+from selenium import webdriver
+from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.remote.webdriver import WebDriver
+
+from tests.broker_ext.conftest import broker, disk, durable_broker
+
+__all__ = ["broker", "chromium", "disk", "durable_broker"]
+
+
+@pytest.fixture(scope="session")
+def chromium() -> Iterator[WebDriver]:
+    """A browser without a window."""
+    browser, driver = shutil.which("chromium") or shutil.which("google-chrome"), "chromedriver"
+    if not (browser and shutil.which(driver)):
+        pytest.skip("chromium and chromedriver are not on PATH")
+    options = webdriver.ChromeOptions()
+    options.binary_location = browser
+    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+    for argument in ("--headless=new", "--disable-dev-shm-usage", "--window-size=1200,1000"):
+        options.add_argument(argument)
+    if os.geteuid() == 0:
+        options.add_argument("--no-sandbox")  # its sandbox does not work for root
+    started = webdriver.Chrome(options, Service(shutil.which(driver)))
+    yield started
+    started.quit()

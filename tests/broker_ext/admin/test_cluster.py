@@ -1,0 +1,108 @@
+"""What operators are told of a cluster, by nodes that are made up."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from broker_ext.cluster.nodes import BEHIND_MAX, NodeState, ServerState, changes
+from tests.broker_ext.admin.test_site import site_of
+from tests.broker_ext.mqtt import Broker
+
+OWNER = NodeState("site-1", "owner", 0, "10.0.0.1:7000", "")
+STANDBY = NodeState("site-2", "standby", 7, "10.0.0.2:7000", "")
+
+
+class FakeCluster:
+    """broker_ext.cluster.nodes.Cluster: the owner, as long as nobody changes it."""
+
+    def __init__(self, *nodes: NodeState) -> None:
+        self.name = "site-1"
+        self.known = list(nodes or (OWNER, STANDBY))
+        self.moved = ""
+        self.trouble = ""
+
+    def nodes(self) -> list[NodeState]:
+        return self.known
+
+    async def servers(self) -> list[ServerState]:
+        return [ServerState("nats-0", "leader"), ServerState("nats-2", "away")]
+
+    async def move(self, node: str, *, apply_limits: bool = False) -> None:
+        self.moved, self.applies_limits = node, apply_limits
+
+
+@pytest.mark.parametrize(
+    ("now", "wanted"),
+    [
+        ([OWNER, STANDBY], []),
+        ([OWNER], [("node_left", "site-2")]),
+        ([OWNER, STANDBY._replace(role="away")], [("node_left", "site-2")]),
+        ([OWNER, STANDBY, STANDBY._replace(node="site-3")], [("node_came", "site-3")]),
+        ([OWNER._replace(role="standby"), STANDBY._replace(role="owner")], [("owner", "site-2")]),
+        ([OWNER._replace(role="standby"), STANDBY], []),
+        ([OWNER, STANDBY._replace(trouble="the disk is full")], [("node_unfit", "site-2")]),
+        ([OWNER, STANDBY._replace(behind=BEHIND_MAX + 1)], [("node_unfit", "site-2")]),
+    ],
+)
+def test_what_changes_is_an_event(now: list[NodeState], wanted: list[tuple[str, str]]) -> None:
+    assert [(kind, about["node"]) for kind, about in changes([OWNER, STANDBY], now)] == wanted
+
+
+async def test_a_standby_answers_for_itself_only(broker: Broker, tmp_path: Path) -> None:
+    cluster = broker.hub.cluster = FakeCluster()
+    async with site_of(broker, tmp_path) as operator:
+        cluster.name, broker.hub.is_loaded = "site-2", False
+        status, answer = await operator.call("sessions")
+        assert (status, answer["error"]["message"]) == (
+            421,
+            "this node is a standby: ask node site-1, which owns the sessions",
+        )
+        status, answer = await operator.call("cluster")
+        assert (status, answer["result"]["owner"]) == (200, "site-1")
+        assert (await operator.ask("GET", "/health/ready"))[0] == 200
+        cluster.known = [STANDBY]
+        status, answer = await operator.ask("GET", "/health/ready")
+        assert status == 503
+        assert {"name": "cluster", "state": "failing", "reason": "no node owns the sessions"} in (
+            answer["checks"]
+        )
+
+
+async def test_health_reports_differing_options_and_a_standby_in_trouble(broker, tmp_path):
+    cluster = broker.hub.cluster = FakeCluster(OWNER, STANDBY._replace(differences=("max_age",)))
+    cluster.name, broker.hub.is_loaded = "site-2", False
+    async with site_of(broker, tmp_path) as operator:
+        for trouble, status, state, reason in (
+            ("", 200, "warning", "options differ on site-2"),
+            ("no link to the owner", 503, "failing", "no link to the owner"),
+        ):
+            cluster.trouble = trouble
+            found, answer = await operator.ask("GET", "/health/ready")
+            assert found == status
+            assert {"name": "cluster", "state": state, "reason": reason} in answer["checks"]
+
+
+async def test_an_owner_that_cannot_write_is_not_ready(broker: Broker, tmp_path: Path) -> None:
+    cluster = broker.hub.cluster = FakeCluster()
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.ask("GET", "/health/ready"))[0] == 200
+        cluster.trouble = "the log takes no records"
+        assert (await operator.ask("GET", "/health/ready"))[0] == 503
+        assert (await operator.call("history"))[1]["result"]["writing"] is False
+
+
+async def test_the_sessions_move_only_to_a_node_that_can_take_over(
+    broker: Broker, tmp_path: Path
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.call("cluster"))[0] == 409
+        unfit = STANDBY._replace(node="site-3", trouble="the disk is full")
+        cluster = broker.hub.cluster = FakeCluster(OWNER, STANDBY, unfit)
+        assert (await operator.call("cluster_move", node="site-2"))[0] == 401
+        for node, wanted in (("site-1", 200), ("site-3", 409), ("site-4", 404), ("site-2", 200)):
+            assert not cluster.moved
+            status, _ = await operator.call("cluster_move", token=operator.token, node=node)
+            assert status == wanted
+        assert cluster.moved == "site-2"

@@ -1,0 +1,381 @@
+"""The control socket of one broker, in process: what it answers, and what it refuses."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import importlib
+import json
+import logging
+import os
+import re
+import socket
+import stat
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import fields
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+import broker_ext
+from broker_ext.admin.client import _Connection, call
+from broker_ext.admin.control import SOCKET_NAME, Control
+from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, Refused
+from broker_ext.admin.health import Health
+from broker_ext.admin.operations import OPERATIONS, Operations
+from broker_ext.broker import Broker as Core
+from broker_ext.cli import app
+from broker_ext.figures import Drop, Figures, SinkFigures
+from storage.errors import NotOwner, StoreUnavailable
+from tests.broker_ext.mqtt import Broker, running
+
+SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told
+
+
+async def echo(hub: Core, *, word: str, times: int = 1, loud: bool = False) -> str:
+    del hub
+    return (word.upper() if loud else word) * times
+
+
+async def maybe(hub: Core, *, word: str | None = None) -> str | None:
+    del hub
+    return word
+
+
+async def fails(hub: Core, *, kind: str) -> None:
+    del hub
+    raise {
+        "bug": RuntimeError(SECRET),
+        "store": NotOwner(7),
+        "disk": StoreUnavailable(SECRET),
+        "argument": ValueError(SECRET),
+    }[kind]
+
+
+TABLE = {"echo": echo, "maybe": maybe, "fails": fails}
+
+
+@asynccontextmanager
+async def controlled(broker: Broker, folder: Path) -> AsyncIterator[Control]:
+    health = Health(broker.hub, folder, lambda: True)
+    control = Control(Operations(broker.hub, OPERATIONS | TABLE), health, folder)
+    control.start()
+    try:
+        yield control
+    finally:
+        await control.stop()
+
+
+async def ask(folder: Path, name: str, **arguments: Any) -> Any:
+    return await asyncio.to_thread(partial(call, folder, name, timeout_s=10, **arguments))
+
+
+async def command(folder, *arguments):
+    """Run the command line against the control socket in a folder."""
+    return await asyncio.to_thread(CliRunner().invoke, app, [*arguments, "--data", str(folder)])
+
+
+async def post(folder: Path, name: str, body: bytes) -> tuple[int, dict[str, Any]]:
+    def do() -> tuple[int, dict[str, Any]]:
+        connection = _Connection(folder / SOCKET_NAME, 10)
+        try:
+            connection.request("POST", f"/api/{name}", body)
+            answer = connection.getresponse()
+            return answer.status, json.loads(answer.read())
+        finally:
+            connection.close()
+
+    return await asyncio.to_thread(do)
+
+
+async def test_an_operation_gets_its_arguments_and_its_result_comes_back(
+    broker: Broker, tmp_path: Path
+) -> None:
+    async with controlled(broker, tmp_path):
+        assert await ask(tmp_path, "echo", word="a", times=3) == "aaa"
+        assert await ask(tmp_path, "echo", word="ä€😀", loud=True) == "Ä€😀"
+        assert await ask(tmp_path, "maybe") is None
+        assert await ask(tmp_path, "maybe", word="x") == "x"
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "code", "message"),
+    [
+        ("no-such", {}, 404, "there is no operation 'no-such'"),
+        ("echo", {}, 400, "Object missing required field `word`"),
+        ("echo", {"word": "a", "more": 1}, 400, "Object contains unknown field `more`"),
+        ("echo", {"hub": "a", "word": "a"}, 400, "Object contains unknown field `hub`"),
+        ("echo", {"word": 1}, 400, "Expected `str`, got `int` - at `$.word`"),
+        ("echo", {"word": None}, 400, "Expected `str`, got `null` - at `$.word`"),
+        ("echo", {"word": "a", "times": True}, 400, "Expected `int`, got `bool` - at `$.times`"),
+        ("echo", {"word": "a", "times": -1}, 400, "Expected `int` >= 0 - at `$.times`"),
+        (
+            "outbox_show",
+            {"message_id": 1 << 63},
+            400,
+            "Expected `int` <= 9223372036854775807 - at `$.message_id`",
+        ),
+        ("echo", {"word": "a", "loud": 1}, 400, "Expected `bool`, got `int` - at `$.loud`"),
+        ("maybe", {"word": 1}, 400, "Expected `str | null`, got `int` - at `$.word`"),
+    ],
+)
+async def test_what_does_not_fit_is_refused_by_name(
+    broker: Broker, tmp_path: Path, name: str, arguments: dict[str, Any], code: int, message: str
+) -> None:
+    async with controlled(broker, tmp_path):
+        with pytest.raises(Refused) as refused:
+            await ask(tmp_path, name, **arguments)
+    assert (refused.value.code, str(refused.value)) == (code, message)
+
+
+@pytest.mark.parametrize("body", [b"{", b"[]", b"1", b"\xff", b"null"])
+async def test_what_is_no_object_is_refused(broker: Broker, tmp_path: Path, body: bytes) -> None:
+    async with controlled(broker, tmp_path):
+        status, answer = await post(tmp_path, "echo", body)
+    assert status == answer["error"]["code"] == 400
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"), [("bug", 500), ("argument", 500), ("store", 403), ("disk", 503)]
+)
+async def test_no_answer_has_the_text_of_an_exception(
+    broker: Broker, tmp_path: Path, kind: str, code: int
+) -> None:
+    async with controlled(broker, tmp_path):
+        status, answer = await post(tmp_path, "fails", json.dumps({"kind": kind}).encode())
+        assert (await ask(tmp_path, "echo", word="on")) == "on"  # and it goes on
+    assert status == answer["error"]["code"] == code
+    assert SECRET not in json.dumps(answer)
+
+
+async def test_a_request_that_is_too_large_is_refused(broker: Broker, tmp_path: Path) -> None:
+    async with controlled(broker, tmp_path):
+        with pytest.raises(NoAnswer):
+            await ask(tmp_path, "echo", word="x" * (2 << 20))
+        assert await ask(tmp_path, "echo", word="on") == "on"
+
+
+async def test_only_its_user_may_use_the_socket(broker: Broker, tmp_path: Path) -> None:
+    before = os.umask(0)
+    try:
+        async with controlled(broker, tmp_path) as control:
+            assert stat.S_IMODE(control.path.stat().st_mode) == 0o600
+    finally:
+        os.umask(before)
+    assert os.listdir(tmp_path) == []  # noqa: PTH208
+
+
+async def test_nobody_answers_when_it_has_stopped(broker: Broker, tmp_path: Path) -> None:
+    with pytest.raises(NoBroker):
+        await ask(tmp_path, "echo", word="a")
+    async with controlled(broker, tmp_path):
+        pass
+    async with controlled(broker, tmp_path):
+        await ask(tmp_path, "echo", word="a")
+    with pytest.raises(NoBroker):
+        await ask(tmp_path, "echo", word="a")
+
+
+async def test_a_socket_that_was_left_is_replaced_and_one_that_answers_is_not(
+    broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    left = socket.socket(socket.AF_UNIX)
+    left.bind(str(tmp_path / SOCKET_NAME))
+    left.close()
+    with pytest.raises(NoBroker):
+        await ask(tmp_path, "echo", word="a")
+    async with controlled(broker, tmp_path):
+        assert await ask(tmp_path, "echo", word="a") == "a"
+        async with controlled(broker, tmp_path):
+            assert "another process answers there" in caplog.text
+        assert await ask(tmp_path, "echo", word="b") == "b"
+
+
+async def test_a_request_that_could_not_be_served_is_served_when_it_can_be(
+    broker: Broker,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    import_module, failures = importlib.import_module, [OSError(24, "Too many open files")] * 3
+
+    def importing(name: str) -> Any:
+        if failures:
+            raise failures.pop()
+        return import_module(name)
+
+    monkeypatch.setattr("broker_ext.admin.server.RETRY_S", 0.001)
+    monkeypatch.setattr(importlib, "import_module", importing)
+    async with controlled(broker, tmp_path):
+        assert await ask(tmp_path, "echo", word="a") == "a"
+    assert [r.message for r in caplog.records] == [
+        "the control socket is not served yet: [Errno 24] Too many open files"
+    ]
+
+
+async def test_a_file_of_its_name_is_left_alone(
+    broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / SOCKET_NAME).write_text("mine")
+    async with controlled(broker, tmp_path):
+        pass
+    assert (tmp_path / SOCKET_NAME).read_text() == "mine"
+    assert "no control socket" in caplog.text
+
+
+async def test_a_path_longer_than_an_address_will_do(broker: Broker, tmp_path: Path) -> None:
+    deep = tmp_path / ("d" * 100) / ("e" * 100)
+    deep.mkdir(parents=True)
+    async with controlled(broker, deep):
+        assert await ask(deep, "echo", word="a") == "a"
+        assert stat.S_IMODE((deep / SOCKET_NAME).stat().st_mode) == 0o600
+    assert os.listdir(deep) == []  # noqa: PTH208
+
+
+async def test_where_such_a_path_cannot_be_used_it_is_told_and_the_broker_starts(
+    broker: Broker,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    deep = tmp_path / ("d" * 100) / ("e" * 100)
+    deep.mkdir(parents=True)
+    monkeypatch.setattr(Path, "is_dir", lambda _: False)  # no /proc
+    async with controlled(broker, deep):
+        pass
+    assert [r.levelno for r in caplog.records if "no control socket" in r.message] == [
+        logging.WARNING
+    ]
+    with pytest.raises(CannotOperate):
+        await ask(deep, "echo", word="a")
+
+
+async def test_who_asks_at_the_stop_is_not_answered(broker: Broker, tmp_path: Path) -> None:
+    async with controlled(broker, tmp_path) as control:
+        early = _Connection(tmp_path / SOCKET_NAME, 10)
+        early.request("POST", "/api/echo", b"{}")
+        await control.stop()
+        with pytest.raises((http.client.HTTPException, OSError)):
+            await asyncio.to_thread(early.getresponse)
+        early.close()
+
+
+# ------------------------------------------------------------------------ the operations
+
+
+async def test_sessions_are_told_a_page_at_a_time(tmp_path: Path) -> None:
+    async with running(history_filters=("kept/#",)) as broker, controlled(broker, tmp_path):
+        for number in range(5):
+            await broker.sleeper(b"s%d" % number, b"a/#")
+        await broker.sleeper(b"s3", b"b")
+        await broker.subscriber(b"s1", b"a/#", user=b"")
+        await broker.connect(b"t1", clean=True)
+        await broker.connect(b"t2", clean=True)
+        publisher = await broker.connect(b"t3", clean=True)
+        await publisher.deliver(b"b", b"much more")
+        await publisher.deliver(b"a/b", b"1", b"2")
+        await broker.hub.committer.drain()
+        for limit in (1, 2, 3, 8, 100):
+            found: list[dict[str, Any]] = []
+            after = ""
+            while True:
+                page = await ask(tmp_path, "sessions", after=after, limit=limit)
+                assert len(page["sessions"]) <= limit
+                found += page["sessions"]
+                after = page["next"]
+                if not after:
+                    break
+            names = [row["client_id"] for row in found]
+            assert (names[0], names[-3:]) == ("s3", ["t1", "t2", "t3"])
+            assert sorted(names[:-3]) == ["s0", "s1", "s2", "s3", "s4"]
+        assert [row["kind"] for row in found] == 5 * ["durable"] + 3 * ["transient"]
+        assert [row["client_id"] for row in found if row["connected"]] == ["s1", "t1", "t2", "t3"]
+        assert found[0]["waits"] == 3
+        with pytest.raises(Refused):
+            await ask(tmp_path, "sessions", after="s\ud800")
+
+
+async def test_kick_ends_the_connection_and_keeps_the_session(tmp_path: Path) -> None:
+    async with running() as broker, controlled(broker, tmp_path):
+        client = await broker.subscriber(b"c", b"a")
+        assert await ask(tmp_path, "kick", client_id="c") == {"kicked": True}
+        await client.closed()
+        await client.gone()
+        assert (b"c", "kicked") in broker.ends
+        assert await ask(tmp_path, "kick", client_id="c") == {"kicked": False}
+        again = await broker.connect(b"c")
+        assert again.connack.session_present
+
+
+async def test_what_changes_something_is_logged_with_its_outcome(
+    broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "amqtt_durable.control")
+    async with controlled(broker, tmp_path):
+        await ask(tmp_path, "sessions")
+        await ask(tmp_path, "kick", client_id="c")
+    assert [r.message for r in caplog.records] == [
+        "the control socket asked for kick client_id='c': 200"
+    ]
+
+
+async def test_figures_are_those_that_are_kept(tmp_path: Path) -> None:
+    async with running() as broker, controlled(broker, tmp_path):
+        client = await broker.subscriber(b"c", (b"a", 2))
+        publisher = await broker.connect(b"p", clean=True)
+        await publisher.deliver(b"a", b"1")
+        await publisher.deliver(b"a", b"2", b"3", qos=2)
+        await client.publishes(3)
+        await broker.turns(lambda: broker.is_idle(b"c"))
+        await broker.hub.committer.drain()
+        told = await ask(tmp_path, "figures")
+        counts = told["counts"]
+        assert counts["published"] == counts["delivered"] == counts["settled"] == 3
+        assert told["connections"] == 2
+        assert told["sessions_connected"] == {"durable": 1, "transient": 1}
+        assert told["history"]["head"] == 3
+        assert told["writing"] is True
+
+
+@pytest.mark.parametrize("kind", [Figures, SinkFigures])
+def test_every_count_that_is_told_is_counted(kind: type[Figures | SinkFigures]) -> None:
+    package = Path(broker_ext.__file__).parent
+    source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
+    found = {field.name for field in fields(kind)} - set(Drop)
+    assert {name for name in found if not re.search(rf"figures\.{name}\b", source)} == set()
+
+
+async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour(
+    tmp_path: Path,
+) -> None:
+    async with running(max_bytes=1 << 20) as broker, controlled(broker, tmp_path):
+        assert (await ask(tmp_path, "history"))["full_ms"] == 0
+        await broker.sleeper(b"s", b"a")
+        publisher = await broker.connect(b"p", clean=True)
+        await publisher.deliver(b"a", b"x" * 10_000)
+        await broker.hub.committer.drain()
+        await broker.hub._sample()
+        assert (await ask(tmp_path, "history"))["bytes_per_s"] == 0  # it is too early to tell
+        broker.clock.advance(ms=400_000)
+        await broker.hub._sample()
+        told = await ask(tmp_path, "history")
+        assert told["bytes_per_s"] == round(told["bytes"] / 400)
+        left_s = ((1 << 20) - told["bytes"]) / (told["bytes"] / 400)
+        assert told["full_ms"] == broker.clock.now_ms() + int(left_s * 1000)
+
+
+async def test_the_hour_has_what_came_between_samples(tmp_path: Path) -> None:
+    async with running() as broker, controlled(broker, tmp_path):
+        publisher = await broker.connect(b"p", clean=True)
+        for payloads in ([b"1", b"2"], [b"3"]):
+            await publisher.deliver(b"a", *payloads)
+            broker.clock.advance(ms=10_000)
+            await broker.hub._sample()
+        assert (await ask(tmp_path, "hour"))["published"] == [2, 1]
+        for _ in range(400):
+            await broker.hub._sample()
+        assert len((await ask(tmp_path, "hour"))["published"]) == 360

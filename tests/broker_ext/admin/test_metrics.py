@@ -1,0 +1,128 @@
+"""What Prometheus is told."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from broker_ext.admin.metrics import COUNTERS, LABELLED, SINKS, exposition
+from broker_ext.figures import Figures, SinkFigures
+from storage.api import Holder
+from tests.broker_ext.admin.test_cluster import FakeCluster
+from tests.broker_ext.admin.test_site import site_of
+from tests.broker_ext.mqtt import Broker
+
+
+async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
+    """Name and labels -> value."""
+    text, _ = await exposition(broker.hub, "", await broker.hub.retention.urgent())
+    return {
+        (one.name.removeprefix("amqtt_durable_"), *one.labels.values()): one.value
+        for family in text_string_to_metric_families(text.decode())
+        for one in family.samples
+    }
+
+
+def test_every_count_is_told() -> None:
+    labelled = {name for names in LABELLED.values() for name in names}
+    assert {one.name for one in fields(Figures)} == {*COUNTERS, *labelled, "resets", "sinks"}
+    told_elsewhere = {"fed", "released", "lost", "bytes", "last_done_ms", "last_failure"}
+    assert {one.name for one in fields(SinkFigures)} == {*SINKS, *told_elsewhere}
+
+
+async def test_figures_are_those_of_the_broker(broker: Broker) -> None:
+    await broker.subscriber(b"c", b"a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", b"1", b"2")
+    await broker.hub.committer.drain()
+    broker.hub.figures.resets["history-pruned"] = 3
+    broker.hub.figures.dropped_queue = 4
+    found = await samples(broker)
+    assert found["published_total",] == 2
+    assert found["sessions_connected",] == 2
+    assert found["history_messages",] == 2
+    assert found["resets_total", "history-pruned"] == 3
+    assert found["dropped_total", "queue_full"] == 4
+    assert found["store_writes",] == 1
+
+
+async def test_the_first_reset_is_an_increase(broker: Broker) -> None:
+    """Prometheus sees none in a series that begins with 1."""
+    for reason in ("history-pruned", "max_bytes"):
+        assert (await samples(broker))["resets_total", reason] == 0
+
+
+async def test_the_nodes_of_a_cluster_are_told(broker: Broker) -> None:
+    assert ("node_owns",) not in await samples(broker)
+    broker.hub.cluster = FakeCluster()
+    found = await samples(broker)
+    assert found["node_owns",] == 1
+    assert found["node_behind", "site-2"] == 7
+    assert found["log_server_current", "nats-2"] == 0
+
+
+class Owners(dict[bytes, Any]):
+    """As many sessions as somebody says."""
+
+    def __len__(self) -> int:
+        return 100_000
+
+    def __iter__(self) -> Any:
+        raise AssertionError("it takes a step for each session")
+
+    keys = values = items = __iter__  # type: ignore[assignment]
+
+
+async def test_no_turn_of_the_loop_is_for_all_sessions(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read, pages = broker.store.holders, []
+
+    async def holders(after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
+        pages.append(limit)
+        return await read(after, limit)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(broker.hub.registry, "owners", Owners())
+        patched.setattr(broker.store, "holders", holders)
+        assert (await samples(broker))["sessions_connected",] == 100_000
+    assert max(pages) <= 200
+
+
+async def test_the_sessions_that_hold_most_are_named(broker: Broker) -> None:
+    for number in range(12):
+        await broker.sleeper(b"s%d" % number, b"#" if number == 7 else b"a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", b"1" * 1000)
+    await publisher.deliver(b"b", b"1" * 1000)
+    await broker.hub.committer.drain()
+    told = await samples(broker)
+    found = {name[1]: size for name, size in told.items() if name[0] == "session_held_bytes"}
+    assert len(found) == 10
+    assert max(found, key=lambda name: found[name]) == "s7"
+    assert told["session_waiting_messages", "s7"] == 2
+
+
+async def test_names_and_units_are_those_of_prometheus(broker: Broker) -> None:
+    text, kind = await exposition(broker.hub, "application/openmetrics-text; version=1.0.0", {})
+    assert kind.startswith("application/openmetrics-text")
+    for family in text_string_to_metric_families(
+        (await exposition(broker.hub, "", {}))[0].decode()
+    ):
+        assert family.documentation.endswith(".")
+        assert not family.name.endswith(("_ms", "_kb", "_percent"))
+    assert text.endswith(b"# EOF\n")
+
+
+async def test_metrics_are_for_whoever_may_read(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        async with operator.session.get(f"{operator.site.url}/metrics") as answer:
+            assert answer.status == 200
+            assert "amqtt_durable_published_total 0.0" in await answer.text()
+        headers = {"Host": "evil.example"}
+        async with operator.session.get(f"{operator.site.url}/metrics", headers=headers) as answer:
+            assert answer.status == 403

@@ -1,0 +1,57 @@
+"""Retained messages, as an operator lists and deletes them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from broker_ext.admin.errors import Refused
+from broker_ext.admin.overview import retained, retained_delete
+from broker_ext.routing import topics
+from storage.errors import StoreUnavailable
+from tests.broker_ext.mqtt import Broker
+
+
+async def listed(broker: Broker, topic_filter: str, limit: int = 100) -> list[str]:
+    found: list[str] = []
+    after = ""
+    while True:
+        page: dict[str, Any] = await retained(
+            broker.hub, topic_filter=topic_filter, after=after, limit=limit
+        )
+        found += [row["topic"] for row in page["retained"]]
+        after = page["next"]
+        if not after:
+            return found
+
+
+async def test_they_are_listed_by_filter_a_page_at_a_time(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(topics, "LOOKS_MAX", 2)
+    publisher = await broker.connect(b"p", clean=True)
+    for number in range(7):
+        publisher.publish(b"a/%d/x" % number, b"1", retain=True)
+        publisher.publish(b"a/%d/y" % number, b"1", qos=0, retain=True)
+    await publisher.until_ping()
+    for limit in (1, 3, 7, 100):
+        assert await listed(broker, "a/+/x", limit) == [f"a/{n}/x" for n in range(7)]
+    assert len(await listed(broker, "#")) == 14
+    assert await listed(broker, "a/3/y") == ["a/3/y"]
+    with pytest.raises(Refused, match="not a valid topic filter"):
+        await listed(broker, "a/#/b")
+
+
+async def test_one_is_deleted_for_good(broker: Broker) -> None:
+    publisher = await broker.connect(b"p", clean=True)
+    publisher.publish(b"a", b"1", retain=True)
+    await publisher.until_ping()
+    assert await retained_delete(broker.hub, topic="a") == {"deleted": True}
+    assert await retained_delete(broker.hub, topic="a") == {"deleted": False}
+    await broker.crash_and_restart()
+    assert await listed(broker, "#") == []
+    broker.hub.committer.failing_since = 1.0
+    with pytest.raises(StoreUnavailable):
+        await retained_delete(broker.hub, topic="a")
+    broker.hub.committer.failing_since = None

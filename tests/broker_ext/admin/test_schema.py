@@ -1,0 +1,63 @@
+"""Real responses against the OpenAPI document."""
+
+import jsonschema
+
+from broker_ext.admin.operations import OPERATIONS
+from tests.broker_ext.admin.test_cluster import FakeCluster
+from tests.broker_ext.admin.test_control import controlled, post
+from tests.broker_ext.admin.test_page import dead_letter
+from tests.broker_ext.admin.test_site import site_of
+
+ARGUMENTS = {
+    "session": {"client_id": "online"},
+    "trace": {"topic": "a"},
+    "cluster_move": {"node": "site-1"},
+    "kick": {"client_id": "online"},
+    "retained_delete": {"topic": "r"},
+    "assign": {"user": "alice", "client_id": "offline"},
+    "forget": {"client_id": "offline"},
+    "outbox_dead_letters": {"queue": "erp"},
+    "outbox_show": {"message_id": 1, "payload": True},
+    "outbox_reissue": {"message_id": 1, "actor": "me"},
+    "outbox_drop": {"message_id": 2, "actor": "me"},
+    "outbox_purge": {"done_kept_ms": 0, "dead_kept_ms": 0},
+}
+
+
+async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_path):
+    await broker.sleeper(b"offline", b"a")
+    await broker.subscriber(b"online", b"a", b"$share/g/a")
+    publisher = await broker.connect(b"p", clean=True)
+    publisher.publish(b"r", b"1", qos=0, retain=True)
+    await publisher.deliver(b"a", b"1")
+    for topic in (b"x", b"y"):
+        await dead_letter(broker, topic)
+    broker.hub.cluster = FakeCluster()
+    async with site_of(broker, tmp_path) as operator:
+        _, document = await operator.ask("GET", "/openapi.json")
+        components = document["components"]
+        for schema in components["schemas"].values():
+            schema["additionalProperties"] = False
+
+        def validate(value, described):
+            schema = described["content"]["application/json"]["schema"]
+            jsonschema.validate(value, {**schema, "components": components})
+
+        for name in OPERATIONS:
+            operation = document["paths"][f"/api/{name}"]["post"]
+            given = ARGUMENTS.get(name, {})
+            validate(given, operation["requestBody"])
+            status, answer = await operator.call(name, token=operator.token, **given)
+            assert status == 200, (name, answer)
+            assert "$ref" in str(operation["responses"]["200"]), f"{name} has no typed result"
+            validate(answer, operation["responses"]["200"])
+            status, answer = await operator.call(name, token=operator.token, misspelt=1)
+            assert status == 400
+            validate(answer, operation["responses"]["default"])
+
+
+async def test_a_body_is_read_as_windows_tools_send_it(broker, tmp_path):
+    async with controlled(broker, tmp_path):
+        for encoding in ("utf-8-sig", "utf-16"):
+            body = '{"word": "ä"}\r\n'.encode(encoding)
+            assert await post(tmp_path, "echo", body) == (200, {"result": "ä"})

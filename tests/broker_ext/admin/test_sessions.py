@@ -1,0 +1,225 @@
+"""What an operator is told of a session: what waits for it, and what its client would be told."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from broker_ext.admin.errors import Refused
+from broker_ext.admin.losses import losses
+from broker_ext.admin.sessions import session, sessions
+from broker_ext.wire import Puback, Publish
+from broker_ext.wire.properties import Properties, Property
+from storage.api import Prune
+from tests.broker_ext.mqtt import PATIENCE_S, Broker, running
+from tests.storage import faults
+from tests.storage.model.memory import MemoryStore
+
+
+async def told(broker: Broker, client_id: str) -> dict[str, Any]:
+    await broker.hub.committer.drain()
+    return await session(broker.hub, client_id=client_id)
+
+
+async def test_what_waits_is_counted_by_topic(durable_broker: Broker) -> None:
+    broker = durable_broker
+    publisher = await broker.connect(b"p", clean=True)
+    await broker.sleeper(b"all", (b"#", 1))
+    await publisher.deliver(b"a/1", b"before")
+    await broker.sleeper(b"dev", (b"a/#", 1), (b"b", 0))
+    broker.clock.advance(ms=5_000)
+    for topic in (b"a/1", b"other", b"a/2", b"b", b"a/1"):
+        await publisher.deliver(topic, b"12345")
+    publisher.publish(b"a/1", b"at most once", qos=0)
+    await publisher.quiet()
+    row = await told(broker, "dev")
+    assert (row["connected"], row["waits"], row["holds"]) == (False, 4, 3 * 5 + 12)
+    assert row["topics"] == [{"topic": "a/1", "waits": 3}, {"topic": "a/2", "waits": 1}]
+    assert row["oldest_ms"] == row["since_ms"] + 5_000
+    assert [s["filter"] for s in row["subscriptions"]] == ["a/#", "b"]
+    again = await broker.connect(b"dev")
+    assert len(await again.publishes(3)) == 3
+
+
+async def test_deliveries_that_are_not_acknowledged_are_listed(broker: Broker) -> None:
+    client = await broker.subscriber(b"dev", b"a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", b"1", b"2")
+    first, second = await client.next(Publish), await client.next(Publish)
+    row = await told(broker, "dev")
+    assert (row["connected"], row["waits"], row["under_way_count"]) == (True, 2, 2)
+    assert [(d["topic"], d["packet_id"], d["state"]) for d in row["under_way"]] == [
+        ("a", first.packet_id, "sent"),
+        ("a", second.packet_id, "sent"),
+    ]
+    client.send(Puback(first.packet_id), Puback(second.packet_id))
+    await client.quiet()
+    assert (await told(broker, "dev"))["waits"] == 0
+
+
+async def test_more_than_is_counted_is_told_as_the_most(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker_ext.admin.session_backlog.WAITS_MAX", 10)
+    monkeypatch.setattr("broker_ext.admin.sessions.WAITS_MAX", 10)
+    await broker.sleeper(b"dev", b"a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", *(b"%d" % n for n in range(15)))
+    assert (await told(broker, "dev"))["waits"] == 10
+
+
+async def test_the_most_urgent_come_first(durable_broker: Broker) -> None:
+    broker = durable_broker
+    publisher = await broker.connect(b"p", clean=True)
+    for name, seconds in ((b"calm", None), (b"most", None), (b"soon", 7_200), (b"next", 3_600)):
+        client = await broker.connect(name, version=5, expiry=seconds)
+        await client.subscribe(name)
+        await client.disconnect()
+    await publisher.deliver(b"most", b"x" * 1000)
+    await publisher.deliver(b"next", b"1")
+    await publisher.deliver(b"soon", b"1", b"2")
+    await broker.hub.committer.drain()
+    found = (await sessions(broker.hub))["sessions"]
+    assert [row["client_id"] for row in found] == ["next", "soon", "most", "calm", "p"]
+    assert found[0]["expires_ms"] == found[0]["since_ms"] + 3_600_000
+
+
+async def test_who_loses_messages_next_is_told_for_each_cause() -> None:
+    async with running(max_age_s=90_000.0, max_held_messages=3) as broker:
+        publisher = await broker.connect(b"p", clean=True)
+        await broker.sleeper(b"old", b"a")
+        await broker.sleeper(b"idle", b"b")
+        await publisher.deliver(b"a", b"1")
+        assert (await losses(broker.hub))["next"]["client_id"] == ""
+        broker.clock.advance(ms=7_200_000)
+        client = await broker.connect(b"leaving", version=5, expiry=3_600)
+        await client.subscribe(b"c")
+        await client.disconnect()
+        await broker.sleeper(b"full", b"d")
+        await publisher.deliver(b"c", b"1")
+        await publisher.deliver(b"d", b"1", b"2", b"3", b"4")
+        now_ms = broker.clock.now_ms()
+        told = await losses(broker.hub)
+        assert told["next"] == {"client_id": "leaving", "at_ms": now_ms + 3_600_000, "others": 1}
+        assert told["last"]["client_id"] == ""
+        await broker.hub.retention.prune()
+        told = await losses(broker.hub)
+        assert told["last"] == {"client_id": "full", "at_ms": now_ms, "others": 0}
+        rows = (await sessions(broker.hub))["sessions"]
+        assert [row["client_id"] for row in rows[:4]] == ["leaving", "old", "full", "idle"]
+        assert rows[1]["loses_ms"] == now_ms + 90_000_000 - 7_200_000
+        assert rows[2]["now"]["text"] == (
+            "is reset: queued messages were deleted (max_held_messages)"
+        )
+        await broker.connect(b"full")
+
+
+async def test_a_count_that_is_remembered_is_still_right(durable_broker: Broker) -> None:
+    """What came since is counted, and what has expired or was delivered is not."""
+    broker = durable_broker
+    publisher = await broker.connect(b"p", clean=True, version=5)
+    await broker.sleeper(b"dev", b"a", b"short")
+
+    async def waits() -> int:
+        await broker.hub.committer.drain()
+        listed = (await sessions(broker.hub))["sessions"][0]
+        assert (await told(broker, "dev"))["waits"] == listed["waits"]
+        count: int = listed["waits"]
+        return count
+
+    for number in range(1, 4):
+        await publisher.deliver(b"a", b"1")
+        assert await waits() == number
+    publisher.publish(b"short", properties=Properties([(Property.MESSAGE_EXPIRY_INTERVAL, 1)]))
+    await publisher.until_ping()
+    assert await waits() == 4
+    broker.clock.advance(ms=1_000)
+    assert await waits() == 3
+    client = await broker.connect(b"dev")
+    await client.publishes(2)
+    await client.disconnect()
+    assert await waits() == 1
+
+
+async def test_they_are_told_while_the_store_cannot_write(broker: Broker) -> None:
+    await broker.sleeper(b"dev", b"a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", b"1")
+    gate = broker.store.hang_submit()
+    publisher.publish(b"a", b"2")
+    await publisher.quiet()
+    async with asyncio.timeout(PATIENCE_S):
+        assert (await sessions(broker.hub))["sessions"][0]["waits"] == 1
+    gate.release()
+    await broker.hub.committer.drain()
+
+
+async def test_a_transient_session_and_one_that_does_not_exist(broker: Broker) -> None:
+    await broker.connect(b"t", clean=True)
+    row = await told(broker, "t")
+    assert (row["kind"], row["events"][0]["kind"]) == ("transient", "connected")
+    for name in ("nobody", "\0share/x"):
+        with pytest.raises(Refused) as refused:
+            await told(broker, name)
+        assert refused.value.code == 404
+
+
+def nothing(store: MemoryStore) -> None:
+    del store
+
+
+def lose_the_beginning(store: MemoryStore) -> None:
+    store._prune(Prune(4, 0, 10))
+
+
+def lose_the_end(store: MemoryStore) -> None:
+    faults.lose_tail(store, 1)
+
+
+@pytest.mark.parametrize(
+    ("settings", "fault", "code", "is_present"),
+    [
+        ({}, nothing, 200, True),
+        ({}, lose_the_beginning, 410, False),
+        ({"on_history_pruned": "skip"}, lose_the_beginning, 410, True),
+        ({}, faults.restore, 409, True),
+        ({"on_generation_change": "reset"}, faults.restore, 409, False),
+        ({}, lose_the_end, 409, False),
+    ],
+)
+async def test_what_a_client_would_be_told_is_what_it_is_told(
+    settings: dict[str, Any], fault: Callable[[MemoryStore], None], code: int, is_present: bool
+) -> None:
+    async with running(**settings) as broker:
+        publisher = await broker.connect(b"p", clean=True)
+        await broker.sleeper(b"all", b"a")
+        await publisher.deliver(b"a", b"1")
+        await publisher.deliver(b"a", b"2")
+        await broker.sleeper(b"dev", b"a")
+        for payload in (b"3", b"4", b"5"):
+            await publisher.deliver(b"a", payload)
+        await broker.hub.committer.drain()
+        await broker.hub.retention.prune()
+        await broker.stop()
+        fault(broker.store.inner)
+        await broker.start()
+        now = (await told(broker, "dev"))["now"]
+        assert (now["code"], now["session_present"]) == (code, is_present), now
+        page = await sessions(broker.hub)
+        assert now in [row["now"] for row in page["sessions"]]
+        client = await broker.connect(b"dev")
+        assert client.connack.session_present is is_present
+
+
+async def test_a_session_that_was_reset_is_told_until_its_client_knows(broker: Broker) -> None:
+    await broker.sleeper(b"dev", b"a")
+    assert await broker.hub.forget(b"dev")
+    now = (await told(broker, "dev"))["now"]
+    assert now["session_present"] is False
+    assert (now["code"], now["text"]) == (
+        410,
+        "is reset: an operator has deleted the session",
+    )

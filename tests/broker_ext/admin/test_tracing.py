@@ -1,0 +1,171 @@
+"""Where a message went: what is told of each subscriber follows from what is stored."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from broker_ext.admin.errors import Refused
+from broker_ext.admin.trace import trace
+from broker_ext.wire import Publish
+from broker_ext.wire.properties import Properties, Property
+from tests.broker_ext.mqtt import Broker, running
+
+
+async def traced(broker: Broker, topic: str = "", **where: int) -> dict[str, Any]:
+    await broker.hub.committer.drain()
+    return await trace(broker.hub, topic=topic, **where)
+
+
+def outcomes(told: dict[str, Any]) -> dict[str, str]:
+    return {row["client_id"]: row["outcome"] for row in told["subscribers"]}
+
+
+async def test_each_subscriber_is_told_apart(durable_broker: Broker) -> None:
+    broker = durable_broker
+    publisher = await broker.connect(b"p", clean=True)
+    await broker.sleeper(b"away", b"a/#")
+    had = await broker.subscriber(b"had", b"+/1")
+    slow = await broker.subscriber(b"slow", b"a/1")
+    await broker.sleeper(b"other", b"b")
+    await publisher.deliver(b"a/1", b"1")
+    await had.publishes(1)
+    await slow.next(Publish)
+    await broker.sleeper(b"late", b"a/1")
+    told = await traced(broker, "a/1")
+    assert told["message"]["offset"] == 1
+    assert told["message"]["payload_bytes"] == 1
+    assert outcomes(told) == {
+        "away": "waits",
+        "slow": "under way",
+        "late": "not subscribed then",
+        "had": "delivered",
+    }
+    assert told["counts"] == {
+        "waits": 1,
+        "under way": 1,
+        "not subscribed then": 1,
+        "delivered": 1,
+    }
+    await had.disconnect()
+    last = (await traced(broker, offset=1))["subscribers"][-1]
+    assert (last["client_id"], last["by_ms"]) == ("had", broker.clock.now_ms())
+    first = await trace(broker.hub, topic="a/1", limit=1)
+    assert (list(outcomes(first)), first["more"]) == (["away"], True)
+
+
+async def test_a_message_is_found_by_its_time(durable_broker: Broker) -> None:
+    broker = durable_broker
+    await broker.sleeper(b"dev", b"#")
+    publisher = await broker.connect(b"p", clean=True)
+    times = []
+    for _ in range(5):
+        broker.clock.advance(ms=60_000)
+        times.append(broker.clock.now_ms())
+        await publisher.deliver(b"a", b"1")
+        await publisher.deliver(b"b", b"1", b"2")
+    for i, at_ms in enumerate(times):
+        for later_ms in (0, 59_999):
+            found = await traced(broker, "a", at_ms=at_ms + later_ms)
+            assert (found["message"]["offset"], found["message"]["stored_ms"]) == (3 * i + 1, at_ms)
+    assert (await traced(broker, "b"))["message"]["offset"] == 15
+    with pytest.raises(Refused, match="no message of 'a' from then or before"):
+        await traced(broker, "a", at_ms=times[0] - 1)
+
+
+async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
+    async with running(max_messages=1, on_history_pruned="skip") as broker:
+        had = await broker.subscriber(b"had", b"a")
+        await broker.sleeper(b"dev", b"a")
+        publisher = await broker.connect(b"p", clean=True)
+        for payload in (b"1", b"2"):
+            await publisher.deliver(b"a", payload)
+        await had.publishes(2)
+        await had.disconnect()
+        await broker.hub.retention.prune()
+        told = await traced(broker, "a", offset=1)
+        assert told["message"] == {"offset": 1, "topic": "a"}
+        assert outcomes(told) == {"dev": "lost", "had": "delivered or given up"}
+        with pytest.raises(Refused, match="name its topic"):
+            await traced(broker, offset=1)
+
+
+async def test_what_everybody_has_had_is_told_although_it_is_deleted(broker: Broker) -> None:
+    client = await broker.subscriber(b"dev", b"a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", b"1")
+    await client.publishes(1)
+    await client.disconnect()
+    broker.clock.advance(ms=1)
+    await broker.hub.retention.prune()
+    assert outcomes(await traced(broker, "a")) == {"dev": "delivered or given up"}
+
+
+async def test_what_is_given_up_is_not_called_delivered() -> None:
+    rules = {"last": {"keep": "latest"}}
+    async with running(filters=_rules(rules)) as broker:
+        await broker.sleeper(b"dev", b"#")
+        publisher = await broker.connect(b"p", clean=True, version=5)
+        publisher.publish(b"short", properties=Properties([(Property.MESSAGE_EXPIRY_INTERVAL, 1)]))
+        for payload in (b"1", b"2"):
+            publisher.publish(b"last", payload)
+        await publisher.until_ping()
+        broker.clock.advance(ms=1_000)
+        assert outcomes(await traced(broker, offset=1)) == {"dev": "expired"}
+        assert outcomes(await traced(broker, offset=2)) == {"dev": "superseded"}
+        assert outcomes(await traced(broker, offset=3)) == {"dev": "waits"}
+        client = await broker.connect(b"dev")
+        await client.publishes(1)
+        await client.disconnect()
+        assert outcomes(await traced(broker, offset=1)) == {"dev": "delivered or given up"}
+
+
+def _rules(rules: dict[str, Any]) -> Any:
+    from broker_ext.routing.rules import filter_rules  # noqa: PLC0415
+
+    return filter_rules(rules)
+
+
+async def test_a_dead_letter_is_told() -> None:
+    async with running(max_delivery_attempts=1) as broker:
+        publisher = await broker.connect(b"p", clean=True)
+        client = await broker.subscriber(b"dev", b"a")
+        await publisher.deliver(b"a", b"poison")
+        await client.next(Publish)
+        await client.cut()
+        client = await broker.connect(b"dev")
+        await client.quiet()
+        assert outcomes(await traced(broker, "a")) == {"dev": "dead letter"}
+
+
+async def test_a_group_has_its_name(broker: Broker) -> None:
+    await broker.sleeper(b"dev", b"$share/g/a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", b"1")
+    assert outcomes(await traced(broker, "a")) == {"$share/g/a": "waits"}
+
+
+async def test_what_cannot_be_traced_is_refused(broker: Broker) -> None:
+    for where, code in (({}, 400), ({"topic": "x"}, 404), ({"offset": 7}, 404)):
+        with pytest.raises(Refused) as refused:
+            await trace(broker.hub, **where)  # type: ignore[arg-type]
+        assert refused.value.code == code
+
+
+async def test_a_message_is_found_by_its_time_between_deleted_ones(durable_broker):
+    broker = durable_broker
+    await broker.sleeper(b"dev", b"a")
+    await broker.sleeper(b"gone", b"b")
+    publisher = await broker.connect(b"p", clean=True)
+    times = []
+    for _ in range(4):
+        times.append(broker.clock.now_ms())
+        await publisher.deliver(b"a", b"1")
+        await publisher.deliver(b"b", *[b"x" * 1000] * 9)
+        broker.clock.advance(ms=60_000)
+    await broker.hub.forget(b"gone")
+    await broker.hub.retention.prune()
+    assert (await broker.store.log()).messages == 4
+    found = [(await traced(broker, "a", at_ms=at_ms))["message"]["offset"] for at_ms in times]
+    assert found == [1, 11, 21, 31]

@@ -1,0 +1,98 @@
+"""`serve --check-config`, and a package that is not the one it should be."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from broker_ext.cli.configuration import PLUGIN
+from tests.broker_ext.cli.processes import COMMAND, run, serving
+from tests.broker_ext.cli.test_serving import FILE_AUTH
+
+HOOK: dict[str, Any] = {"type": "webhook", "filters": ["a"], "url": "https://example.org"}
+AMQTT = ("-m", "amqtt.scripts.broker_script")
+
+
+def test_a_sound_configuration_is_told_beside_the_broker_that_runs(tmp_path: Path) -> None:
+    at = ("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0")
+    with serving(*at) as broker:
+        ended = run("serve", *at, "--bind", "{}:{}".format(*broker.address), "--check-config")
+    assert (ended.code, ended.err) == (0, "")
+    line, _, _ = broker.line.partition("; page ")
+    assert ended.out == f"the configuration is sound: {line}\n"
+
+
+@pytest.mark.parametrize(
+    ("config", "told"),
+    [
+        ({"plugins": {PLUGIN: {"max_bytes": "much"}}}, "max_bytes is 'much'; it must be bytes"),
+        (
+            {"plugins": {PLUGIN: {"seal_key_file": "none"}}},
+            "none cannot be used: No such file or directory",
+        ),
+        ({"plugins": {FILE_AUTH: {"password_file": "none"}}}, "none: No such file or directory"),
+        (
+            {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "secret_file": "none"}}}}},
+            "sinks.hook: secret_file none: No such file or directory",
+        ),
+        (
+            {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "header_files": {"a": "none"}}}}}},
+            "sinks.hook: header_files: a none: No such file or directory",
+        ),
+        (
+            {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "tls": {"ca_file": "broker.yaml"}}}}}},
+            "sinks.hook: tls: ca_file broker.yaml: no certificate in it",
+        ),
+        (
+            {
+                "listeners": {
+                    "default": {"ssl": True, "certfile": "broker.yaml", "keyfile": "broker.yaml"}
+                }
+            },
+            "broker.yaml, broker.yaml: no certificate and its key, in PEM",
+        ),
+    ],
+)
+def test_what_would_keep_the_broker_from_starting_is_told_in_one_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: dict[str, Any], told: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "broker.yaml").write_text(yaml.safe_dump(config))
+    ended = run("serve", "--config", "broker.yaml", "--bind", "127.0.0.1:0", "--check-config")
+    assert ended.code == 1
+    assert ended.err.startswith("amqtt-durable: the broker cannot start: ")
+    assert told in ended.err
+    assert ended.err.count("\n") == 1
+    assert [file.name for file in tmp_path.iterdir()] == ["broker.yaml"]
+
+
+def test_a_password_without_a_hash_is_not_logged(tmp_path: Path) -> None:
+    (tmp_path / "passwd").write_text("alice open-sesame\n")
+    config = tmp_path / "broker.yaml"
+    config.write_text(f"plugins: {{{FILE_AUTH}: {{password_file: {tmp_path}/passwd}}}}")
+    ended = run("serve", "--config", str(config), "--bind", "127.0.0.1:0", "--check-config")
+    assert "Malformed line in password file: it must be user:hash" in ended.err
+    assert "open-sesame" not in ended.err
+
+
+@pytest.mark.parametrize("command", [[*COMMAND[1:], "sessions"], [*AMQTT, "-c", "broker.yaml"]])
+def test_another_storage_is_told_by_name(tmp_path: Path, command: list[str]) -> None:
+    (tmp_path / "storage.py").touch()
+    (tmp_path / "broker.yaml").write_text(f"plugins: {{{PLUGIN}: {{}}}}")
+    done = subprocess.run(
+        [sys.executable, *command],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert f"{tmp_path}/storage.py hides the package 'storage' of amqtt-durable" in done.stderr
+    assert "Traceback" not in done.stderr

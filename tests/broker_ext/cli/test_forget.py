@@ -1,0 +1,49 @@
+"""`forget` with a real broker process, and on its store alone."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.broker_ext.cli.processes import run, serving
+from tests.resume.site import Device
+
+
+@pytest.mark.parametrize("store", ["lmdb", "sqlite"])
+def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: str) -> None:
+    data = ("--data", str(tmp_path / "data"))
+    serve = ("--bind", "127.0.0.1:0", "--store", store, "--durability", "os", *data)
+    with serving(*serve) as broker:
+        port = broker.address[1]
+        for name in ("a", "b", "c"):
+            Device(port, name).up().subscribe("t").down()
+        gone = run("forget", "a", *data)
+        assert (gone.code, gone.out) == (0, "1 session deleted\n"), gone
+        assert run("forget", "a", *data).code == 1
+        assert Device(port, "a").up().present is False
+        watcher = Device(port, "watcher").up().subscribe("gone")
+        dying = Device(port, "b")
+        dying.paho.will_set("gone", "of b", 1)
+        dying.up()
+        assert dying.present
+        broker.signal(signal.SIGKILL)
+    for device in (watcher, dying):
+        device.cut_off()
+    gone = run("forget", "b", *data)
+    assert (gone.code, gone.out) == (0, "1 session deleted\n"), gone
+    with serving(*serve) as broker:
+        port = broker.address[1]
+        assert Device(port, "b").up().present is False, "at once, before wills are recovered"
+        watcher = Device(port, "watcher").up()
+        assert watcher.present
+        assert watcher.payloads(1) == ["of b"], "its session had ended"
+        broker.signal(signal.SIGTERM)
+    gone = run("forget", "--user", "", "--older-than", "0d", *data)
+    assert (gone.code, gone.out) == (0, "2 sessions deleted\n"), "a and b sent nothing since"
+
+
+@pytest.mark.parametrize("arguments", [[], ["a", "--user", "ann"], ["a", "--older-than", "3d"]])
+def test_what_is_to_be_deleted_must_be_told_once(arguments: list[str]) -> None:
+    assert run("forget", *arguments).code == 2

@@ -1,0 +1,142 @@
+"""The commands and programs of the manual run as they are printed."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import paho.mqtt.client as mqtt
+import pytest
+import yaml
+
+import broker_ext
+from broker_ext.cli.demo.broker import BrokerProcess
+from broker_ext.connections.authentication import Accepted, Challenge
+from broker_ext.sinks.webhook import sign
+from tests.broker_ext.cli.processes import serving
+
+PAGES: Final = Path(broker_ext.__file__).parent / "docs"
+PATIENCE_S: Final = 30.0
+ANYWHERE: Final = ("--bind", "127.0.0.1:0")
+
+
+def blocks(page: str, language: str) -> list[str]:
+    text = (PAGES / f"{page}.md").read_text()
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+
+
+def made_by(page: str, name: str) -> Any:
+    """What a program of a page defines."""
+    text = next(text for text in blocks(page, "python") if name in text)
+    defined: dict[str, Any] = {}
+    exec(compile(text, f"{page}.md", "exec"), defined)  # noqa: S102 - it is ours
+    return defined[name]
+
+
+def sh(text: str, typed: str = "") -> None:
+    """Run a block as a person does who has the package's commands."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    done = subprocess.run(
+        ["sh", "-ec", text],
+        input=typed,
+        env={**os.environ, "PATH": path},
+        capture_output=True,
+        text=True,
+        timeout=90,
+        check=False,
+        start_new_session=True,  # without a terminal a password is read from stdin
+    )
+    assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    return tmp_path
+
+
+def test_commands_of_an_operator() -> None:
+    backup, *stopped = blocks("operating", "sh")
+    assert len(stopped) == 4
+    with serving(*ANYWHERE):
+        sh(backup)
+    for text in stopped:
+        sh(text)
+
+
+def test_commands_for_keys() -> None:
+    make, change = blocks("sealing", "sh")
+    sh(make)
+    with serving(*ANYWHERE, "--key-file", "broker.keys"):
+        sh(change)
+
+
+def test_readme_serves_the_configuration_that_it_prints(folder: Path) -> None:
+    readme = "../../README"
+    (config,) = blocks(readme, "yaml")
+    (folder / "broker.yaml").write_text(config)
+    (command,) = [text for text in blocks(readme, "sh") if "--config" in text]
+    sh(f"{command.strip()} --check-config", typed="open sesame\n")
+    assert (folder / "passwd").read_text().startswith("sensor-1:")
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl here")
+def test_calls_of_the_site() -> None:
+    (text,) = blocks("site", "sh")
+    with serving(*ANYWHERE, "--admin", "127.0.0.1:0") as broker:
+        site = re.findall(r"http://\S+", broker.line)[0]
+        sh(text.replace("http://127.0.0.1:8080", site).replace("curl", "curl -f"))
+
+
+def test_a_receiver_knows_who_sent_a_webhook() -> None:
+    is_genuine = made_by("sinks", "is_genuine")
+    secret, now_s = b"a secret of 24 bytes ...", int(time.time())
+    headers = {"webhook-id": "1", "webhook-timestamp": str(now_s)}
+    headers["webhook-signature"] = sign([b"another one", secret], "1", now_s, b"{}")
+    assert is_genuine(headers, b"{}", secret)
+    assert not is_genuine(headers, b"{ }", secret)
+    assert not is_genuine({**headers, "webhook-timestamp": str(now_s - 999)}, b"{}", secret)
+
+
+async def test_an_authentication_method() -> None:
+    method = made_by("mqtt5", "Token")
+    exchange = method.authentication_exchange(None, client_id="dev")
+    assert await exchange.proceed(None) == Challenge(b"your token?")
+    assert await exchange.proceed(b"open sesame") == Accepted(b"alice")
+    assert await exchange.proceed(b"please") is None
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    until_s = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < until_s
+        time.sleep(0.05)
+
+
+def test_programs_that_follow_the_history(folder: Path) -> None:
+    for module, program in (("dashboard", "Dashboard"), ("mail", "Mail")):
+        text = next(text for text in blocks("history", "python") if f"class {program}(" in text)
+        (folder / f"{module}.py").write_text(text)
+    (folder / "resets.py").write_text(blocks("operating", "python")[0])
+    plugins = yaml.safe_load(blocks("resume", "yaml")[0])["plugins"]
+    plugins["broker_ext.DurableSessionPlugin"]["data"] = "data"
+    plugins |= {"dashboard.Dashboard": {}, "mail.Mail": {}, "resets.Resets": {}}
+    plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
+    with BrokerProcess(folder, plugins) as broker:
+        broker.start()
+        publisher = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "publisher")
+        publisher.connect("127.0.0.1", broker.port)
+        publisher.loop_start()
+        publisher.publish("sensors/1", b"two", qos=1).wait_for_publish(PATIENCE_S)
+        publisher.disconnect()
+        publisher.loop_stop()
+        printed = {"sensors/1 two", "mail: on fire"}
+        wait_until(lambda: printed <= set(broker.log.read_text().splitlines()))

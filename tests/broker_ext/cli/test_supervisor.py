@@ -1,0 +1,36 @@
+"""What `serve` tells systemd, over a real socket."""
+
+from __future__ import annotations
+
+import signal
+import socket
+from pathlib import Path
+
+import pytest
+
+from tests.broker_ext.cli.processes import START_S, serving
+
+
+def news(systemd: socket.socket) -> str:
+    """What is told next, but that it is alive."""
+    while (told := systemd.recv(4096)) == b"WATCHDOG=1":
+        pass
+    return told.decode()
+
+
+@pytest.mark.parametrize("is_abstract", [False, True])
+def test_systemd_is_told_of_start_life_and_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_abstract: bool
+) -> None:
+    name = str(tmp_path / "notify")
+    monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}" if is_abstract else name)
+    monkeypatch.setenv("WATCHDOG_USEC", "2000000")  # more often, and the socket would be full
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.settimeout(START_S)
+        systemd.bind(f"\0{name}" if is_abstract else name)
+        with serving("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0") as broker:
+            assert news(systemd) == f"READY=1\nSTATUS={broker.line}"
+            assert systemd.recv(4096) == b"WATCHDOG=1"
+            broker.process.send_signal(signal.SIGTERM)
+            assert news(systemd) == "STOPPING=1"
+            assert broker.process.wait(START_S) == 0

@@ -1,0 +1,89 @@
+"""The crash campaign on a cluster: owners and members of the engine die, and the judge decides by
+what clients saw. ``python -m tests.broker_ext.cluster.campaign [SEED [KILLS]]``."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from random import SystemRandom
+from typing import Any
+
+from tests.broker_ext.cluster.node import STEPS
+from tests.broker_ext.cluster.nodes import NAMES, PAUSED, Nodes
+from tests.crash import facts
+from tests.crash.broker import Fate
+from tests.crash.campaign import WINDOWS, Campaign
+from tests.crash.clients import SHARED
+from tests.crash.judge import Verdict, judge
+
+
+class ClusterCampaign(Campaign):
+    """kills: of owners."""
+
+    def __init__(self, folder: Path, seed: int, kills: int) -> None:
+        super().__init__(folder, "sqlite", seed, kills)
+        self.nodes: Any = Nodes(folder, self.rng)
+        self.broker = self.nodes
+
+    def _fate(self, before: Fate | None) -> Fate:
+        rng = self.rng
+        point = rng.choice(["", "stop.", PAUSED, *STEPS]) if before is not None else ""
+        return Fate(point, rng.randint(1, 20), rng.choice(WINDOWS))
+
+    async def _one_life(self, fate: Fate) -> str:
+        self.world.port = self.nodes.ports[self.rng.choice(NAMES)]
+        return f"{await super()._one_life(fate)} {fate}"
+
+    async def _inspect(self) -> None:
+        """Copies are compared at the end."""
+
+    async def run(self) -> list[facts.Fact]:
+        try:
+            history = await super().run()
+            self.world.note(facts.Found(tuple(await self.nodes.differences()), ""))
+        finally:
+            await self.nodes.end()
+        return history
+
+
+async def run(
+    folder: Path, seed: int, kills: int, tell: Callable[[str], None] = lambda _: None
+) -> Verdict:
+    """Run it and judge; a history that breaks a promise is left in ``history.txt``."""
+    campaign = ClusterCampaign(folder, seed, kills)
+    campaign.tell = tell
+    history = await campaign.run()
+    verdict = judge(history, shared=SHARED)
+    if verdict.total:
+        lines = [f"{index} {fact}\n" for index, fact in enumerate(history, 1)]
+        (folder / "history.txt").write_text("".join(lines), encoding="utf-8")
+    return verdict
+
+
+def main() -> None:
+    seed, kills = [
+        *map(int, sys.argv[1:]),
+        *(SystemRandom().randrange(1 << 32), 20)[len(sys.argv) - 1 :],
+    ]
+    sys.stdout.write(f"seed {seed}, kills {kills}\n")
+
+    def say(line: str) -> None:
+        sys.stdout.write(line + "\n")
+        sys.stdout.flush()
+
+    folder = Path(tempfile.mkdtemp(prefix="cluster-"))
+    verdict = asyncio.run(run(folder, seed, kills, say))
+    say(str(dict(verdict.counts)))
+    say("\n".join(verdict.examples) or "nothing is broken")
+    if verdict.total:
+        say(str(folder))
+        sys.exit(1)
+    shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()

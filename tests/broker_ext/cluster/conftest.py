@@ -1,0 +1,18 @@
+import pytest
+
+from tests.broker_ext.cluster.hosts import generated, loopback_names
+
+
+@pytest.fixture
+def idle(tmp_path_factory):
+    """Three hosts with the files of `cluster-init`. Nothing runs."""
+    with generated(tmp_path_factory.mktemp("hosts"), loopback_names()) as hosts:
+        yield hosts
+
+
+@pytest.fixture
+def trio(idle):
+    """The same with NATS running."""
+    for host in idle:
+        host.start("nats")
+    return idle

@@ -1,0 +1,32 @@
+"""Owners die, stop and pause, and members of the engine with them: nothing acknowledged is lost.
+
+Short: 4 owners, in less than a minute. ``--long``: 200.
+``python -m tests.broker_ext.cluster.campaign SEED KILLS`` repeats a run's decisions, and tells of
+each death.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import SystemRandom
+
+import pytest
+
+from tests.broker_ext.cluster.campaign import run
+
+pytestmark = pytest.mark.campaign
+
+KILLS = 4
+KILLS_LONG = 200
+
+
+@pytest.mark.timeout(7200)
+@pytest.mark.promise("P19")
+async def test_another_node_goes_on_and_the_copies_are_equal(tmp_path: Path, *, long: bool) -> None:
+    seed, kills = SystemRandom().randrange(1 << 32), KILLS_LONG if long else KILLS
+    replay = f"python -m tests.broker_ext.cluster.campaign {seed} {kills}"
+    print(replay)  # noqa: T201 - pytest shows it when the test fails
+    verdict = await run(tmp_path, seed, kills)
+    told = "\n".join([replay, str(dict(verdict.counts)), *verdict.examples])
+    assert verdict.total == 0, told
+    assert verdict.counts["deaths"] >= kills, told

@@ -1,0 +1,164 @@
+"""What real servers make of a damaged file and of a lost stream, and what nodes make of that."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from broker_ext.cli.demo.cluster import NatsServers
+from storage.errors import CopyUnfit, StoreUnavailable
+from storage.log import jetstream
+from storage.log.jetstream import JetStream, connect
+from tests.programs import free_port
+from tests.storage.engine.test_crash_and_disk import ALONE
+from tests.storage.harness import message
+from tests.storage.log.shared import SharedLog, Site, equal
+
+pytestmark = pytest.mark.campaign
+
+CELLS = count(1)
+"""Each test has a log of its own."""
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NatsServers]:
+    folder = tmp_path_factory.mktemp("nats")
+    with NatsServers(folder, [free_port() for _ in range(6)]) as found:
+        yield found
+
+
+class Sites:
+    """Nodes in this process, over a log that real servers have."""
+
+    def __init__(self, servers: NatsServers, folder: Path) -> None:
+        self.servers = servers
+        self.cell = next(CELLS)
+        self.stream = f"CELL-{self.cell}"
+        self.log: JetStream
+        """To look at it from outside."""
+        self._folder = folder
+        self._sites: dict[str, Site] = {}
+
+    async def join(self, name: str, beat_s: float = 0.2) -> Site:
+        """Start a node, perhaps once more. It may own the log some time."""
+        site = self._sites.setdefault(name, Site(name, self._folder, SharedLog()))
+        site.beat_s = beat_s
+        site.start(await connect(self.servers.servers, self.cell))
+        return site
+
+    async def stop(self) -> None:
+        for site in self._sites.values():
+            await site.stop()
+        await self.log.close()
+
+    async def settled(self) -> str:
+        """Wait until every server has everything; the one that leads."""
+        while True:
+            with suppress(StoreUnavailable):
+                members = {one.state: one.name for one in await self.log.members()}
+                if members.keys() == {"leader", "current"} and members["leader"]:
+                    return members["leader"]
+            await asyncio.sleep(0.1)
+
+
+@pytest.fixture
+async def sites(
+    servers: NatsServers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Sites]:
+    monkeypatch.setattr(jetstream, "LOG_BYTES_MAX", 8 << 20)  # which the servers keep free for it
+    found = Sites(servers, tmp_path)
+    found.log = await connect(servers.servers, found.cell)
+    yield found
+    await found.stop()
+
+
+@pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
+async def test_a_flipped_bit_in_the_file_of_a_server_is_no_gap(
+    is_leader: bool, sites: Sites, servers: NatsServers
+) -> None:
+    one = await sites.join("one")
+    await one.opening
+    for _ in range(30):
+        await one.database.append(message(payload=bytes(1000)))
+    leader = int((await sites.settled())[-1])
+    number = leader if is_leader else (leader + 1) % 3
+    servers.kill(number)
+    (file,) = (servers._folder / f"nats-{number}").rglob(f"{sites.stream}/msgs/1.blk")
+    flipped = bytearray(file.read_bytes())
+    flipped[len(flipped) // 2] ^= 1
+    file.write_bytes(flipped)
+    servers.start(number)
+    await one.database.append(message())
+    await sites.settled()
+    await equal(one, await sites.join("two"))
+
+
+async def test_a_stream_that_is_deleted_and_made_anew_is_no_log_of_any_copy(sites: Sites) -> None:
+    one = await sites.join("one", beat_s=0.05)
+    await one.opening
+    await one.database.append(message())
+    two = await sites.join("two")
+    await equal(one, two)
+    await two.stop()
+    await sites.log.links.clients()[0].jsm().delete_stream(sites.stream)
+    two = await sites.join("two", beat_s=0.05)  # makes a stream
+    with pytest.raises(CopyUnfit, match="the log ends with 0"):
+        await two.opening
+    while not one.ousted:  # noqa: ASYNC110 - a test of time
+        await asyncio.sleep(0.05)
+    assert "the log ends with record 0" in str(one.ousted[0])
+
+
+async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(sites: Sites) -> None:
+    one = await sites.join("one")
+    await one.opening
+    two = await sites.join("two")
+    await equal(one, two)
+    await two.stop()
+    await one.database.append_each(*[message()] * 5)
+    await sites.log.links.clients()[0].jsm().purge_stream(sites.stream, keep=2)
+    with pytest.raises(CopyUnfit, match="its last record is 1, and the log begins with 5"):
+        await (await sites.join("two")).opening
+
+
+async def test_of_two_standbys_that_claim_at_once_one_wins(sites: Sites) -> None:
+    one = await sites.join("one")
+    await one.opening
+    others = [await sites.join(name) for name in ("two", "three")]
+    await one.database.append(message())
+    await equal(one, *others)
+    await one.stop()  # it says that it leaves, and both hear it in the same moment
+    await asyncio.wait([site.opening for site in others], return_when=asyncio.FIRST_COMPLETED)
+    first, second = sorted(others, key=lambda site: not site.opening.done())
+    await first.database.append(message())
+    await equal(first, second)
+    assert not first.ousted
+
+
+async def test_an_owner_whose_disk_is_full_when_the_log_has_a_record_takes_it_later(
+    sites: Sites, servers: NatsServers, tmp_path: Path
+) -> None:
+    small = tmp_path / "small"
+    small.mkdir()
+    mount = f"mount -t tmpfs -o size=40m tmpfs {small} && exec"
+    if await asyncio.to_thread(subprocess.call, [*ALONE, f"{mount} true"]):
+        pytest.skip("no file system can be mounted here")
+    program = f"{sys.executable} -m tests.broker_ext.cluster.full {','.join(servers.servers)}"
+    done = await asyncio.to_thread(
+        subprocess.run,
+        [*ALONE, f"{mount} {program} {sites.cell} {small}"],
+        capture_output=True,
+        check=False,
+        timeout=40,
+    )
+    assert (done.returncode, done.stdout) == (0, b"full\n"), done.stderr.decode()
+    two = await sites.join("two")
+    await two.opening
+    assert [len(entry.payload) for entry in await two.database.history()] == [1 << 20]

@@ -1,0 +1,179 @@
+"""Logging in to a NATS server, and its settings: one real server for each test."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+from base64 import b32encode, urlsafe_b64encode
+from binascii import crc_hqx
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from nats.js.errors import APIError
+from nats.js.manager import JetStreamManager
+
+from broker_ext.cli.demo.cluster import NatsServers
+from storage.errors import StoreUnusable
+from storage.log import jetstream
+from storage.log.jetstream import JetStream, connect
+from tests.broker_ext.plugin.conftest import make_certificate
+from tests.programs import free_port
+
+SEED, OPERATOR, ACCOUNT, USER = (kind << 3 for kind in (18, 14, 0, 20))
+"""First byte of an nkey."""
+ACCOUNTS: Final = """
+accounts {
+  SYS: { exports: [{ service: "$SYS.REQ.SERVER.PING.VARZ", response_type: Stream }] }
+  BROKER: {
+    jetstream: enabled
+    users: [{ user: broker, password: secret }]
+    imports: [{ service: { account: SYS, subject: "$SYS.REQ.SERVER.PING.VARZ" } }]
+  }
+}
+system_account: SYS
+"""
+
+
+def nkey(data: bytes) -> str:
+    """A key as text, with its checksum."""
+    return b32encode(data + crc_hqx(data, 0).to_bytes(2, "little")).decode().rstrip("=")
+
+
+class Nkey:
+    """A key of an operator, an account or a user."""
+
+    def __init__(self, kind: int) -> None:
+        self._key = Ed25519PrivateKey.generate()
+        self.public = nkey(bytes((kind,)) + self._key.public_key().public_bytes_raw())
+        head = bytes((SEED | kind >> 5, (kind & 31) << 3))
+        self.seed = nkey(head + self._key.private_bytes_raw())
+
+    def states(self, kind: str, about: str, **limits: Any) -> str:
+        """A JWT of NATS, signed with this key. about: a public key."""
+        claims = {"iss": self.public, "sub": about, "name": kind, "iat": 0}
+        claims["nats"] = {"type": kind, "version": 2, **limits}
+        parts = ({"typ": "JWT", "alg": "ed25519-nkey"}, claims)
+        text = b".".join(urlsafe_b64encode(json.dumps(p).encode()).rstrip(b"=") for p in parts)
+        signature = urlsafe_b64encode(self._key.sign(text)).rstrip(b"=")
+        return (text + b"." + signature).decode()
+
+
+@asynccontextmanager
+async def server(folder: Path, config: str, sync: str = "always") -> AsyncIterator[int]:
+    """A NATS server until the block ends; its port."""
+    port = free_port()
+    store = f'jetstream {{ store_dir: "{folder}/js", sync_interval: {sync} }}'
+    file = folder / "nats.conf"
+    file.write_text(f"server_name: nats-0\nlisten: 127.0.0.1:{port}\n{store}\n{config}")
+    program = NatsServers(folder, [])._program
+    process = subprocess.Popen([program, "-c", str(file), "-l", str(folder / "log")])  # noqa: ASYNC220
+    try:
+        yield port
+    finally:
+        process.kill()
+        process.wait()
+
+
+async def logs(log: JetStream) -> None:
+    """A record goes there and back."""
+    try:
+        end = (await log.ends()).last
+        assert await asyncio.to_thread(log.append, end, b"record")
+        assert await log.read_on(end) == [b"record"]
+    finally:
+        await log.close()
+
+
+@pytest.mark.timeout(20)
+async def test_a_node_logs_in_with_credentials_over_tls(tmp_path: Path) -> None:
+    operator, user = Nkey(OPERATOR), Nkey(USER)
+    account, system = Nkey(ACCOUNT), Nkey(ACCOUNT)
+    free = dict.fromkeys(("subs", "data", "payload"), -1)
+    stored = dict.fromkeys(("conn", "mem_storage", "disk_storage", "streams", "consumer"), -1)
+    certificate = make_certificate(tmp_path)
+    config = f"""
+        operator: {operator.states("operator", operator.public)}
+        system_account: {system.public}
+        resolver: MEMORY
+        resolver_preload: {{
+          {system.public}: {operator.states("account", system.public, limits=free)}
+          {account.public}: {operator.states("account", account.public, limits={**free, **stored})}
+        }}
+        tls {{ cert_file: "{certificate.certfile}", key_file: "{certificate.keyfile}" }}"""
+
+    def credentials(name: str, seed: str) -> Path:
+        statement = account.states("user", user.public, **free)
+        file = tmp_path / name
+        file.write_text(
+            f"-----BEGIN NATS USER JWT-----\n{statement}\n------END NATS USER JWT------\n\n"
+            f"-----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
+        )
+        return file
+
+    async with server(tmp_path, config) as port:
+        where, ca_file = [f"tls://localhost:{port}"], Path(certificate.certfile)
+        good, bad = credentials("good", user.seed), credentials("bad", Nkey(USER).seed)
+        await logs(await connect(where, credentials=good, ca_file=ca_file))
+        with pytest.raises(StoreUnusable, match="refuses this node"):
+            await connect(where, credentials=bad, ca_file=ca_file)
+        with pytest.raises(StoreUnusable, match="certificate verify failed"):
+            await connect(where, credentials=good)
+        for file in (ca_file, tmp_path / "missing"):
+            with pytest.raises(StoreUnusable, match=f"{file.name}.* cannot be read") as refusal:
+                await connect(where, credentials=file, ca_file=ca_file)
+            assert "BEGIN" not in str(refusal.value)
+
+
+async def test_a_node_waits_for_servers_that_still_form_a_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_stream = JetStreamManager.add_stream
+
+    async def refuse(*_: object, **__: object) -> None:
+        monkeypatch.setattr(JetStreamManager, "add_stream", add_stream)
+        raise APIError(
+            code=400, err_code=10005, description="no suitable peers for placement, peer offline"
+        )
+
+    monkeypatch.setattr(JetStreamManager, "add_stream", refuse)
+    async with server(tmp_path, "") as port:
+        await logs(await connect([f"nats://127.0.0.1:{port}"]))
+
+
+async def test_a_node_says_what_it_waits_for(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(jetstream, "CONNECT_S", 0.2)
+    connecting = asyncio.ensure_future(connect([f"nats://user:word@127.0.0.1:{free_port()}"]))
+    while "waiting for NATS at 127.0.0.1" not in caplog.text:  # noqa: ASYNC110 - a line of the log
+        await asyncio.sleep(0.01)
+    connecting.cancel()
+    await asyncio.gather(connecting, return_exceptions=True)
+    assert "word" not in caplog.text
+
+
+async def test_a_server_that_syncs_later_is_refused_by_name(tmp_path: Path) -> None:
+    async with server(tmp_path, ACCOUNTS, sync='"2m"') as port:
+        where = [f"nats://broker:secret@127.0.0.1:{port}"]
+        with pytest.raises(StoreUnusable, match=r"nats-0.*`sync_interval: always`"):
+            await connect(where)
+        # a password that stands once is for all servers
+        where = [f"nats://broker:secret@127.0.0.1:{free_port()}", f"nats://127.0.0.1:{port}"]
+        await logs(await connect(where, must_sync=False))
+        with pytest.raises(StoreUnusable, match="refuses this node") as refusal:
+            await connect([f"nats://broker:wrong-word@127.0.0.1:{port}"])
+        assert "wrong-word" not in str(refusal.value)
+
+
+async def test_settings_that_cost_something_are_named(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with server(tmp_path, ACCOUNTS) as port:
+        await logs(await connect([f"nats://broker:secret@127.0.0.1:{port}"]))
+    told = " ".join(record.message for record in caplog.records)
+    assert "num_replicas 1" in told

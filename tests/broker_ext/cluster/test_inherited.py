@@ -1,0 +1,26 @@
+"""Options by which a new owner could delete what the last one kept."""
+
+import asyncio
+
+from broker_ext import Position
+from tests.broker_ext.access.deployment import deployed
+from tests.broker_ext.cluster.test_options import take_over
+
+
+def test_a_shorter_denial_grace_is_not_applied():
+    _, limits = take_over("a", {"denial_grace": "7d"}, {})
+    assert take_over("b", {}, limits)[0].denial_grace_s == 7 * 86_400
+
+
+async def test_a_reader_resumes_on_an_owner_without_history_filters(tmp_path):
+    kept = {"history_filters": ["s/#"], "retain_for": "7d"}
+    async with deployed(data=tmp_path, **kept) as broker:
+        await broker.plugin.context.broadcast_message("s/1", b"before", 1)
+        position = Position(broker.hub.history.generation, 0)
+    settings, _ = take_over("b", {}, take_over("a", kept, {})[1])
+    heir = {"history_filters": list(settings.history_filters), "retain_for": settings.retain_for_s}
+    async with deployed(data=tmp_path, **heir) as broker, asyncio.timeout(5):
+        await broker.plugin.context.broadcast_message("s/1", b"after", 1)
+        async with broker.plugin.history.subscribe(["s/#"], resume=position) as messages:
+            found = [(await anext(aiter(messages))).payload for _ in range(2)]
+    assert found == [b"before", b"after"]

@@ -1,0 +1,151 @@
+"""The generated NATS configuration: whom it refuses, how that is named, and silent servers."""
+
+import asyncio
+import re
+import signal
+import time
+
+import pytest
+
+from storage.errors import StoreUnusable
+from tests.broker_ext.cluster.hosts import until
+
+
+def alone(host):
+    """Start one server without routes."""
+    file = host.folder / "nats.conf"
+    file.write_text(re.sub(r"(?ms)^cluster \{.*?^\}", "", file.read_text()))
+    host.start("nats")
+
+
+async def append(log, *records):
+    for record in records:
+        assert await asyncio.to_thread(log.append, (await log.ends()).last, record)
+
+
+@pytest.mark.timeout(40)
+@pytest.mark.parametrize(
+    ("old", "new", "told"),
+    [
+        ('"nats-ca.pem"', '"route-ca.pem"', "needs a client certificate"),
+        ("CN=amqtt-durable", "CN=another", "authorization violation"),
+        ('"cell.0.log", ', "", 'publish to "cell.0.log"'),
+        ("DIRECT.GET", "OTHER", r"publish to .*direct\.get"),
+        ("STREAM.CREATE", "OTHER", r"publish to .*stream\.create"),
+        ('subscribe: ["cell.0.beat", ', "subscribe: [", 'subscription to "cell.0.beat"'),
+        (', "_INBOX.>"', "", "subscription to ._inbox"),
+        ("jetstream: enabled", "", "JetStream is not enabled"),
+        ("sync_interval: always", "enabled: false", "JetStream is not enabled"),
+        ("sync_interval: always", "max_file_store: 1MB", "lower `cluster.log_max_bytes`"),
+    ],
+)
+async def test_a_refusal_is_named(idle, old, new, told):
+    idle[0].edit_nats(old, new)
+    alone(idle[0])
+    with pytest.raises(StoreUnusable, match=told):
+        await idle[0].connect_to_log()
+
+
+async def test_a_client_without_a_certificate_is_refused(idle):
+    alone(idle[0])
+    with pytest.raises(StoreUnusable, match="needs a client certificate"):
+        await idle[0].connect_to_log(cert_file=None, key_file=None)
+
+
+async def test_with_a_ca_file_no_byte_goes_to_a_server_without_tls(idle):
+    received = asyncio.Queue()
+
+    async def greet(reader, writer):
+        writer.write(b'INFO {"server_name": "plain", "auth_required": true}\r\n')
+        received.put_nowait(await reader.read(100))
+        writer.close()
+
+    async with await asyncio.start_server(greet, idle[0].name, 4222):
+        with pytest.raises(StoreUnusable, match="offers no TLS"):
+            await idle[0].connect_to_log(servers=[f"nats://user:word@{idle[0].name}"])
+        assert await received.get() == b""
+
+
+@pytest.mark.campaign
+async def test_handshake_first_is_named_and_can_be_used(idle, caplog):
+    host = idle[0]
+    host.edit_nats("verify_and_map: true", "verify_and_map: true\nhandshake_first: true")
+    alone(host)
+    await (await host.connect_to_log(handshake_first=True)).close()
+    connecting = asyncio.ensure_future(host.connect_to_log())
+    await until(lambda: "set `cluster.handshake_first`" in caplog.text)
+    connecting.cancel()
+    await asyncio.wait([connecting])
+
+
+async def test_the_certificate_of_a_node_does_not_open_a_route(idle):
+    host, other, _ = idle
+    other.edit_nats("route.pem", "node.pem")
+    other.edit_nats("route.key", "node.key")
+    host.start("nats")
+    other.start("nats")
+    await until(lambda: host.log("nats").count("TLS route handshake error") >= 4)
+    assert "Route connection created" not in host.log("nats")
+
+
+async def test_the_log_never_expires_and_is_trimmed_only_below_what_is_safe(idle):
+    alone(idle[0])
+    log = await idle[0].connect_to_log()
+    try:
+        config = (await log._info())["config"]
+        assert config["max_age"] == 0
+        as_released = config | {"max_age": 86_400 * 10**9, "max_bytes": 1 << 30}
+        await log._ask(log._subjects.update, as_released)
+        await log.configure("a note")
+        config = (await log._info())["config"]
+        assert (config["max_age"], config["max_bytes"], log.note) == (0, 1 << 27, "a note")
+
+        await append(log, b"1", b"2", b"3")
+        between_ms = int(time.time() * 1000) + 1
+        await asyncio.sleep(0.01)
+        await append(log, b"4", b"5")
+        for below, before_ms, first in (
+            (5, 0, 1),
+            (0, between_ms, 1),
+            (2, between_ms, 2),
+            (5, between_ms, 4),
+            (5, between_ms + 3_600_000, 5),
+        ):
+            await log.trim(below, before_ms)
+            assert await log.ends() == (first, 5)
+    finally:
+        await log.close()
+
+
+async def test_two_logs_share_a_small_server(idle):
+    host = idle[0]
+    host.edit_nats("sync_interval: always", "sync_interval: always\nmax_file_store: 300MB")
+    host.edit_nats("publish: [", 'publish: [">", ')
+    host.edit_nats("subscribe: [", 'subscribe: [">", ')
+    alone(host)
+    for name in ("east", "west"):
+        log = await host.connect_to_log(cell=name)
+        await append(log, name.encode())
+        assert await log.read_on(0) == [name.encode()]
+        await log.close()
+
+
+@pytest.mark.campaign
+async def test_one_address_is_enough_and_a_silent_follower_stops_nothing(trio):
+    log = await trio[0].connect_to_log(servers=[f"tls://{trio[0].name}"])
+    try:
+        await until(lambda: len(log.links.clients()) == 3)
+        await append(log, b"1")
+        elected = "Self is new JetStream cluster metadata leader"
+        followers = [one.name for one in await log.members() if one.state != "leader"]
+        silent = next(h for h in trio if h.name in followers and elected not in h.log("nats"))
+        silent.send(signal.SIGSTOP, "nats")
+        heard = []
+        await log.listen(heard.append)
+        await log.beat(b"beat")
+        for _ in range(30):
+            assert await log.read_on(0) == [b"1"]
+        await append(log, b"2")
+        assert b"beat" in heard
+    finally:
+        await log.close()

@@ -1,0 +1,186 @@
+"""The owner and a member of NATS are cut off from the others: two hosts, and a cable between them.
+
+With ``--long``, where root may make network namespaces.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from broker_ext.cli.demo.cluster import CONFIG, NatsServers
+from storage.errors import StoreUnavailable
+from storage.log.beats import Beat, read_beat
+from storage.log.jetstream import JetStream, connect
+from tests.programs import free_port
+
+pytestmark = pytest.mark.campaign
+
+HERE: Final = "10.77.0.1"
+THERE: Final = "10.77.0.2"
+EXEC: Final = "ip netns exec durable-there"
+CABLE: Final = (
+    "ip netns add durable-there",
+    "ip link add durable0 type veth peer name durable1 netns durable-there",
+    f"ip addr add {HERE}/24 dev durable0",
+    "ip link set durable0 up",
+    f"{EXEC} ip addr add {THERE}/24 dev durable1",
+    f"{EXEC} ip link set durable1 up",
+    f"{EXEC} ip link set lo up",
+)
+CUTS: Final = {
+    "both ways": ("ip link set durable0 down", "ip link set durable0 up"),
+    "to the owner": (f"ip route add blackhole {THERE}", f"ip route del blackhole {THERE}"),
+    "from the owner": (
+        f"{EXEC} ip route add blackhole {HERE}",
+        f"{EXEC} ip route del blackhole {HERE}",
+    ),
+}
+HOSTS: Final = (THERE, HERE, HERE)
+"""Of the members of NATS."""
+
+
+def run(command: str) -> None:
+    subprocess.run(command.split(), check=True, capture_output=True)
+
+
+class Hosts:
+    """What runs on the two hosts."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._processes: list[subprocess.Popen[bytes]] = []
+        routes = ", ".join(f'"nats://{host}:{18850 + n}"' for n, host in enumerate(HOSTS))
+        for n, host in enumerate(HOSTS):
+            name = f"nats-{n}"
+            config = folder / f"{name}.conf"
+            where = {"host": host, "port": 18840 + n, "route": 18850 + n, "routes": routes}
+            config.write_text(CONFIG.format(name=name, folder=folder / name, **where))
+            self._start(name, host, NatsServers(folder, [])._program, "-c", str(config))
+
+    def node(self, name: str, host: str) -> None:
+        servers = ",".join(f"{host}:{18840 + n}" for n, host in enumerate(HOSTS))
+        program = (sys.executable, "-c", "from broker_ext.cli import main; main()", "serve")
+        bind = f"127.0.0.1:{free_port()}"
+        where = ("--data", str(self.folder / name), "--bind", bind, "--admin", "off")
+        self._start(name, host, *program, *where, "--cluster", servers, "--name", name)
+
+    def _start(self, name: str, host: str, *command: str) -> None:
+        prefix = EXEC.split() if host == THERE else []
+        with (self.folder / f"{name}.log").open("ab") as log:
+            self._processes.append(subprocess.Popen([*prefix, *command], stdout=log, stderr=log))
+
+    def stop(self) -> None:
+        for process in self._processes:
+            process.terminate()
+        for process in self._processes:
+            process.wait(30)
+
+
+@pytest.fixture
+def hosts(tmp_path: Path, *, long: bool) -> Iterator[Hosts]:
+    if not long or os.geteuid() != 0 or not shutil.which("ip"):
+        pytest.skip("--long, as root")
+    _pull_out()  # where a run was killed
+    for command in CABLE:
+        run(command)
+    found = Hosts(tmp_path)
+    yield found
+    found.stop()
+    _pull_out()
+
+
+def _pull_out() -> None:
+    """Take the cable and the other host away, if they are there."""
+    for command in ("ip link del durable0", "ip netns del durable-there"):
+        subprocess.run(command.split(), check=False, capture_output=True)
+
+
+class Ear:
+    """Hears the nodes, from the host that has two members of NATS."""
+
+    def __init__(self) -> None:
+        self.heard: asyncio.Queue[bytes] = asyncio.Queue()
+        self.log: JetStream
+
+    async def beat(self, is_it: Callable[[Beat], object]) -> Beat:
+        """Wait for a beat."""
+        while not is_it(found := read_beat(await self.heard.get())):
+            pass
+        return found
+
+    async def lead(self, server: str) -> None:
+        """Have a member lead the log."""
+        subject = "$JS.API.STREAM.LEADER.STEPDOWN.CELL-0"
+        wanted = {"placement": {"preferred": server}}
+        while await self.leader() != server:
+            with suppress(StoreUnavailable):
+                await self.log._ask(subject, wanted)
+            await asyncio.sleep(0.2)
+
+    async def leader(self) -> str:
+        """The member that leads the log, as this host sees it."""
+        with suppress(StoreUnavailable):
+            return (await self.log.members())[0].name
+        return ""
+
+
+@pytest.fixture
+async def ear(hosts: Hosts) -> AsyncIterator[Ear]:
+    del hosts
+    found = Ear()
+    found.log = await connect([f"nats://{HERE}:18841", f"nats://{HERE}:18842"])
+    await found.log.listen(found.heard.put_nowait)
+    yield found
+    await found.log.close()
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("leader", ["nats-0", "nats-1"])
+@pytest.mark.parametrize("way", CUTS)
+async def test_an_owner_that_is_cut_off_ends_and_comes_back_as_a_standby(
+    way: str, leader: str, hosts: Hosts, ear: Ear
+) -> None:
+    """nats-0 is cut off with it."""
+    cut, heal = CUTS[way]
+    hosts.node("there", THERE)
+    first = await ear.beat(lambda beat: beat.node == "there" and beat.owns)
+    hosts.node("here", HERE)
+    await ear.beat(lambda beat: beat.node == "here")
+    await ear.lead(leader)
+    run(cut)
+    await ear.beat(lambda beat: beat.node == "here" and beat.owns)
+    log = hosts.folder / "there.log"
+    while "gives up the sessions" not in log.read_text():  # noqa: ASYNC110 - another process
+        await asyncio.sleep(0.1)
+    run(heal)
+    last = await ear.beat(lambda beat: beat.node == "there" and beat.mark != first.mark)
+    await ear.beat(lambda beat: beat.node == "there" and beat.applied > last.applied)
+    assert not last.owns
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("way", CUTS)
+async def test_an_owner_goes_on_when_the_server_that_leads_the_log_is_cut_off(
+    way: str, hosts: Hosts, ear: Ear
+) -> None:
+    cut, heal = CUTS[way]
+    hosts.node("here", HERE)
+    first = await ear.beat(lambda beat: beat.node == "here" and beat.owns)
+    await ear.lead("nats-0")
+    run(cut)
+    while await ear.leader() in ("", "nats-0"):  # noqa: ASYNC110 - other processes
+        await asyncio.sleep(0.1)
+    cut_off = await ear.beat(lambda beat: beat.node == "here")
+    last = await ear.beat(lambda beat: beat.applied > cut_off.applied + 3)
+    run(heal)
+    assert last.owns == first.owns

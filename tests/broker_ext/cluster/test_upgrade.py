@@ -1,0 +1,94 @@
+"""A cluster of version 0.1.0, run from its own commit, is upgraded with its configuration."""
+
+import subprocess
+import sys
+from contextlib import closing
+from signal import SIGKILL
+
+import pytest
+
+from broker_ext.cli.demo.cluster import NatsServers
+from storage.maintenance.inspect import inspect
+from storage.sealing.keys import add_key
+from tests.broker_ext.cluster.fleet import Wire
+from tests.broker_ext.cluster.hosts import SERVE, start, until
+from tests.broker_ext.cluster.nodes import ROOT
+from tests.broker_ext.cluster.test_failover import fails_with, queue_messages, resumes
+from tests.programs import free_port
+
+pytestmark = pytest.mark.campaign
+
+
+@pytest.fixture
+def released(tmp_path):
+    """The command that serves with the released code."""
+    command = ["git", "archive", "e2a4495", "broker_ext", "storage"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("it needs the git history")
+    subprocess.run(["tar", "x"], cwd=tmp_path, input=archive.stdout, check=True)
+    main = "from broker_ext.cli import main; main()"
+    return ("env", f"PYTHONPATH={tmp_path}", sys.executable, "-c", main, *SERVE[1:])
+
+
+@pytest.fixture(params=["sqlite", "encrypted lmdb"])
+async def old(request, idle, released, tmp_path):
+    """Three running nodes; the first is the owner."""
+    add_key(tmp_path / "keys", "first")
+    with NatsServers(tmp_path, [free_port() for _ in range(6)]) as nats:
+        for host in idle:
+            with host.config() as (_, options):
+                del options["access"]
+                options["cluster"] = {"servers": nats.servers, "name": host.name}
+                if request.param != "sqlite":
+                    options |= {"store": "lmdb", "seal_key_file": str(tmp_path / "keys")}
+            host.start(command=released)
+            await host.ready()
+        yield idle
+
+
+async def test_records_that_no_surviving_node_had_applied_are_kept(old):
+    a, b, c = old
+    with closing(await Wire.open(a, "busy")) as busy:
+        await busy.subscribe("busy")
+        await busy.publish("busy", b"before")
+
+        async def has_caught_up():
+            return not any(node["behind"] for node in (await a.ask())["nodes"])
+
+        await until(has_caught_up)
+        await b.stop(SIGKILL)  # while a session is connected, which goes on in the log
+        await queue_messages(a)
+        await c.stop(SIGKILL)
+        await busy.publish("busy", b"after")
+        await busy.payloads(2)
+        with closing(await Wire.open(a, "")) as other:
+            await other.publish("busy", b"in flight")
+        await a.stop(SIGKILL)
+    await start(b)
+    await start(a, c)
+    assert "snapshot is installed" in c.log()
+    await c.ask("cluster_move", node=c.name)
+    await c.owns()
+    assert await resumes(c)
+    with closing(await Wire.open(c, "busy")) as busy:
+        assert busy.session_present
+        assert await busy.payloads(1) == [b"in flight"]
+    await c.stop()
+    assert not inspect(c.data).violations
+
+
+async def test_the_steps_of_the_manual_with_a_standby_that_was_forgotten(old, released):
+    a, b, c = old
+    await queue_messages(a)
+    await b.stop()
+    await c.stop()
+    b.start()
+    await fails_with(b, "speaks cluster protocol 1")
+    await a.stop()
+    await b.owns()
+    c.start(command=released)
+    assert await c.exit_code() != 0
+    assert "use the version of the other nodes" in c.log()
+    await start(a, c)
+    assert await resumes(c)

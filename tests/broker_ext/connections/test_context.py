@@ -1,0 +1,39 @@
+"""What a plugin sees and does through its context."""
+
+import asyncio
+
+import pytest
+
+from broker_ext.plugin.context import refuse_messages
+from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, running
+
+
+@pytest.mark.parametrize("state", ["stopped", "standby"])
+@pytest.mark.parametrize("method", ["broadcast_message", "retain_message"])
+async def test_a_broker_that_does_not_serve_says_so(tmp_path, state, method):
+    async with running(tmp_path) as broker:
+        hub, send = broker.hub, getattr(broker.context, method)
+        if state == "stopped":
+            await broker.plugin.on_broker_pre_shutdown()
+        else:
+            refuse_messages(broker.broker, hub)
+        for qos in (1, 2):
+            with pytest.raises(RuntimeError, match="not stored"):
+                await send("a", b"x", qos)
+        await send("a", b"x", 0)
+        await send("a", b"x")
+        await send("$SYS/a", b"x")
+        assert hub.figures.dropped_publish_denied == 2
+
+
+async def test_sessions_that_amqtt_would_not_keep_leave_the_context(tmp_path):
+    named = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
+    async with running(tmp_path, plugins=named, session_expiry_interval=3600) as broker:
+        for name in (b"kept", b"expired", b"clean"):
+            client = await broker.subscriber(name, name, user=b"u", clean=name == b"clean")
+            await client.disconnect()
+        broker.context.get_session("expired").last_disconnect_time -= 4000
+        async with asyncio.timeout(PATIENCE_S):
+            while len(broker.context.subscriptions) > 1:  # noqa: ASYNC110 - no event for it
+                await asyncio.sleep(0.05)
+        assert [one.client_id for one in broker.context.sessions] == ["kept"]

@@ -1,0 +1,32 @@
+"""A message that a connection drops is counted, unless its sender is told."""
+
+import pytest
+
+from broker_ext.wire import Puback, Pubrec
+from tests.broker_ext.mqtt import running
+
+
+@pytest.mark.parametrize("topic", [b"forbidden", b"$reserved"])
+@pytest.mark.parametrize(
+    ("version", "qos", "counted"),
+    [(4, 0, 1), (4, 1, 1), (4, 2, 1), (5, 0, 1), (5, 1, 0), (5, 2, 0)],
+)
+async def test_a_refused_publish(topic, version, qos, counted):
+    async with running() as broker:
+        broker.slow = True
+        client = await broker.connect(version=version)
+        client.publish(topic, b"x", qos)
+        await client.disconnect()
+        assert broker.hub.figures.dropped_publish_denied == counted
+
+
+@pytest.mark.parametrize(("qos", "answer"), [(1, Puback), (2, Pubrec)])
+async def test_a_delivery_that_the_subscriber_rejects(qos, answer):
+    async with running() as broker:
+        subscriber = await broker.subscriber(b"s", (b"a", 2), version=5)
+        await (await broker.connect()).deliver(b"a", b"x", qos=qos)
+        (message,) = await subscriber.publishes(1, ack=False)
+        subscriber.send(answer(message.packet_id, 0x83), answer(message.packet_id, 0x83))
+        await subscriber.quiet()
+        assert broker.hub.figures.dropped_rejected == 1
+        assert await broker.unsettled(b"s") == []

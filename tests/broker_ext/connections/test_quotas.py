@@ -1,0 +1,104 @@
+"""What a client may have of topics and subscriptions, and what it is told beyond that (P12)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from itertools import product
+
+import pytest
+
+from broker_ext.connections.subscribe import PATTERNS_MAX
+from broker_ext.wire import Properties, Puback, Pubrec
+from broker_ext.wire.properties import Property
+from tests.broker_ext.mqtt import Broker, running, will
+from tests.storage.harness import Backend
+
+LONG = b"a" * 65
+DEEP = b"a/a/a/a/a"
+
+
+@pytest.fixture
+async def strict(disk: Backend) -> AsyncIterator[Broker]:
+    async with running(disk, max_topic_bytes=64, max_topic_levels=4, max_subscriptions=10) as one:
+        yield one
+
+
+@pytest.mark.parametrize("clean", [True, False])
+@pytest.mark.parametrize(("version", "code"), [(4, 0x80), (5, 0x8F)])
+async def test_0x8f_a_filter_that_is_too_long_or_too_deep_is_refused(
+    strict: Broker, version: int, code: int, clean: bool
+) -> None:
+    client = await strict.connect(version=version, clean=clean)
+    filters = [LONG[1:], LONG, b"a/+/a/#", DEEP, b"$share/g/a/a/a/#", b"$share/g/" + DEEP]
+    assert list(await client.subscribe(*filters)) == [1, code, 1, code, 1, code]
+
+
+@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("topic", [LONG, DEEP])
+async def test_0x90_a_message_to_a_topic_that_is_too_long_or_too_deep_is_not_taken(
+    strict: Broker, version: int, topic: bytes
+) -> None:
+    """MQTT 3.1.1 cannot say no [MQTT-3.3.5-2]."""
+    code = 0x90 if version == 5 else 0
+    subscriber = await strict.subscriber(b"s", b"#")
+    publisher = await strict.connect(version=version, clean=True)
+    publisher.publish(topic, b"0", 0)
+    publisher.publish(topic, b"1", 1, packet_id=7, retain=True)
+    assert await publisher.next(Puback) == Puback(7, code)
+    publisher.publish(topic, b"2", 2, packet_id=8)
+    assert await publisher.next(Pubrec) == Pubrec(8, code)
+    await subscriber.quiet()
+    assert strict.hub.figures.refused_topics == 3
+    assert len(strict.hub.retained) == 0
+    assert topic not in strict.hub.router._routes
+    assert await strict.history() == []
+
+
+async def test_an_alias_of_a_topic_that_is_too_long_keeps_little_of_it(strict: Broker) -> None:
+    publisher = await strict.connect(version=5, clean=True)
+    aliased = Properties(((Property.TOPIC_ALIAS, 1),))
+    for topic in (b"a" * 60_000, b""):
+        publisher.publish(topic, b"", 1, packet_id=7, properties=aliased)
+        assert await publisher.next(Puback) == Puback(7, 0x90)
+    (connection,) = strict.hub.reception.connections
+    assert connection.mqtt5 is not None
+    assert list(map(len, connection.mqtt5._aliases_in._topics.values())) == [65]
+
+
+async def test_a_will_for_a_topic_that_is_too_long_is_refused(strict: Broker) -> None:
+    client = await strict.dial()
+    assert (await client.connect(b"c", version=5, will=will(LONG))).reason == 0x90
+
+
+@pytest.mark.parametrize("clean", [True, False])
+@pytest.mark.parametrize(("version", "code"), [(4, 0x80), (5, 0x97)])
+async def test_0x97_subscriptions_of_a_client_are_bounded(
+    strict: Broker, version: int, code: int, clean: bool
+) -> None:
+    client = await strict.connect(b"c", version=version, clean=clean)
+    names = [b"%d" % n for n in range(12)]
+    assert await client.subscribe(*names[:4], b"0", *names[4:]) == bytes([1] * 11 + [code] * 2)
+    assert await client.subscribe(b"11", b"3") == bytes([code, 1])
+    await client.unsubscribe(b"3")
+    assert await client.subscribe(b"11", b"3") == bytes([1, code])
+    if not clean:
+        await client.disconnect()
+        client = await strict.connect(b"c", version=version)
+        assert await client.subscribe(b"3", b"11") == bytes([code, 1])
+
+
+async def test_what_the_filters_of_one_client_add_to_a_match_is_bounded(broker: Broker) -> None:
+    """32,768 filters of 'a' and '+' match every topic of 'a's, each another way."""
+    client = await broker.connect(clean=True, version=5)
+    filters = [b"/".join(levels) + b"/x" for levels in product((b"+", b"a"), repeat=9)]
+    codes = await client.subscribe(*filters[:-1])  # the last one has no wildcard
+    assert codes == bytes([1] * PATTERNS_MAX + [0x97] * (511 - PATTERNS_MAX))
+    same = [b"%d/" % n + filters[0][2:] for n in range(100)]  # its wildcards stand elsewhere
+    assert set(await client.subscribe(*same)) == {0x97}
+    same = [filters[0][:-1] + b"%d" % n for n in range(100)]
+    assert set(await client.subscribe(*same)) == {1}
+    await client.unsubscribe(*filters[1:11])
+    assert set(await client.subscribe(*filters[-11:-1])) == {1}
+    broker.hub.router.route(b"a/" * 9 + b"y")
+    ((_, looks),) = broker.hub.router._places._looks.items()
+    assert len(looks) == PATTERNS_MAX

@@ -1,0 +1,205 @@
+"""Retained messages for a durable subscription: each once, in its place among the others, whatever
+happens while they are sent."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback
+from tests.broker_ext.mqtt import Broker, Client, running
+from tests.storage.harness import Backend
+
+COUNT = 60
+
+
+async def retain(
+    broker: Broker, *messages: tuple[bytes, bytes], qos: int | None = 1, count: int = 0
+) -> None:
+    """Have messages retained: these, or ``count`` under r/0000 and so on. qos: None = all three."""
+    sender = await broker.connect(clean=True)
+    for number, (topic, payload) in enumerate(messages or numbered(count)):
+        sender.publish(topic, payload, number % 3 if qos is None else qos, retain=True)
+    await sender.until_ping()
+    await broker.hub.committer.drain()
+    await sender.cut()
+
+
+def numbered(count: int) -> list[tuple[bytes, bytes]]:
+    return [(b"r/%04d" % number, b"%d" % number) for number in range(count)]
+
+
+async def everything(broker: Broker, client: Client) -> list[Publish]:
+    """What comes until nothing more does, acknowledged."""
+    got: list[Publish] = []
+    while True:
+        packets = await client.until_ping()
+        for packet in packets:
+            if type(packet) is Publish:
+                got.append(packet)
+                if packet.qos:
+                    answer = Puback if packet.qos == 1 else Pubrec
+                    client.send(answer(packet.packet_id))
+            elif type(packet) is Pubrel:
+                client.send(Pubcomp(packet.packet_id))
+        await broker.hub.committer.drain()
+        if not packets and broker.is_idle(client.client_id):
+            return got
+
+
+async def unacknowledged(broker: Broker, client: Client) -> list[Publish]:
+    """What has come, and comes with the commit under way."""
+    got = await client.until_ping()
+    await broker.hub.committer.drain()
+    return got + await client.until_ping()
+
+
+# ------------------------------------------------------------- published during the SUBSCRIBE
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize("again", [False, True])
+async def test_a_message_published_while_a_subscribe_is_saved_comes_once(
+    durable_broker: Broker, qos: int, again: bool
+) -> None:
+    broker = durable_broker
+    await retain(broker, (b"t", b"old"), (b"u", b"old"))
+    publisher = await broker.connect(b"p", clean=True)
+    client = await broker.connect(b"c")
+    if again:
+        await client.subscribe((b"+", 2))
+        await client.payloads(2)
+    gate = broker.store.hang_submit()
+    client.send_subscribe((b"+", 2))
+    await gate.reached.wait()
+    publisher.publish(b"t", b"new", qos, retain=True)
+    await publisher.quiet()
+    gate.release()
+    got: list[Publish] = []
+    for packet in await client.until_ping():
+        assert type(packet) in {Suback, Publish}
+        if type(packet) is Publish:
+            got.append(packet)
+    got += await everything(broker, client)
+    # what is published after the SUBSCRIBE is not retained for it, but for QoS 0: nothing else has
+    # that for a subscription that is not in force yet
+    retained = qos == 0 and not again
+    assert sorted((p.payload, p.retain) for p in got) == [(b"new", retained), (b"old", True)]
+
+
+async def test_retained_messages_come_before_what_was_published_after_the_subscribe(
+    durable_broker: Broker,
+) -> None:
+    broker = durable_broker
+    await retain(broker, count=COUNT)
+    client = await broker.connect(b"c")
+    gate = broker.store.hang_submit()
+    client.send_subscribe((b"r/#", 1))
+    await gate.reached.wait()
+    publisher = await broker.connect(b"p", clean=True)
+    for number in range(COUNT):
+        publisher.publish(b"r/%04d" % number, b"newer", 1)
+    await publisher.quiet()
+    gate.release()
+    await client.next(Suback)
+    got = await client.publishes(2 * COUNT)
+    assert [p.retain for p in got] == [True] * COUNT + [False] * COUNT
+    await client.quiet()
+
+
+async def test_retained_messages_come_after_what_was_published_before_the_subscribe(
+    durable_broker: Broker,
+) -> None:
+    broker = durable_broker
+    await broker.sleeper(b"c", (b"t", 1))
+    await retain(broker, *((b"t", b"%d" % number) for number in range(300)))
+    publisher = await broker.connect(b"p", clean=True)
+    client = await broker.connect(b"c")
+    client.send_subscribe((b"t", 1))
+    got: list[Publish] = []
+    while type(packet := await client.any()) is Publish:
+        got.append(packet)
+    assert len(got) == 100  # the window is full, and no more is acknowledged yet
+    publisher.publish(b"t", b"300", 1)
+    await publisher.next(Puback)
+    client.send(*(Puback(packet.packet_id) for packet in got))
+    got += await everything(broker, client)
+    values = [(int(p.payload), p.retain) for p in got]
+    assert values == [*((n, False) for n in range(300)), (299, True), (300, False)]
+
+
+# --------------------------------------------------------------------- cut off amid them
+
+
+@pytest.mark.parametrize("qos", [2, None])
+@pytest.mark.parametrize("how", ["cut", "disconnect", "takeover", "restart", "crash"])
+async def test_a_client_that_leaves_amid_retained_messages_gets_each_once(
+    disk: Backend, monkeypatch: pytest.MonkeyPatch, how: str, qos: int | None
+) -> None:
+    monkeypatch.setattr("broker_ext.sessions.subscriber.AHEAD_MIN", 5)
+    async with running(disk, max_inflight=10) as broker:
+        await retain(broker, count=COUNT, qos=qos)
+        client = await broker.subscriber(b"c", (b"r/+", 2))
+        got = await client.publishes(15)
+        left: list[Publish] = []
+        while packets := await unacknowledged(broker, client):
+            left += packets
+        under_way = {p.packet_id for p in left if p.qos}
+        if how == "cut":
+            await client.cut()
+        elif how == "disconnect":
+            await client.disconnect()
+        elif how == "restart":
+            await broker.restart()
+        elif how == "crash":
+            await broker.crash_and_restart()
+        again = await broker.connect(b"c")
+        after = await everything(broker, again)
+        got += [p for p in left if not p.qos] + after
+        assert all(p.retain for p in got)
+        assert sorted(p.topic for p in got) == [b"r/%04d" % number for number in range(COUNT)]
+        repeated = {p.packet_id for p in after if p.dup}
+        if how == "crash":  # nobody knows what was sent
+            assert repeated >= under_way
+        else:
+            assert repeated == under_way
+
+
+async def test_retained_messages_that_were_never_sent_come_without_dup(disk: Backend) -> None:
+    async with running(disk, max_inflight=2) as broker:
+        await retain(broker, count=10)
+        client = await broker.subscriber(b"c", b"r/+")
+        first = await client.publishes(2, ack=False)
+        await client.quiet()
+        for _ in range(2):  # also when they wait through a second connection
+            await client.disconnect()
+            client = await broker.connect(b"c")
+            again = await client.publishes(2, ack=False)
+            assert [(p.topic, p.packet_id, p.dup) for p in again] == [
+                (p.topic, p.packet_id, True) for p in first
+            ]
+        for packet in again:
+            client.send(Puback(packet.packet_id))
+        rest = await client.publishes(8)
+        assert [(p.topic, p.dup) for p in rest] == [(b"r/%04d" % n, False) for n in range(2, 10)]
+        await client.quiet()
+        snapshot = await broker.snapshot(b"c")
+        assert snapshot is not None
+        assert (snapshot.claims, snapshot.held) == ((), {})
+
+
+@pytest.mark.promise("P5")
+async def test_a_large_retained_message_that_was_replaced_comes_again_as_it_was(
+    durable_broker: Broker,
+) -> None:
+    broker = durable_broker
+    await retain(broker, (b"t", b"old" * 1000), (b"u", b"gone" * 1000), qos=2)
+    client = await broker.subscriber(b"c", (b"+", 2))
+    before = await client.publishes(2, ack=False)
+    await retain(broker, (b"t", b"new" * 1000), (b"u", b""))
+    await broker.crash_and_restart()
+    again = await broker.connect(b"c")
+    after = await everything(broker, again)
+    assert [(p.payload, p.packet_id, p.dup) for p in after[:2]] == [
+        (p.payload, p.packet_id, True) for p in before
+    ]
+    assert [p.payload for p in after[2:]] == [b"new" * 1000, b""]

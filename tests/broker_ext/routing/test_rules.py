@@ -1,0 +1,398 @@
+"""What the configuration says of topics (``filters``), and of messages that break connections."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from broker_ext.routing.rules import FilterRule, Newest, Rules, filter_rules
+from broker_ext.wire import Properties, Puback, Publish, Pubrec, Pubrel
+from broker_ext.wire.properties import Property
+from storage.api import Entry
+from storage.api.outbox import SESSIONS, Failure
+from tests.broker_ext.mqtt import Broker, Client, running
+from tests.storage.harness import Backend
+
+LATEST = (FilterRule(b"dash/#", keep_latest=True),)
+
+
+# ----------------------------------------------------------------------------- configuration
+
+
+def test_rules_are_read_from_the_configuration() -> None:
+    rules = filter_rules(
+        {"dash/#": {"expire_after": 60, "keep": "latest"}, "a/+": {"expire_after": 0.5}}
+    )
+    assert rules == (FilterRule(b"dash/#", 60_000, True), FilterRule(b"a/+", 500))
+
+
+@pytest.mark.parametrize(
+    ("filters", "why"),
+    [
+        ({"a/#/b": {"keep": "latest"}}, "no topic filter"),
+        ({"$share/g/a": {"keep": "latest"}}, "no topic filter"),
+        ({"": {"keep": "latest"}}, "no topic filter"),
+        ({"a": {}}, "nothing else"),
+        ({"a": None}, "nothing else"),
+        ({"a": {"keep_latest": True}}, "nothing else"),
+        ({"a": {"keep": "last"}}, "it must be latest"),
+        ({"a": {"keep": None}}, "it must be latest"),
+        ({"a": {"expire_after": 0}}, "above 0"),
+        ({"a": {"expire_after": -1}}, "above 0"),
+        ({"a": {"expire_after": True}}, "above 0"),
+        ({"a": {"expire_after": "60"}}, "above 0"),
+        ({"a": {"expire_after": float("nan")}}, "above 0"),
+        ({"a": {"expire_after": 1e12}}, "above 0"),
+    ],
+)
+def test_a_rule_that_cannot_be_is_refused(filters: dict[str, Any], why: str) -> None:
+    with pytest.raises(ValueError, match=why):
+        filter_rules(filters)
+
+
+def test_of_several_rules_the_shortest_time_counts() -> None:
+    rules = Rules(
+        (
+            FilterRule(b"a/#", 5000),
+            FilterRule(b"a/b", 1000),
+            FilterRule(b"+/b", keep_latest=True),
+            FilterRule(b"#", 9000),
+        )
+    )
+    assert rules.expire_after_ms(b"a/b") == 1000
+    assert rules.expire_after_ms(b"a/c") == 5000
+    assert rules.expire_after_ms(b"c") == 9000
+    assert rules.expire_after_ms(b"$SYS/c") == 0
+    assert rules.keeps_latest(b"a/b")
+    assert not rules.keeps_latest(b"a/c")
+    assert rules.newest is not None
+    assert Rules().newest is None
+
+
+def test_what_is_not_known_is_not_superseded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker_ext.routing.rules.NEWEST_MAX", 3)
+    newest = Newest([b"#"])
+    for offset, topic in enumerate((b"a", b"b", b"c", b"a", b"d"), 1):
+        newest.note(topic, offset)
+    assert not newest.supersedes(Entry(1, b"a", b"", 1)), "too many topics: it is delivered"
+    newest.note(b"d", 4)
+    assert newest.supersedes(Entry(4, b"d", b"", 1)), "what was found later is not older"
+    assert not newest.supersedes(Entry(5, b"d", b"", 1))
+
+
+# ------------------------------------------------------------------------------ keep: latest
+
+
+@pytest.fixture
+async def latest(disk: Backend) -> AsyncIterator[Broker]:
+    async with running(disk, filters=LATEST) as broker:
+        yield broker
+
+
+async def values(broker: Broker, topic: bytes, first: int, last: int) -> None:
+    publisher = await broker.connect()
+    await publisher.deliver(topic, *[b"%d" % n for n in range(first, last + 1)])
+    await publisher.disconnect()
+
+
+def told(packets: list[Publish]) -> list[tuple[bytes, bytes]]:
+    return [(packet.topic, packet.payload) for packet in packets]
+
+
+@pytest.mark.parametrize("restarts", ["no", "restart", "crash"])
+async def test_who_was_away_gets_the_last_value_of_each_topic(
+    latest: Broker, restarts: str
+) -> None:
+    """Also when nothing of it is in memory any more."""
+    await latest.sleeper(b"dash", b"dash/#", b"log")
+    await values(latest, b"dash/1", 1, 300)
+    await values(latest, b"log", 1, 3)
+    await values(latest, b"dash/2", 1, 200)
+    await values(latest, b"dash/1", 301, 310)
+    if restarts == "restart":
+        await latest.restart()
+    if restarts == "crash":
+        await latest.crash_and_restart()
+    client = await latest.connect(b"dash")
+    assert client.connack.session_present
+    assert told(await client.publishes(5)) == [
+        (b"log", b"1"),
+        (b"log", b"2"),
+        (b"log", b"3"),
+        (b"dash/2", b"200"),
+        (b"dash/1", b"310"),
+    ]
+    await client.quiet()
+    assert latest.hub.figures.superseded == 508
+    await latest.turns(lambda: latest.is_idle(b"dash"))
+    snapshot = await latest.snapshot(b"dash")
+    assert snapshot is not None
+    assert snapshot.claims == ()
+    await values(latest, b"dash/1", 311, 313)
+    assert await client.payloads(3) == [b"311", b"312", b"313"], "who is there gets each of them"
+
+
+async def test_who_reads_slowly_gets_the_last_value_too(latest: Broker) -> None:
+    """What is claimed ahead and not sent is passed over; what was sent stays under way."""
+    client = await latest.subscriber(
+        b"dash", b"dash/#", version=5, properties=Properties(((Property.RECEIVE_MAXIMUM, 2),))
+    )
+    await values(latest, b"dash/1", 1, 50)
+    first = await client.publishes(2, ack=False)
+    await client.quiet()
+    assert [packet.payload for packet in first] == [b"1", b"2"]
+    for packet in first:
+        client.send(Puback(packet.packet_id))
+    assert await client.payloads(1) == [b"50"]
+    await client.quiet()
+    assert latest.hub.figures.superseded == 47
+    await latest.turns(lambda: latest.is_idle(b"dash"))
+
+
+async def test_what_was_sent_is_sent_again_though_it_is_superseded(latest: Broker) -> None:
+    client = await latest.subscriber(b"dash", (b"dash/#", 2), version=5)
+    publisher = await latest.connect()
+    await publisher.deliver(b"dash/1", b"1", b"2", qos=2)
+    first = await client.publishes(2, ack=False)
+    await client.cut()
+    await publisher.deliver(b"dash/1", b"3", b"4", qos=2)
+    one_at_a_time = Properties(((Property.RECEIVE_MAXIMUM, 1),))  # so that the second one waits
+    client = await latest.connect(b"dash", version=5, properties=one_at_a_time)
+    again = await client.publishes(3)
+    assert [(p.payload, p.dup) for p in again] == [(b"1", True), (b"2", True), (b"4", False)]
+    assert [p.packet_id for p in again[:2]] == [p.packet_id for p in first]
+
+
+async def test_others_who_have_the_topic_in_a_wider_filter_get_the_last_value(
+    latest: Broker,
+) -> None:
+    """A rule is of the topic, not of the subscription."""
+    await latest.sleeper(b"all", b"#")
+    await values(latest, b"dash/1", 1, 20)
+    client = await latest.connect(b"all")
+    assert await client.payloads(1) == [b"20"]
+
+
+async def test_the_cursor_never_passes_what_is_not_claimed_or_superseded(latest: Broker) -> None:
+    """A crash in the middle of catching up loses no last value."""
+    await latest.sleeper(b"dash", b"dash/#")
+    for topic in range(30):
+        await values(latest, b"dash/%d" % topic, 1, 10)
+    client = await latest.connect(b"dash")
+    await client.publishes(7, ack=False)
+    await latest.crash_and_restart()
+    await values(latest, b"dash/3", 11, 12)
+    client = await latest.connect(b"dash")
+    got: dict[bytes, bytes] = {}
+    while len(got) < 30 or got[b"dash/3"] != b"12":
+        (packet,) = await client.publishes(1)
+        got[packet.topic] = packet.payload
+    assert set(got.values()) == {b"10", b"12"}
+    await client.quiet()
+
+
+async def test_a_last_value_that_was_pruned_is_told(disk: Backend) -> None:
+    async with running(disk, filters=LATEST, max_messages=5) as broker:
+        await broker.sleeper(b"dash", b"dash/#")
+        await broker.sleeper(b"log", b"log")
+        await values(broker, b"dash/1", 1, 20)
+        await values(broker, b"log", 1, 20)
+        await broker.hub.committer.drain()
+        await broker.hub.retention.prune()
+        client = await broker.connect(b"dash")
+        assert not client.connack.session_present
+
+
+# ------------------------------------------------------------------------------ expire_after
+
+
+@pytest.mark.parametrize("version", [4, 5])
+async def test_what_waited_too_long_is_not_delivered(disk: Backend, version: int) -> None:
+    rules = (FilterRule(b"dash/#", 60_000),)
+    async with running(disk, filters=rules) as broker:
+        client = await broker.subscriber(b"dash", b"#", version=version)
+        await client.disconnect()
+        await values(broker, b"dash/1", 1, 3)
+        await values(broker, b"log", 1, 1)
+        broker.clock.advance(ms=1000 * 40)
+        await values(broker, b"dash/1", 4, 5)
+        broker.clock.advance(ms=1000 * 21)
+        client = await broker.connect(b"dash", version=version)
+        assert await client.payloads(3) == [b"1", b"4", b"5"]
+        await client.quiet()
+        assert broker.hub.figures.expired_messages == 3
+
+
+async def test_a_deadline_of_the_publisher_that_is_sooner_stays(disk: Backend) -> None:
+    rules = (FilterRule(b"dash/#", 60_000),)
+    async with running(disk, filters=rules) as broker:
+        await broker.sleeper(b"dash", b"#")
+        publish = broker.hub.router.publish
+        now_ms = broker.clock.now_ms()
+        publish(b"dash/1", b"soon", 1, expires_ms=now_ms + 10_000)
+        publish(b"dash/1", b"late", 1, expires_ms=now_ms + 100_000)
+        await broker.hub.committer.drain()
+        found = await broker.store.inner.fetch([1, 2])
+        assert [entry.expires_ms - now_ms for entry in found] == [10_000, 60_000]
+
+
+async def test_a_retained_message_is_kept_whatever_the_rule_says(disk: Backend) -> None:
+    rules = (FilterRule(b"dash/#", 60_000),)
+    async with running(disk, filters=rules) as broker:
+        await broker.sleeper(b"dash", b"#")
+        broker.hub.router.publish(b"dash/1", b"on", 1, retain=True)
+        await broker.hub.committer.drain()
+        broker.clock.advance(ms=1000 * 100)
+        client = await broker.subscriber(b"other", b"dash/#")
+        assert await client.payloads(1) == [b"on"]
+
+
+# --------------------------------------------------------------------- max_delivery_attempts
+
+
+@pytest.fixture
+async def strict(disk: Backend) -> AsyncIterator[Broker]:
+    async with running(disk, max_delivery_attempts=3) as broker:
+        yield broker
+
+
+POISON = b"poison"
+
+
+async def letters(broker: Broker) -> list[tuple[bytes, Failure, int]]:
+    await broker.hub.committer.drain()
+    found = await broker.store.inner.outbox.dead_letters(SESSIONS)
+    return [(m.message.payload, m.failure, m.attempts) for m in found if m.message is not None]
+
+
+async def cut_with(client: Client, payload: bytes) -> None:
+    """Take messages until this one comes, and end without acknowledging it."""
+    while True:
+        (packet,) = await client.publishes(1, ack=False)
+        if packet.payload == payload:
+            await client.cut()
+            return
+        client.send((Puback if packet.qos == 1 else Pubrec)(packet.packet_id))
+
+
+async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
+    strict: Broker, caplog: pytest.LogCaptureFixture
+) -> None:
+    """What was under way beside it is not."""
+    await strict.sleeper(b"dev", b"t")
+    await (await strict.connect()).deliver(b"t", b"a", POISON, b"b")
+    for _ in range(3):
+        await cut_with(await strict.connect(b"dev"), POISON)
+    client = await strict.connect(b"dev")
+    assert await client.payloads(1) == [b"b"]
+    await client.quiet()
+    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
+    assert strict.hub.figures.undeliverable == 1
+    assert "entry 2 was not acknowledged in 3 attempts" in caplog.text
+    assert "poison" not in caplog.text
+    assert await strict.unsettled(b"dev") == []
+
+
+async def test_what_was_not_sent_has_no_attempt(disk: Backend) -> None:
+    async with running(disk, max_delivery_attempts=2, max_inflight=1) as broker:
+        await broker.sleeper(b"dev", b"t")
+        await (await broker.connect()).deliver(b"t", POISON, b"next")
+        for _ in range(2):
+            await cut_with(await broker.connect(b"dev"), POISON)
+        assert await (await broker.connect(b"dev")).payloads(1) == [b"next"]
+        assert await letters(broker) == [(POISON, Failure.UNDELIVERABLE, 2)]
+
+
+@pytest.mark.parametrize("stop", ["restart", "crash_and_restart"])
+async def test_attempts_are_counted_over_restarts_and_crashes(strict: Broker, stop: str) -> None:
+    await strict.sleeper(b"dev", b"t")
+    await (await strict.connect()).deliver(b"t", POISON, b"b")
+    for _ in range(3):
+        await cut_with(await strict.connect(b"dev"), POISON)
+        await strict.hub.committer.drain()
+        await getattr(strict, stop)()
+    assert await (await strict.connect(b"dev")).payloads(1) == [b"b"]
+    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
+
+
+async def test_without_the_option_it_is_delivered_for_ever(broker: Broker) -> None:
+    await broker.sleeper(b"dev", b"t")
+    await (await broker.connect()).deliver(b"t", POISON)
+    for _ in range(6):
+        client = await broker.connect(b"dev")
+        await client.publishes(1, ack=False)
+        await client.cut()
+    assert await letters(broker) == []
+
+
+async def test_a_qos_2_message_that_was_received_is_not_given_up(strict: Broker) -> None:
+    client = await strict.subscriber(b"dev", (b"t", 2))
+    await (await strict.connect()).deliver(b"t", b"x", qos=2)
+    (packet,) = await client.publishes(1, ack=False)
+    client.send(Pubrec(packet.packet_id))
+    await client.next(Pubrel)
+    for _ in range(5):
+        await client.cut()
+        client = await strict.connect(b"dev")
+        await client.next(Pubrel)
+    assert await letters(strict) == []
+
+
+async def test_a_held_message_may_be_a_dead_letter(strict: Broker) -> None:
+    publisher = await strict.connect()
+    publisher.publish(b"t", POISON, 1, retain=True)
+    await publisher.next(Puback)
+    client = await strict.subscriber(b"dev", b"t")
+    for _ in range(3):
+        await client.publishes(1, ack=False)
+        await client.cut()
+        client = await strict.connect(b"dev")
+    await strict.turns(lambda: strict.is_idle(b"dev"))
+    await client.quiet()
+    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
+    snapshot = await strict.snapshot(b"dev")
+    assert snapshot is not None
+    assert snapshot.held == {}
+
+
+GROUP = b"$share/g/t"
+
+
+@pytest.mark.parametrize("clean", [False, True])
+async def test_attempts_count_whichever_member_had_the_message(
+    strict: Broker, clean: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Durable members and transient ones; the group goes on behind it."""
+    await strict.sleeper(b"away", (GROUP, 1))
+    publisher = await strict.connect()
+    await publisher.deliver(b"t", POISON, b"next")
+    for name in (b"one", b"two", b"three"):
+        client = await strict.connect(name, clean=clean)
+        await client.subscribe((GROUP, 1))
+        await cut_with(client, POISON)
+        await strict.hub.committer.drain()
+    client = await strict.connect(b"four")
+    await client.subscribe((GROUP, 1))
+    assert await client.payloads(1) == [b"next"]
+    await client.quiet()
+    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
+    assert "entry 1 was not acknowledged in 3 attempts" in caplog.text
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize("stop", ["restart", "crash_and_restart"])
+async def test_attempts_of_a_group_are_counted_over_restarts(
+    strict: Broker, qos: int, stop: str
+) -> None:
+    """Also of a message with QoS 2, which waits for the member that had it."""
+    await strict.sleeper(b"dev", (GROUP, qos))
+    await (await strict.connect()).deliver(b"t", POISON, b"next", qos=qos)
+    for _ in range(3):
+        await cut_with(await strict.connect(b"dev"), POISON)
+        await strict.hub.committer.drain()
+        await getattr(strict, stop)()
+    (packet,) = await (await strict.connect(b"dev")).publishes(1)
+    assert packet.payload == b"next"
+    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]

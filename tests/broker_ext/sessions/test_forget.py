@@ -1,0 +1,110 @@
+"""An operator deletes sessions: those of one client, of one user, or of who stayed away."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from broker_ext.admin.sessions import forget
+from broker_ext.wire import Disconnect, Properties
+from broker_ext.wire.properties import Property
+from tests.broker_ext.mqtt import Broker, will
+
+ADMINISTRATIVE = 0x98
+DAY_MS = 86_400_000
+DELAYED = will(b"gone")._replace(properties=Properties(((Property.WILL_DELAY_INTERVAL, 3600),)))
+
+
+async def forgotten(broker: Broker, **which: Any) -> int:
+    return int((await forget(broker.hub, **which))["forgotten"])
+
+
+async def test_a_session_at_rest_is_gone_and_its_client_is_told(durable_broker: Broker) -> None:
+    broker = durable_broker
+    await broker.sleeper(b"dev", b"a")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a", b"old")
+    assert await forgotten(broker, client_id="dev") == 1
+    assert await forgotten(broker, client_id="dev") == 0
+    assert await broker.snapshot(b"dev") is None
+    broker.clock.advance(ms=1)
+    await broker.hub.retention.prune()
+    assert await broker.history() == [], "nobody needs it any more"
+    await publisher.deliver(b"a", b"nobody waits")
+    assert await broker.history() == []
+    client = await broker.connect(b"dev")
+    assert not client.connack.session_present
+    await client.quiet()
+    assert broker.hub.figures.resumed == 0
+
+
+async def test_its_client_id_is_free_for_another_user(durable_broker: Broker) -> None:
+    broker = durable_broker
+    alice = await broker.connect(b"dev", user=b"alice")
+    await alice.disconnect()
+    bob = await broker.dial()
+    assert (await bob.connect(b"dev", user=b"bob")).reason == 5
+    assert await forgotten(broker, client_id="dev") == 1
+    await broker.connect(b"dev", user=b"bob")
+
+
+async def test_a_connected_client_is_cut_off_and_its_will_is_published(
+    durable_broker: Broker,
+) -> None:
+    """Also one with a delay: it waits no longer than the session [MQTT5-3.1.3-9]."""
+    broker = durable_broker
+    watcher = await broker.subscriber(b"watcher", b"gone")
+    client = await broker.connect(b"dev", version=5, will=DELAYED)
+    await client.subscribe(b"a")
+    assert await forgotten(broker, client_id="dev") == 1
+    assert await broker.snapshot(b"dev") is None
+    assert (await client.next(Disconnect)).reason == ADMINISTRATIVE
+    await client.closed()
+    assert await watcher.payloads(1) == [b"gone"]
+
+
+async def test_a_transient_session_ends_with_its_connection(broker: Broker) -> None:
+    client = await broker.connect(b"dev", clean=True)
+    assert await forgotten(broker, client_id="dev") == 1
+    await client.closed()
+
+
+async def test_a_will_that_waits_for_its_client_is_published(durable_broker: Broker) -> None:
+    broker = durable_broker
+    watcher = await broker.subscriber(b"watcher", b"gone")
+    client = await broker.connect(b"dev", version=5, will=DELAYED)
+    await client.cut()
+    await broker.turns(lambda: b"dev" not in broker.hub.registry.owners)
+    await watcher.quiet()
+    assert await forgotten(broker, client_id="dev") == 1
+    assert await watcher.payloads(1) == [b"gone"]
+
+
+async def test_what_it_had_retained_stays(durable_broker: Broker) -> None:
+    """Retained messages are no part of a session (section 4.1)."""
+    broker = durable_broker
+    client = await broker.connect(b"dev")
+    client.publish(b"a", b"kept", retain=True)
+    await client.quiet()
+    await forgotten(broker, client_id="dev")
+    assert broker.hub.retained.may_have(b"a")
+
+
+async def test_sessions_of_a_user_and_of_who_stayed_away(durable_broker: Broker) -> None:
+    broker = durable_broker
+    for client_id, user in ((b"a1", b"ann"), (b"b1", b"bob"), (b"a2", b"ann"), (b"a3", b"ann")):
+        await (await broker.connect(client_id, user=user)).disconnect()
+        broker.clock.advance(ms=DAY_MS)
+    await broker.connect(b"a3", user=b"ann")
+
+    async def left() -> list[bytes]:
+        await broker.hub.committer.drain()
+        found = await broker.store.inner.consumers()
+        return [consumer.client_id for consumer in found if consumer.next_packet_id]
+
+    assert await forgotten(broker, user="ann", older_than_ms=3 * DAY_MS) == 1
+    assert await left() == [b"a2", b"a3", b"b1"]
+    assert await forgotten(broker, older_than_ms=3 * DAY_MS) == 1
+    assert await left() == [b"a2", b"a3"]
+    assert await forgotten(broker, user="nobody") == 0
+    assert await forgotten(broker, user="ann") == 2
+    assert await left() == []

@@ -1,0 +1,131 @@
+"""A subscriber gets messages in the order of their publication, whatever their QoS."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from broker_ext.sessions import sender, subscriber
+from broker_ext.wire import Puback
+from tests.broker_ext.mqtt import running, will
+
+
+@pytest.fixture(autouse=True)
+def no_stalls(monkeypatch):
+    """A busy machine must not look like a stalled subscriber."""
+    monkeypatch.setattr(sender, "STALL_S", 3600)
+
+
+async def publish_mixed(broker, count, first=0):
+    """Publish to one topic with QoS 0 and 1 at random. Returns the payloads."""
+    publisher = await broker.connect(clean=True)
+    levels = [1, *random.Random(first).choices((0, 1), k=count - 2), 0]  # noqa: S311
+    payloads = [b"%d" % n for n in range(first, first + count)]
+    for payload, qos in zip(payloads, levels, strict=True):
+        publisher.publish(b"t", payload, qos)
+    for _ in range(sum(levels)):
+        await publisher.next(Puback)
+    await publisher.quiet()
+    return payloads
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+async def test_online_follows_the_will_offline(broker, is_online):
+    backend = await broker.subscriber(b"backend", b"tele/+/LWT")
+    if not is_online:
+        await backend.disconnect()
+    await broker.connect(b"plug", clean=True, will=will(b"tele/plug/LWT", b"Offline"))
+    plug = await broker.dial()
+    plug.send(plug.connect_packet(b"plug", clean=True))
+    plug.publish(b"tele/plug/LWT", b"Online", 0)
+    await plug.until_ping()
+    if not is_online:
+        backend = await broker.connect(b"backend")
+    assert await backend.payloads(2) == [b"Offline", b"Online"]
+
+
+@pytest.mark.parametrize("guarded", [False, True])
+@pytest.mark.parametrize("clean", [False, True])
+@pytest.mark.parametrize("window", [2, 100])
+async def test_live_messages_keep_their_order(monkeypatch, window, clean, guarded):
+    monkeypatch.setattr(subscriber, "AHEAD_MIN", 4)  # with the small window it lags
+    async with running(max_inflight=window) as broker:
+        broker.hub.router.guarded = guarded
+        client = await broker.subscriber(b"c", b"t", clean=clean)
+        sent = await publish_mixed(broker, 120)
+        assert await client.payloads(120) == sent
+        out = broker.session(b"c").out
+        assert (out.qos0_bytes, out.unsent_bytes) == (0, 0)
+
+
+@pytest.mark.parametrize("granted", [0, 1])
+async def test_a_member_of_a_group_with_room_gets_them_in_order(broker, granted):
+    await broker.sleeper(b"offline", b"$share/g/t")
+    member = await broker.subscriber(b"c", (b"$share/g/t", granted))
+    sent = await publish_mixed(broker, 80)
+    assert await member.payloads(80) == sent
+
+
+async def test_a_backlog_keeps_its_order_and_live_messages_follow_it(disk, monkeypatch):
+    monkeypatch.setattr(subscriber, "AHEAD_MIN", 8)
+    async with running(disk, max_inflight=3) as broker:
+        await broker.sleeper(b"c", b"t")
+        sent = await publish_mixed(broker, 100)
+        await broker.restart()
+        client = await broker.connect(b"c")
+        sent += await publish_mixed(broker, 40, first=100)
+        assert await client.payloads(140) == sent
+
+
+async def test_queued_qos_0_that_waited_for_its_turn_comes_with_the_next_connection():
+    async with running(max_inflight=1) as broker:
+        await broker.sleeper(b"c", b"t")
+        publisher = await broker.connect(clean=True)
+        for n, qos in enumerate((0, 1, 1, 0, 1)):
+            await publisher.deliver(b"t", b"%d" % n, qos=qos)
+        client = await broker.connect(b"c")
+        assert [p.payload for p in await client.publishes(2, ack=False)] == [b"0", b"1"]
+        await client.cut()
+        client = await broker.connect(b"c")
+        assert await client.payloads(4) == [b"1", b"2", b"3", b"4"]
+        await client.quiet()
+
+
+async def test_live_qos_0_follows_the_retained_message(broker):
+    client = await broker.connect(b"c")
+    client.publish(b"t", b"old", retain=True)
+    await client.next(Puback)
+    client.send_subscribe(b"t")
+    client.publish(b"t", b"new", 0)
+    await client.any()
+    assert await client.payloads(2) == [b"old", b"new"]
+
+
+@pytest.mark.promise("P11")
+async def test_qos_0_overtakes_while_the_store_hangs(broker, monkeypatch):
+    monkeypatch.setattr(sender, "STALL_S", 0.01)
+    client = await broker.subscriber(b"c", b"t")
+    publisher = await broker.connect(clean=True)
+    gate = broker.store.hang_submit()
+    publisher.publish(b"t", b"stored", 1)
+    await publisher.deliver(b"t", b"a", b"b", qos=0)
+    assert await client.payloads(2) == [b"a", b"b"]
+    gate.release()
+    assert await client.payloads(1) == [b"stored"]
+
+
+@pytest.mark.promise("P12")
+async def test_qos_0_overtakes_when_too_much_of_it_waits():
+    async with running(max_inflight=1, max_queued_bytes=3000) as broker:
+        client = await broker.subscriber(b"c", b"t")
+        publisher = await broker.connect(clean=True)
+        await publisher.deliver(b"t", b"in flight", b"queued")
+        await client.publishes(1, ack=False)
+        large = [b"%d" % n * 1000 for n in range(4)]
+        await publisher.deliver(b"t", *large, qos=0)
+        assert await client.payloads(3) == large[:3]
+        await publisher.quiet()
+        await client.quiet()
+        await client.cut()
+        assert broker.hub.figures.dropped_qos0 == 1

@@ -1,0 +1,302 @@
+"""Work costs what it changes, however many filters, topics and other clients there are.
+
+The measure is *steps*: lines of the product that the event loop runs. Unlike time, they do not
+depend on the machine's load. They miss a loop inside one builtin call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+import broker_ext
+import storage
+from broker_ext.routing import topics
+from broker_ext.routing.retained import FIRST_LOOKS_MAX
+from broker_ext.routing.topics import LOOKS_MAX
+from broker_ext.wire import Puback, Suback, Unsuback, Unsubscribe
+from storage.api import Subscribe
+from tests.broker_ext.mqtt import Broker, Client, running
+from tests.storage.harness import Backend
+
+FILTERS: Final = 100
+GROWTH_MAX: Final = 4.6
+"""Of the steps, for four times the work."""
+PRODUCT: Final = tuple(str(Path(package.__file__).parent) for package in (broker_ext, storage))
+
+OWN: Final = b"dev/%d/#"
+SHARED: Final = b"$share/g/dev/%d/#"
+
+
+class Steps:
+    """Counts the steps inside a ``with`` block."""
+
+    def __enter__(self):
+        self.count = 0
+        self._before = sys.gettrace()
+        sys.settrace(self._call)
+        return self
+
+    def __exit__(self, *_):
+        sys.settrace(self._before)
+
+    def _call(self, frame, *_):
+        return self._line if frame.f_code.co_filename.startswith(PRODUCT) else None
+
+    def _line(self, *_):
+        self.count += 1
+        return self._line
+
+
+async def growth(work: Callable[[int], Awaitable[int]], few: int = FILTERS) -> float:
+    """How many times the steps four times the number costs."""
+    steps = await work(few)
+    return await work(4 * few) / steps
+
+
+async def until(client: Client, kind: type) -> int:
+    """Acknowledge the messages that come before the answer, and count them."""
+    had = 0
+    while type(packet := await client.any()) is not kind:
+        client.send(Puback(packet.packet_id))
+        had += 1
+    return had
+
+
+async def subscribe(client: Client, names: list[bytes]) -> int:
+    client.send_subscribe(*names)
+    return await until(client, Suback)
+
+
+@pytest.fixture
+async def retaining(disk: Backend) -> AsyncIterator[Broker]:
+    """A broker that retains a message for each of the filters."""
+    async with running(disk) as broker:
+        publisher = await broker.connect(clean=True)
+        for number in range(4 * FILTERS):
+            publisher.publish(b"dev/%d/state" % number, b"on", retain=True)
+        await publisher.until_ping()
+        yield broker
+
+
+@pytest.mark.parametrize("pattern", [OWN, SHARED])
+@pytest.mark.parametrize("clean", [True, False])
+async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
+    retaining: Broker, clean: bool, pattern: bytes
+) -> None:
+    broker = retaining
+
+    async def work(number: int) -> int:
+        client = await broker.connect(clean=clean)
+        names = [pattern % n for n in range(number)]
+        with Steps() as steps:
+            await subscribe(client, names)
+            client.send(Unsubscribe(1, tuple(names)))
+            await until(client, Unsuback)
+            await broker.hub.committer.drain()
+        await client.cut()
+        return steps.count
+
+    assert await growth(work) <= GROWTH_MAX
+
+
+@pytest.mark.parametrize("pattern", [OWN, SHARED])
+async def test_to_resume_and_to_leave_costs_what_the_filters_cost_one_by_one(
+    retaining: Broker, pattern: bytes
+) -> None:
+    broker = retaining
+
+    async def work(number: int) -> int:
+        client_id = b"%d" % number
+        client = await broker.connect(client_id)
+        if not client.connack.session_present:
+            had = await subscribe(client, [pattern % n for n in range(number)])
+            await client.publishes(number - had if pattern is OWN else 0)
+            await broker.turns(lambda: broker.is_idle(client_id))
+        await client.cut()
+        with Steps() as steps:
+            for _ in range(5):
+                client = await broker.connect(client_id)
+                await client.quiet()
+                await client.cut()
+        return steps.count
+
+    assert await growth(work) <= GROWTH_MAX
+
+
+async def test_filters_that_come_one_by_one_beside_traffic_cost_the_same_each(
+    disk: Backend,
+) -> None:
+    async with running(disk) as broker:
+        await broker.sleeper(b"other", b"traffic")
+        publisher = await broker.connect(clean=True)
+
+        async def work(number: int) -> int:
+            client = await broker.connect()
+            with Steps() as steps:
+                for n in range(0, number, 10):
+                    publisher.publish(b"traffic", packet_id=1)
+                    for m in range(n, n + 10):
+                        client.send_subscribe(OWN % m)
+                    for _ in range(10):
+                        await client.next(Suback)
+                    await publisher.next(Puback)
+                await broker.hub.committer.drain()
+            await client.cut()
+            return steps.count
+
+        assert await growth(work) <= GROWTH_MAX
+
+
+@pytest.mark.parametrize("clean", [True, False])
+async def test_others_have_their_turn_while_retained_messages_are_searched_for(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch, clean: bool
+) -> None:
+    """Filters that match next to none of many topics."""
+    publisher = await broker.connect(clean=True)
+    for number in range(5000):
+        publisher.publish(b"%d/state" % number, b"on", 0, retain=True)
+    await publisher.quiet()
+    looks: list[int] = [0]
+    look = topics._next_place
+
+    def counted(levels: Sequence[bytes], topic: bytes) -> bytes | None:
+        looks[-1] += 1
+        return look(levels, topic)
+
+    def next_turn() -> None:
+        looks.append(0)
+        asyncio.get_running_loop().call_soon(next_turn)
+
+    monkeypatch.setattr(topics, "_next_place", counted)
+    next_turn()
+    client = await broker.connect(b"c", clean=clean)
+    await client.subscribe(*(b"+/none%d" % n for n in range(9)), b"4999/+")
+    (packet,) = await client.publishes(1)
+    assert packet.topic == b"4999/state"
+    assert sum(looks) > 9 * 5000
+    assert max(looks) <= LOOKS_MAX + 10 * FIRST_LOOKS_MAX
+    await client.disconnect()
+
+
+# ------------------------------------------------------------------------------- a fleet
+
+
+async def report(broker, devices):
+    """Each device publishes to its own topic, all in one commit."""
+    for n in range(devices):
+        broker.hub.router.publish(b"f/%d/up" % n, b"x", 1)
+    await broker.hub.committer.drain()
+
+
+async def wake(broker, topic_filter):
+    device = await broker.connect(b"device")
+    assert await device.subscribe(topic_filter) == b"\x01"
+    await device.deliver(b"f/0/up", b"x")
+    await device.disconnect()
+    await broker.hub.committer.drain()
+
+
+@pytest.mark.parametrize("topic_filter", [b"f/0/cmd", b"f/0/cmd/#", b"+/0/cmd"])
+async def test_a_device_that_wakes_pays_nothing_for_the_traffic_of_others(
+    durable_broker, topic_filter
+):
+    broker = durable_broker
+    await broker.sleeper(b"backend", b"f/+/up")
+    await broker.sleeper(b"device", topic_filter)
+
+    async def work(devices):
+        await report(broker, devices)
+        before = len(broker.store.batches)
+        with Steps() as steps:
+            await wake(broker, topic_filter)
+        written = [type(op).__name__ for batch in broker.store.batches[before:] for op in batch.ops]
+        assert written == ["Acquire", "Detach"]
+        return steps.count
+
+    assert await growth(work, 500) <= 1.2
+
+
+@pytest.mark.parametrize("options", [2, 1 | 4], ids=["qos", "no local"])
+async def test_a_subscribe_that_changes_an_option_is_written(broker, options):
+    client = await broker.subscriber(b"c", b"t", version=5)
+    await client.subscribe((b"t", options))
+    assert sum(type(op) is Subscribe for batch in broker.store.batches for op in batch.ops) == 2
+
+
+async def test_a_client_that_comes_and_goes_leaves_the_routes_of_others_alone(durable_broker):
+    broker = durable_broker
+    await broker.sleeper(b"backend", b"f/+/up")
+    await broker.sleeper(b"device", b"f/0/cmd")
+    await report(broker, 300)
+    with Steps() as before:
+        await report(broker, 300)
+    await wake(broker, b"f/0/cmd")
+    with Steps() as after:
+        await report(broker, 300)
+    assert after.count <= 1.05 * before.count
+
+
+async def test_a_lagging_group_pays_the_same_for_each_message(disk):
+    async with running(disk, max_inflight=1) as broker:
+        backend = await broker.subscriber(b"backend", b"$share/g/f/#")
+
+        async def work(devices):
+            with Steps() as steps:
+                await report(broker, devices)
+                await backend.publishes(devices)
+            return steps.count
+
+        assert await growth(work) <= GROWTH_MAX
+
+
+async def test_busy_members_of_a_group_cost_nothing(disk):
+    async with running(disk, max_inflight=1) as broker:
+
+        async def work(members):
+            for _ in range(members):
+                member = await broker.subscriber(None, b"$share/g/f/#")
+                await report(broker, 1)
+                await member.publishes(1, ack=False)
+            worker = await broker.subscriber(None, b"$share/g/f/#")
+            with Steps() as steps:
+                await report(broker, 40)
+                await worker.publishes(40)
+            await worker.disconnect()
+            return steps.count
+
+        assert await growth(work, 15) <= 1.2
+
+
+async def test_clients_of_one_filter_receive_and_drop_at_the_same_cost_each(durable_broker):
+    broker = durable_broker
+
+    async def work(devices):
+        clients = [await broker.subscriber(None, b"f/#") for _ in range(devices)]
+        with Steps() as steps:
+            await report(broker, 1)
+            for client in clients:
+                await client.publishes(1)
+                await client.cut()
+                await broker.hub.committer.drain()
+        return steps.count
+
+    assert await growth(work, 20) <= GROWTH_MAX
+
+
+async def test_only_a_session_that_passed_over_a_message_saves_its_position(durable_broker):
+    broker = durable_broker
+    await broker.subscriber(b"idle", b"other")
+    no_local = await broker.subscriber(b"c", (b"t", 1 | 4), version=5)
+    await no_local.deliver(b"t", b"its own")
+    before = len(broker.store.batches)
+    for _ in range(2):
+        broker.hub._checkpoint()
+        await broker.hub.committer.drain()
+    (op,) = [op for batch in broker.store.batches[before:] for op in batch.ops]
+    assert (op.consumer_id, op.cursor) == (broker.session(b"c").consumer_id, 1)

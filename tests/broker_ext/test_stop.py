@@ -1,0 +1,96 @@
+"""A stop in good order: what was read is stored and acknowledged, and everybody resumes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+import pytest
+
+from broker_ext.wire import Puback, Pubrec
+from tests.broker_ext.mqtt import Broker
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+async def test_a_stop_stores_and_acknowledges_what_it_has_read(broker: Broker, qos: int) -> None:
+    await broker.sleeper(b"s", (b"#", 2))
+    publisher = await broker.connect(b"p")
+    gate = broker.store.hang_submit()
+    for n in range(20):
+        publisher.publish(b"a", b"%d" % n, qos)
+    await gate.reached.wait()
+    await publisher.quiet()
+    stopping = asyncio.ensure_future(broker.stop())
+    await asyncio.sleep(0)
+    gate.release()
+    for _ in range(20):
+        await publisher.next(Puback if qos == 1 else Pubrec)
+    await publisher.closed()
+    await stopping
+    await broker.start()
+    subscriber = await broker.connect(b"s")
+    assert await subscriber.payloads(20) == [b"%d" % n for n in range(20)]
+
+
+@pytest.mark.parametrize("version", [4, 5])
+async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
+    broker: Broker, version: int
+) -> None:
+    """A connection that is closed with something unread is reset, and they would be lost."""
+    await broker.sleeper(b"s", b"#")
+    publisher = await broker.connect(b"p", version=version)
+    peer: Any = broker.session(b"p").peer
+    transport: Any = publisher._writer.transport
+    sent: list[int] = []
+
+    async def publish() -> None:
+        with contextlib.suppress(ConnectionError):
+            while True:
+                sent.append(publisher.publish(b"a", bytes(10_000)))
+                await publisher.flushed()
+
+    publishing = asyncio.ensure_future(publish())
+    await publisher.next(Puback)
+    transport.pause_reading()  # it is slow, and goes on sending
+    await broker.turns(lambda: broker.hub.committer.head > 100)
+    stopping = asyncio.ensure_future(broker.stop())
+    await broker.turns(lambda: peer.ended is not None)
+    before = len(sent)
+    await broker.turns(lambda: transport.is_closing() or len(sent) > before + 200)
+    assert not transport.is_closing()
+    transport.resume_reading()
+    await publisher.closed()
+    acknowledged = 1 + sum(type(packet) is Puback for packet in publisher._packets)
+    publishing.cancel()
+    await stopping
+    await broker.start()
+    assert len(await broker.history()) == acknowledged
+
+
+async def test_a_stop_refuses_who_comes_now(broker: Broker) -> None:
+    client = await broker.dial()
+    broker.hub.registry.stopping = True
+    assert (await client.connect(b"c")).reason == 3
+    await client.closed()
+    broker.hub.registry.stopping = False
+
+
+async def test_a_stop_during_a_drain_loses_nothing_and_sends_nothing_twice_without_dup(
+    broker: Broker,
+) -> None:
+    await broker.sleeper(b"s", b"#")
+    publisher = await broker.connect(b"p", clean=True)
+    payloads = [b"%d" % n for n in range(800)]
+    await publisher.deliver(b"a", *payloads)
+    got: list[bytes] = []
+    while len(got) < 800:
+        subscriber = await broker.connect(b"s")
+        for packet in await subscriber.publishes(min(90, 800 - len(got))):
+            if not packet.dup:
+                assert packet.payload not in got
+            if packet.payload not in got:
+                got.append(packet.payload)
+        await subscriber.until_ping()  # the acknowledgements were read; what came behind was not
+        await broker.restart()
+    assert got == payloads

@@ -1,0 +1,55 @@
+"""A damaged file may end the process that reads it: the command says so, and lives on."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from broker_ext.admin.errors import CannotOperate
+from broker_ext.cli.maintenance import check
+from broker_ext.cli.options import Keys, Store
+from storage.disk.lock import DirectoryLock
+from storage.errors import StoreCorrupt, StoreLocked
+from storage.maintenance.child import run_in_child
+from storage.maintenance.files import Kind
+from tests.storage.maintenance.stores import Files, populate
+
+
+def die(*_: object) -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_a_child_returns_what_its_work_returned(tmp_path: Path) -> None:
+    assert run_in_child(tmp_path, os.getppid) == os.getpid()
+
+
+def test_a_child_raises_what_its_work_raised(tmp_path: Path) -> None:
+    lock = DirectoryLock(tmp_path)
+    lock.acquire()
+    with pytest.raises(StoreLocked) as raised:
+        run_in_child(tmp_path, DirectoryLock(tmp_path).acquire)
+    assert raised.value.pid == os.getpid()
+    lock.release()
+
+
+def test_the_end_of_a_child_is_a_damaged_store(tmp_path: Path) -> None:
+    with pytest.raises(StoreCorrupt, match=r"ended the process.*restore it from a backup"):
+        run_in_child(tmp_path, die)
+
+
+@pytest.mark.parametrize("is_repaired", [False, True])
+async def test_check_goes_on_when_a_file_ends_the_process_that_reads_it(
+    tmp_path: Path, kind: Kind, monkeypatch: pytest.MonkeyPatch, *, is_repaired: bool
+) -> None:
+    files = Files(tmp_path, kind)
+    await populate(files)
+    before = files.database.read_bytes()
+    monkeypatch.setattr("storage.maintenance.inspect._walk", die)
+    with pytest.raises(CannotOperate, match="ended the process"):
+        check(Store(files.data, Keys()), is_repaired=is_repaired, as_json=False)
+    monkeypatch.undo()
+    assert check(Store(files.data, Keys()), is_repaired=is_repaired, as_json=True)
+    assert files.database.read_bytes() == before
