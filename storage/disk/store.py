@@ -263,7 +263,7 @@ class DurableStore(ABC):
             Ends().write(txn)
 
         await self._in_writer(lambda database: database.write(first))
-        await self.sync()
+        await self._in_writer(lambda database: database.sync())
         await self._disconnect()
         building.replace(self._file)
         for leftover in self.directory.glob(building.name + "*"):

@@ -163,3 +163,8 @@ async def test_a_closed_store_refuses_and_can_be_opened_again(files: Files) -> N
         await db.store.open(now_ms=NOW_MS)
     await db.append(message())
     await db.stop()
+
+
+async def test_a_closed_store_refuses_a_sync(files):
+    with pytest.raises(StoreUnavailable):
+        await open_store(files.kind, files.directory).sync()
