@@ -123,6 +123,5 @@ class Recent:
         for stretch in reversed(stretches):
             yield from stretch.wanted(offset, sieve, accepts)
         begin = max(offset + 1 - following[0].offset, 0) if following else 0
-        for entry in islice(following, begin, None):
-            if accepts(entry.topic):
-                yield entry
+        if rest := following[begin:]:
+            yield from _Stretch(rest, 0).wanted(offset, sieve, accepts)

@@ -72,6 +72,7 @@ class Cursor:
         "_piece_through",
         "_reader",
         "_ref",
+        "_was_live",
         "catches_up",
         "denied_through",
         "live",
@@ -100,6 +101,7 @@ class Cursor:
         """Entries that were read and not taken yet, the next one last."""
         self._piece_through = 0
         self.live = False
+        self._was_live = False
         self.retained = retained
         self.catches_up = qos0_after is not None
         self.qos0_after = qos0_after or 0
@@ -234,6 +236,8 @@ class Cursor:
         return True
 
     def _reached(self) -> None:
+        if not self._was_live:  # most devices read only once, when they resume
+            self._was_live, self._reader = True, None
         self.live = True
         self.catches_up = False
         self._taker.reached()

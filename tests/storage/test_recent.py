@@ -38,3 +38,11 @@ def test_only_the_topics_that_a_reader_takes_are_matched(topic_filter, after):
     found = recent.since(after, [], lambda topic: asked.append(topic) or 1, [topic_filter], 99)
     assert next(found).offset == 7000
     assert asked == [b"f/7000/up"]
+
+
+def test_a_device_is_not_asked_about_other_topics_of_the_open_batch():
+    batch = [Entry(n, b"f/%d/cmd" % n, b"", 1) for n in range(1, 1000)]
+    asked = []
+    found = Recent().since(0, batch, lambda topic: asked.append(topic) or 1, [b"f/7/#"], 8)
+    assert list(found) == [batch[6]]
+    assert asked == [b"f/7/cmd"]
