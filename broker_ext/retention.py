@@ -418,7 +418,9 @@ class Retention:
             if not len(holdings) % PAGE:
                 await asyncio.sleep(0)
             holding = census.weigh(holder)
-            if len(holder.under_way) > holding.messages:  # deliveries outlive their subscription
+            # Deliveries outlive their subscription. Skipping frees none of them, so a group that
+            # has skipped must not be chosen for them again and again.
+            if len(holder.under_way) > holding.messages and holder.consumer_id not in skipped:
                 queued = await store.backlog(holder.client_id)
                 oldest = min(holding.oldest, *holder.under_way)
                 holding = Holding(queued.messages, queued.bytes, holder, oldest)
