@@ -99,7 +99,7 @@ class Thread(Worker):
         self.jobs: deque[tuple[Callable[[Any], Any], Callable[[Any], None]]] = deque()
         self.is_busy = False
 
-    def post(self, job: Callable[[Any], Any], done: Callable[[Any], None]) -> None:
+    def post(self, job: Callable[[Any], Any], done: Callable[[Any], None], **_: bool) -> None:
         self.jobs.append((job, done))
 
     def work(self) -> None:
