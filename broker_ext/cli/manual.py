@@ -31,6 +31,7 @@ PAGES: Final = (
     "embedding",
     "history",
     "clients",
+    "performance",
     "limits",
 )
 """In the order in which most people need them."""
