@@ -473,17 +473,24 @@ class DurableStore(ABC):
 
     # --------------------------------------------------------------------------------- reads
 
-    async def _ask(self, worker: Worker | None, job: Callable[[Database], T]) -> T:
+    async def _ask(
+        self, worker: Worker | None, job: Callable[[Database], T], *, first: bool = False
+    ) -> T:
         """Run a job in a thread of the open store. Raises StoreUnavailable, also for damage."""
         if worker is None or not self._is_open:
             raise StoreUnavailable("the store is not open")
         try:
-            return await worker.run(job)
+            return await (worker.run_first(job) if first else worker.run(job))
         except MetaDamaged as error:
             raise StoreUnavailable(f"{self._file.name}: {error}") from error
 
     async def _read(self, work: Callable[[ReadTxn], T]) -> T:
         return await self._ask(self._reader, partial(self._read_sealed, work))
+
+    async def log(self) -> LogState:
+        """See storage.api.Store. It passes other reads: each step of compaction waits for it, and
+        they get slower while compaction is behind."""
+        return await self._ask(self._reader, partial(self._read_sealed, log_state), first=True)
 
     def _read_sealed(self, work: Callable[[ReadTxn], T], database: Database) -> T:
         """Read with the current keys. If they change meanwhile, read again: rows of the new key
@@ -551,5 +558,4 @@ class DurableStore(ABC):
     consumers = _with_journal(records.page)
     retained = _reading(engine.retained_page)
     will = _reading(engine.will)
-    log = _reading(log_state)
     check = _reading(check)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -37,6 +38,7 @@ class Worker(ABC):
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[tuple[Callable[[Any], Any], Callable[[Any], None]] | None]
         self._queue = SimpleQueue()
+        self._urgent: deque[Callable[[], None]] = deque()
         self._rest = Lock()
         """The loop gets it when it may go on."""
         self._is_telling = False
@@ -71,6 +73,13 @@ class Worker(ABC):
         self.post(job, partial(settle, future))
         return await future
 
+    async def run_first(self, job: Callable[[Any], T]) -> T:
+        """Do a job before those that wait, and wait for it."""
+        future: asyncio.Future[T] = self._loop.create_future()
+        self._urgent.append(partial(self._do, job, partial(settle, future)))
+        self.post(lambda _: None, lambda _: None)  # wakes the thread
+        return await future
+
     @abstractmethod
     async def stop(self) -> None:
         """Finish all jobs, and end the thread."""
@@ -81,14 +90,18 @@ class Worker(ABC):
 
     def serve(self) -> None:
         """Do jobs as they come. The thread calls it."""
-        take, call = self._queue.get, self._loop.call_soon_threadsafe
-        while (work := take()) is not None:
-            job, done = work
-            try:
-                result = job(self.database)
-            except BaseException as error:  # noqa: BLE001 - the caller gets it
-                result = error
-            self.go_on()
-            with suppress(RuntimeError):  # the loop is closed
-                call(self._tell, done, result)
-            del work, job, done, result  # free the memory of a batch while there is nothing to do
+        while (work := self._queue.get()) is not None:
+            while self._urgent:
+                self._urgent.popleft()()
+            self._do(*work)
+            del work  # free the memory of a batch while there is nothing to do
+
+    def _do(self, job: Callable[[Any], Any], done: Callable[[Any], None]) -> None:
+        try:
+            result = job(self.database)
+        except BaseException as error:  # noqa: BLE001 - the caller gets it
+            result = error
+        self.go_on()
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._tell, done, result)
+        del result  # an exception's traceback refers to this frame

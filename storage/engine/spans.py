@@ -19,9 +19,12 @@ from storage.rows.sieve import Sieve
 SHARED_BLOCKS_MAX: Final = 32
 SHARED_BYTES_MAX: Final = 64 << 10
 """Decoded blocks that stay in memory for readers, and the size of the largest."""
-TAIL_BLOCKS_MAX: Final = 2048
+TAIL_BLOCKS_MAX: Final = 32_768
 TAIL_BYTES_MAX: Final = 4 << 20
-"""Blocks whose topics stay in memory, and the bytes of these."""
+"""Blocks whose topics stay in memory, and the bytes of these. A broker that is not busy commits a
+thousand small blocks a second, and indexes them some seconds later."""
+RUN_BLOCKS: Final = 64
+"""Consecutive blocks whose topics are searched at once."""
 
 
 class Span(NamedTuple):
@@ -71,18 +74,36 @@ class Tail:
 
     def __init__(self) -> None:
         self._known: NameCache[int, tuple[int, bytes]] = NameCache(TAIL_BLOCKS_MAX, TAIL_BYTES_MAX)
+        self._runs: NameCache[int, tuple[int, bytes]] = NameCache(
+            TAIL_BLOCKS_MAX // RUN_BLOCKS, TAIL_BYTES_MAX
+        )
 
     def spans(self, txn: ReadTxn, ends: Ends, after: int, sieve: Sieve) -> Iterator[Span]:
         """Yield the spans of the tail above ``after`` that may have matching entries."""
         after = max(after, ends.indexed, ends.floor)
+        texts: list[bytes] = []  # of the blocks from ``run_first`` through ``after``
         while after < ends.head:
+            if (run := self._runs.get(after + 1)) is not None:
+                texts = []
+                if sieve.sift(run[1]) == set():
+                    after = run[0]
+                    continue
+            if not texts:
+                run_first = after + 1
             known = self._known.get(after + 1)
-            if known is not None and sieve.sift(known[1]) == set():
-                after = known[0]
-                continue
-            span = span_at(txn, ends, after + 1, is_shared=True)
-            if span.block is not None and span.first not in self._known:
-                text = span.block.text
-                self._known.keep(span.first, (span.last, text), len(text))
-            yield span
-            after = span.last
+            if known is None or sieve.sift(known[1]) != set():
+                span = span_at(txn, ends, after + 1, is_shared=True)
+                if span.block is None:  # damaged: no reader may pass over it
+                    yield span
+                    after, texts = span.last, []
+                    continue
+                known = span.last, span.block.text
+                if span.first not in self._known:
+                    self._known.keep(span.first, known, len(known[1]))
+                yield span
+            after = known[0]
+            texts.append(known[1])
+            if len(texts) == RUN_BLOCKS:
+                text, texts = b"".join(texts), []
+                if run_first not in self._runs:
+                    self._runs.keep(run_first, (after, text), len(text))

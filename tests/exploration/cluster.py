@@ -102,6 +102,8 @@ class Thread(Worker):
     def post(self, job: Callable[[Any], Any], done: Callable[[Any], None], **_: bool) -> None:
         self.jobs.append((job, done))
 
+    run_first = Worker.run
+
     def work(self) -> None:
         job, done = self.jobs.popleft()
         self.is_busy = True

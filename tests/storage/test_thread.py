@@ -91,3 +91,14 @@ async def test_an_idle_loop_rests_for_a_large_job(worker):
     applied = []
     worker.post(applied.append, lambda _: None, is_large=True)
     assert applied
+
+
+async def test_an_urgent_job_passes_those_that_wait(worker):
+    order, busy = [], threading.Event()
+    worker.post(lambda _: busy.wait(10), lambda _: None)
+    asyncio.get_running_loop().call_later(0, busy.set)
+    await asyncio.gather(
+        worker.run(lambda _: order.append("ordinary")),
+        worker.run_first(lambda _: order.append("urgent")),
+    )
+    assert order == ["urgent", "ordinary"]

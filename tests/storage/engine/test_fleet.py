@@ -27,6 +27,7 @@ from storage.engine import journal, losses, marks
 from storage.errors import StoreCorrupt
 from storage.kv import Space
 from storage.maintenance.repair import repair
+from storage.rows.sieve import Sieve
 from tests.storage.engine.raw import Files
 from tests.storage.engine.test_check import drop, flip
 from tests.storage.engine.test_reading import as_subscriber
@@ -347,3 +348,32 @@ async def test_the_newest_losses_survive_a_restart_with_a_bounded_size(db, monke
     assert lost == (b"1", 5, "reset", 410, "max_bytes", 0, 3, 2, ((b"f/1/+", 0),))
     await db.reopen()
     assert await db.store.losses() == [gap._replace(filters=gap.filters[:1]), lost]
+
+
+async def test_a_resume_passes_over_thousands_of_small_new_blocks(db, calls, monkeypatch):
+    """A broker that is not busy commits each message alone, and indexes it seconds later."""
+    count, blocks = 1000, 2500
+    await devices(db, count, b"f/%d/#", offline=True)
+    for n in range(blocks):
+        await db.append(message(b"f/%d/cmd" % (n % count + 1)))
+
+    async def resume(device, after):
+        chunk = await db.store.read(
+            after,
+            lambda topic: topic == b"f/%d/cmd" % device,
+            filters=[b"f/%d/#" % device],
+            subscribed=True,
+            entries_max=10,
+            bytes_max=1 << 20,
+        )
+        expected = [offset for offset in range(device, blocks + 1, count) if offset > after]
+        assert [entry.offset for entry, _ in chunk.entries] == expected
+
+    await resume(1, 0)
+    sift = Sieve.sift
+    monkeypatch.setattr(Sieve, "sift", lambda *given: calls.update(["sift"]) or sift(*given))
+    for device in range(1, 140):
+        calls.clear()
+        await resume(device, after=device * 7 % 200)
+        assert calls["scan", Space.HISTORY] <= 3
+        assert calls["sift"] < blocks / 5
