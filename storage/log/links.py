@@ -56,6 +56,9 @@ class Connection(Client):
         """Close without waiting for a server that may be silent."""
         if self.tcp is not None:
             self.tcp.transport.abort()
+        # `close` ends their tasks only after a last write, which fails on a dead connection
+        for subscription in self._subs.values():
+            subscription._stop_processing()  # noqa: SLF001 - `unsubscribe` would write, too
         with suppress(Error, OSError, RuntimeError):  # uvloop refuses a write after the abort
             async with asyncio.timeout(TICK_S):
                 await self.close()

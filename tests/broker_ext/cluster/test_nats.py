@@ -52,6 +52,17 @@ async def test_a_client_without_a_certificate_is_refused(idle):
         await idle[0].connect_to_log(cert_file=None, key_file=None)
 
 
+async def test_a_connection_dropped_with_unsent_bytes_leaves_no_task(idle):
+    alone(idle[0])
+    tasks = asyncio.all_tasks()
+    log = await idle[0].connect_to_log()
+    (client,) = log.links.clients()
+    await client.publish("cell.0.beat", b"unsent")
+    await client.abort()
+    await log.close()
+    await until(lambda: asyncio.all_tasks() == tasks, 5)
+
+
 async def test_with_a_ca_file_no_byte_goes_to_a_server_without_tls(idle):
     received = asyncio.Queue()
 
