@@ -52,6 +52,8 @@ class Timer:
         """Set when ``check`` is called: 0 = at the next turn of the wheel."""
         if self._slot is not None:
             self._slot.discard(self)
+            if not self._slot:
+                self._slot.clear()  # frees its table: the slot stays for up to 27 hours
             self._slot = None
         if time_s < inf and self.check is not None:
             self._slot = self.wheel.slot(int(time_s))

@@ -20,8 +20,6 @@ is its first offset. All numbers are big-endian.
     ...  bodies, one after the other:
          u64 expires_ms if bit 4; u32 length and properties if bit 5; payload
 
-One call of ``struct`` packs or unpacks the whole table.
-
 A flipped bit in a body damages its entry; anywhere else it damages the block. A block that was
 moved to another offset is damaged, too. The crc of a body is checked when its entry is read.
 """
@@ -30,7 +28,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import cache
 from itertools import accumulate
 from struct import Struct, pack, unpack_from
 from struct import error as StructError  # noqa: N812 - it is a class
@@ -69,9 +67,28 @@ class Damage(Exception):
         self.offset = offset
 
 
-@lru_cache(maxsize=BLOCK_ENTRIES_MAX)
+_ROWS_AT_ONCE: Final = 64
+"""A Struct takes 160 bytes for each row, so one for every size of a block would take 21 MB."""
+
+
+@cache
 def _rows(count: int) -> Struct:
     return Struct(">" + "IIBHH" * count)
+
+
+def _pack_table(table: list[int]) -> bytes:
+    packed = b""
+    for at in range(0, len(table), 5 * _ROWS_AT_ONCE):
+        some = table[at : at + 5 * _ROWS_AT_ONCE]
+        packed += _rows(len(some) // 5).pack(*some)
+    return packed
+
+
+def _unpack_table(raw: bytes, at: int, count: int) -> list[int]:
+    table: list[int] = []
+    for row in range(0, count, _ROWS_AT_ONCE):
+        table += _rows(min(count - row, _ROWS_AT_ONCE)).unpack_from(raw, at + row * _ROW.size)
+    return table
 
 
 class Encoded(NamedTuple):
@@ -153,7 +170,7 @@ def _joined(
 ) -> bytes:
     packed_names = b"".join([_U16.pack(len(name)) + name for name in names])
     head = _HEAD.pack(_SPARSE if offsets else 0, len(bodies), stored_ms, len(packed_names))
-    middle = packed_names + _rows(len(bodies)).pack(*table) + offsets
+    middle = packed_names + _pack_table(table) + offsets
     crc = crc32(middle, crc32(head, first & _MASK))
     return b"".join((head, _U32.pack(crc), middle, *bodies))
 
@@ -162,7 +179,7 @@ class _Decoded(NamedTuple):
     """table: five numbers for each entry, as in its row. starts: where each body begins."""
 
     names: list[bytes]
-    table: tuple[int, ...]
+    table: list[int]
     topics: list[bytes]
     starts: list[int]
 
@@ -206,7 +223,7 @@ class Block:
     def _decoded(self) -> _Decoded:
         if self._parts is None:
             names = _split(self.packed_names)
-            table = _rows(self.count).unpack_from(self._raw, self._table_at)
+            table = _unpack_table(self._raw, self._table_at, self.count)
             try:
                 topics = [names[number] for number in table[3::5]]
             except IndexError:  # a stranger wrote it
