@@ -29,6 +29,7 @@ from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, with_words
 from broker_ext.connections.reception import Reception
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
+from broker_ext.figures import Drop
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
@@ -452,6 +453,8 @@ class Connection(asyncio.Protocol):
         has_socket = self.state is not State.DRAINING
         if self.inbound is not None:
             end = self.inbound.close(end)
+        elif last_packet is None and (lost := self.decoder.held_qos0):  # it was not refused
+            self.registry.figures.drop(Drop.SLOW_CLIENT, lost)
         self.state, self.ended = State.CLOSING, end
         if self.session is not None:
             self._leave(self.session, end)
@@ -533,13 +536,23 @@ class Connection(asyncio.Protocol):
         over. Half of the time of that CONNECT is left to it."""
         loop = self.reception.loop
         until_s = loop.time() + self.registry.settings.takeover_timeout_s / 2
-        while self.inbound and (inbox := self.inbound.inbox) and loop.time() < until_s:
-            # behind a full inbox the socket is not read, so a hang-up does not show
-            if not (self.state is State.DRAINING or inbox.disconnect is not None or inbox.is_full):
+        while self.inbound and loop.time() < until_s:
+            # a socket that is not read, behind a full inbox or store, does not show a hang-up
+            inbox = self.inbound.inbox
+            if inbox and (self.has_hung_up or inbox.disconnect is not None or inbox.is_full):
+                await asyncio.wait([inbox.task], timeout=until_s - loop.time())
+            elif self._waits_for_store:
+                while self._waits_for_store and loop.time() < until_s:  # noqa: ASYNC110 - seldom
+                    await asyncio.sleep(READ_AGAIN_S)
+            else:
                 return
-            await asyncio.wait([inbox.task], timeout=until_s - loop.time())
             if self.ended is None:
                 await asyncio.sleep(READ_AGAIN_S)
+
+    @property
+    def _waits_for_store(self) -> bool:
+        paused = self.channel.paused
+        return self.ended is None and (Pause.STORE in paused or Pause.COMMIT in paused)
 
     def _release(self) -> None:
         self.state = State.CLOSED

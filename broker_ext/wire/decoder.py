@@ -106,6 +106,12 @@ class Decoder:
         """Whether a whole PUBLISH is held behind the CONNECT."""
         return self.holds and PUBLISH in packet_kinds(self._pending)
 
+    @property
+    def held_qos0(self) -> int:
+        """How many whole PUBLISH packets with QoS 0 are held behind the CONNECT."""
+        held = _first_bytes(self._pending) if self.holds else ()
+        return sum(first & 0xF6 == PUBLISH << 4 for first in held)
+
     def feed(self, data: bytes) -> list[Packet]:
         """Return the packets that `data` completes, in order; while it `holds`, none.
 
@@ -326,22 +332,26 @@ class Decoder:
 
 def packet_kinds(data: bytes | bytearray) -> list[int]:
     """Return the types of the whole packets in `data`. Only their fixed headers are read."""
-    kinds: list[int] = []
+    return [first >> 4 for first in _first_bytes(data)]
+
+
+def _first_bytes(data: bytes | bytearray) -> list[int]:
+    firsts: list[int] = []
     at, end = 0, len(data)
     while at + 1 < end:
-        kind = data[at] >> 4
+        first = data[at]
         at += 1
         length, shift = data[at] & 127, 7
         while data[at] > 127:
             at += 1
             if at == end or shift > 21:
-                return kinds
+                return firsts
             length |= (data[at] & 127) << shift
             shift += 7
         at += 1 + length
         if at <= end:
-            kinds.append(kind)
-    return kinds
+            firsts.append(first)
+    return firsts
 
 
 def _read_pubacks(data: bytes, packets: list[Packet]) -> int:

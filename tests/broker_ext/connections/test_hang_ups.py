@@ -104,6 +104,41 @@ async def test_the_next_connection_waits_for_the_last_packets_of_the_one_before(
     assert await received(broker) == [b"21.5", b"22.0"]
 
 
+async def test_the_next_connection_waits_for_a_socket_that_the_store_has_paused(broker):
+    await broker.sleeper(b"archive", b"stored")
+    sensor = await broker.connect(b"sensor", will=WILL)
+    channel = broker.session(b"sensor").peer.channel
+    broker.hub.committer.bytes_max = 100
+    disk = broker.store.hang_submit()
+    sensor.send(Publish(2, b"stored", 1, bytes(200)))
+    await broker.turns(lambda: channel.paused)
+    sensor.send(VALUE, Disconnect())
+    await sensor.close()
+    again = await broker.dial()
+    again.send(again.connect_packet(b"sensor"))
+    for _ in range(5):  # time for a takeover
+        await broker.reader.quiet()
+    disk.release()
+    await again.next(Connack)
+    assert await received(broker) == [b"21.5"]
+
+
+async def test_messages_behind_a_connect_that_was_overtaken_are_counted(broker):
+    slow_login = broker.authenticating = asyncio.Event()
+    sensor = await broker.dial()
+    unacknowledged = VALUE._replace(flags=2, packet_id=1)
+    sensor.send(sensor.connect_packet(b"sensor"), VALUE, unacknowledged, VALUE, Disconnect())
+    await sensor.close()
+    connections = broker.hub.reception.connections
+    await broker.turns(lambda: any(one.state is State.DRAINING for one in connections))
+    broker.authenticating = None
+    again = await broker.connect(b"sensor")
+    slow_login.set()
+    await sensor.gone()
+    await again.quiet()
+    assert broker.hub.figures.dropped_qos0 == 2
+
+
 async def test_a_stop_waits_for_messages_that_were_read(broker):
     await hang_up(broker, SLOW_SUBSCRIBE, VALUE._replace(flags=1), Disconnect())
     asyncio.get_running_loop().call_later(0.05, broker.answer.set)
