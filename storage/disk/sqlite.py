@@ -230,8 +230,7 @@ class SqliteDatabase:
         execute(_SQL["pragma_checkpoint"])
         execute(_SQL["pragma_journal_limit"])
         execute(_SQL["pragma_cache"])
-        if erases:
-            execute(_SQL["pragma_erase"])
+        execute(_SQL["pragma_erase"].format(mode="ON" if erases else "FAST"))
         if create:
             execute(_BEGIN_WRITE)
             for sql in _TABLES.values():

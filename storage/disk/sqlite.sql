@@ -51,8 +51,9 @@ PRAGMA cache_size = -256;
 INSERT INTO held (k, v) VALUES (x'00', zeroblob({bytes}));
 
 -- name: pragma_erase
--- For a sealed database: deleted rows are overwritten with zeros.
-PRAGMA secure_delete = ON;
+-- ON, for a sealed database: deleted rows are overwritten with zeros. FAST: only in pages that are
+-- written anyway. Debian's default is ON, with which compaction writes every message a second time.
+PRAGMA secure_delete = {mode};
 
 -- name: create
 -- Small rows: the key is the table's own order, so a row is found in one descent.
