@@ -10,6 +10,9 @@ Rule 3. A batch is closed at the last moment. Then each participant adds its ope
         (``Participant.collect``), so that a consumer writes once for each batch.
 Rule 4. The bytes that wait for the disk are bounded. Above ``bytes_max`` a connection stops reading
         until the committer calls it back (P12). So it does while retention is behind (``pace``).
+Rule 5. After a commit for several clients, the next batch *gathers*: it stays open for some turns
+        of the loop, so that work which is under way gets in. Nothing sleeps: on an idle loop this
+        takes microseconds.
 
 Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
 caller has an answer of its own for that (``retry=False``: CONNECT, SUBSCRIBE) leave the batch and
@@ -38,6 +41,12 @@ LAZY_MS: Final = 10
 SOON_MS: Final = 1
 """How long an answer waits for the next message (``commit_with_next``), or as long as the last
 commit took, if that was longer."""
+GATHER_WAITERS_MIN: Final = 5
+"""Operations and acknowledgements in a batch: more than one publisher and its subscriber make."""
+GATHER_TURNS: Final = 8
+"""Enough for a device to get from its accept to its first write."""
+GATHER_S_MAX: Final = 0.02
+"""After this time a batch waits for no further turn."""
 RETRY_MS_MIN: Final = 50
 RETRY_MS_MAX: Final = 1000
 TAIL_BYTES_MAX: Final = 4 << 20
@@ -164,6 +173,7 @@ class Committer:
         self._handle: asyncio.Handle | None = None
         self._is_due = False
         self._waits_for_next = False
+        self._gathers = False
         self._sent_s = 0.0
         self._gap_s = 1.0
         self._took_s = 0.0
@@ -293,7 +303,7 @@ class Committer:
             self._handle.cancel()
             self._handle = None
         if self._committing is None:
-            self._handle = self._loop.call_soon(self._flush)
+            self._handle = self._loop.call_soon(self._close_batch)
 
     def commit_with_next(self) -> None:
         """Close the open batch soon; but while messages come close together, wait for the next one:
@@ -311,6 +321,18 @@ class Committer:
         self._handle = self._loop.call_later(wait_s, self._flush)
 
     # ----------------------------------------------------------------------- committing
+
+    def _close_batch(self) -> None:
+        if self._gathers:
+            self._gather(GATHER_TURNS, self.clock.monotonic() + GATHER_S_MAX)
+        else:
+            self._flush()
+
+    def _gather(self, turns: int, until_s: float) -> None:
+        if turns and self.clock.monotonic() < until_s:
+            self._handle = self._loop.call_soon(self._gather, turns - 1, until_s)
+        else:
+            self._flush()
 
     def _flush(self) -> None:
         self._handle = None
@@ -358,6 +380,7 @@ class Committer:
             return
         self._succeeded(is_proved=bool(result or batch.entries))
         self.batches += 1
+        self._gathers = len(batch.ops) + len(batch.after) >= GATHER_WAITERS_MIN
         self._committing = None
         self._bytes -= batch.appended_bytes
         if batch.entries:
@@ -371,7 +394,7 @@ class Committer:
             self._committing = self._parts.popleft()
             self._send(self._committing)
         elif self._is_due:
-            self._flush()
+            self._close_batch()
         elif not self.open_batch.participants:
             self._idle.set()
         # outcomes first: a connection that lost its session closes before it sends acknowledgements

@@ -78,6 +78,30 @@ async def committed(committer: Committer) -> None:
 # ------------------------------------------------------------------------------- batches
 
 
+@pytest.mark.parametrize(
+    ("clients", "turn_ms", "shares_commit"), [(10, 0, True), (1, 0, False), (10, 50, False)]
+)
+async def test_a_batch_gathers_only_for_a_crowd_and_only_briefly(
+    store, committer, clients, turn_ms, shares_commit
+):
+    await asyncio.gather(*(committer.begin(acquire(b"%d" % n)) for n in range(clients)))
+    for _ in range(5):
+        committer.append(b"t", b"x", 1)
+        await asyncio.sleep(0)
+        committer.clock.advance(ms=turn_ms)
+    await committer.drain()
+    assert (len(store.batches[1].entries) == 5) == shares_commit
+    assert committer.head == 5
+
+
+async def test_a_batch_that_gathers_is_committed_although_messages_keep_coming(committer):
+    await asyncio.gather(*(committer.begin(acquire(b"%d" % n)) for n in range(10)))
+    for _ in range(30):
+        committer.append(b"t", b"x", 1)
+        await asyncio.sleep(0)
+    assert committer.head > 0
+
+
 async def test_what_comes_in_one_turn_of_the_loop_shares_one_commit(
     store: FaultyStore, committer: Committer
 ) -> None:
