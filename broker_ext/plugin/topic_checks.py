@@ -132,10 +132,12 @@ class TopicChecks:
         return acls[0] if len(acls) == 1 else _AllOf(acls)
 
     async def ask(self, view: SessionView, topic: bytes, action: Action) -> bool:
-        """Whether the awaited plugins allow an action. As in amqtt, each is asked, and None is a
-        no; but there is no task for each question."""
-        is_allowed = True
+        """Whether the awaited plugins allow an action. As in amqtt, each is asked; but there is no
+        task for each question. None, also in amqtt, is "undecided": none refuses, but one cannot
+        tell, as the HTTP plugin after a 503. That is no permission."""
+        is_allowed: bool | None = True
         for plugin in self.awaited:
-            if not await plugin.topic_filtering(session=view, topic=topic.decode(), action=action):
-                is_allowed = False
-        return is_allowed
+            answer = await plugin.topic_filtering(session=view, topic=topic.decode(), action=action)
+            if not answer and is_allowed is not False:
+                is_allowed = None if answer is None else False
+        return is_allowed  # type: ignore[return-value]

@@ -94,11 +94,12 @@ class Denials:
 
     # ---------------------------------------------------------------- pausing and resuming
 
-    async def deny(self, filters: Collection[bytes]) -> None:
-        """Pause these subscriptions."""
+    async def deny(self, filters: Collection[bytes], *, is_repeated: bool = False) -> None:
+        """Pause these subscriptions. is_repeated: for the same cause, so the backoff continues."""
         async with self._changing:
             self._pause(filters)
-        self._pause_ms = RECHECK_MS_MIN
+        if not is_repeated:
+            self._pause_ms = RECHECK_MS_MIN
         self._schedule()
 
     def _pause(self, filters: Collection[bytes]) -> None:

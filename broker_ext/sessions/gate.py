@@ -6,8 +6,9 @@ answer is still first in its queue, so it counts as unsent if the connection end
 
 A "no" may be an outage of the server behind a plugin. So before a stored message is dropped, the
 gate asks about the subscriptions that it matches. If one is denied, that subscription is paused
-(``sessions.denials``). If all are allowed, and the topic is denied a second time, the message is
-skipped and counted, or goes to another member of its group.
+(``sessions.denials``). If all are allowed, and the topic is denied again and again, the message is
+skipped and counted, or goes to another member of its group. A topic that the plugins leave
+undecided (None) pauses its subscriptions, too, for ``denial_grace`` at most.
 """
 
 from __future__ import annotations
@@ -32,6 +33,12 @@ PLUGIN_FAILED: Final = End("topic plugin failed", reason=Reason.UNSPECIFIED_ERRO
 FEED_DENIED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
 TOPICS_LOGGED_MAX: Final = 10
 """Denied topics that are logged for one connection, once each."""
+REPEATS: Final = 2
+REPEATS_IN_DOUBT: Final = 16
+"""Questions in a row that confirm a "no": two reach both backends of a round robin. There are more
+after the plugins have contradicted themselves, until a "no" holds."""
+UNDECIDED_MAX: Final = 100
+"""Undecided topics whose time one connection remembers."""
 
 
 class _Question(NamedTuple):
@@ -40,7 +47,7 @@ class _Question(NamedTuple):
     queue: deque[Flight]
     flight: Flight
     entry: Entry
-    answer: bool | Awaitable[bool]
+    answer: bool | Awaitable[bool | None]
 
     @property
     def is_open(self) -> bool:
@@ -48,7 +55,7 @@ class _Question(NamedTuple):
         return bool(self.queue) and self.queue[0] is self.flight and not self.flight.state & PAST
 
 
-async def _resolved(answer: bool | Awaitable[bool]) -> bool:
+async def _resolved(answer: bool | Awaitable[bool | None]) -> bool | None:
     return answer if isinstance(answer, bool) else await answer
 
 
@@ -59,7 +66,17 @@ async def _raising(error: Exception) -> bool:
 class Gate:
     """The gate of one session."""
 
-    __slots__ = ("_denials", "_logged", "_peer", "_permitted", "_question", "_subscriber", "_task")
+    __slots__ = (
+        "_denials",
+        "_logged",
+        "_peer",
+        "_permitted",
+        "_question",
+        "_repeats",
+        "_subscriber",
+        "_task",
+        "_undecided_ms",
+    )
 
     def __init__(self, subscriber: Subscriber, denials: Denials) -> None:
         self._subscriber = subscriber
@@ -69,6 +86,8 @@ class Gate:
         self._permitted: Flight | None = None
         self._task: asyncio.Task[None] | None = None
         self._logged: tuple[bytes, ...] = ()
+        self._repeats = REPEATS
+        self._undecided_ms: dict[bytes, int] = {}  # topic -> since when
 
     @property
     def is_asking(self) -> bool:
@@ -126,20 +145,49 @@ class Gate:
         is_permitted = await _resolved(answer)
         if not is_permitted and self._is_stored(flight):
             behind = self._denials.subscriptions_of(flight, entry)
-            denied = await denied_of(self._peer, [s.filter for s in behind if not s.denied_ms])
+            flowing = [s.filter for s in behind if not s.denied_ms]
+            denied = await denied_of(self._peer, flowing)
+            is_repeated = entry.topic in self._undecided_ms
+            if not denied:
+                is_permitted = await self._ask_again(entry.topic)
+                if is_permitted is None and self._may_wait(entry.topic):
+                    denied = {s.filter for s in behind}
             if denied and flight.owner is None:  # of a feed: the client keeps the position
                 self._subscriber.client.close(FEED_DENIED)
                 return
             if denied:
-                await self._denials.deny(denied)
+                await self._denials.deny(denied, is_repeated=is_repeated)
                 return
-            is_permitted = await _resolved(self._peer.may_receive(entry.topic))
+        if self._undecided_ms and is_permitted is not None:
+            self._undecided_ms.pop(entry.topic, None)
         if not question.is_open:
             return
         if is_permitted:
             self._permitted = flight
         else:
             self._skip(queue.popleft(), entry)
+
+    async def _ask_again(self, topic: bytes) -> bool | None:
+        """Repeat a question that got no "yes". None = every answer was undecided."""
+        verdict = None
+        for _ in range(self._repeats):
+            answer = await _resolved(self._peer.may_receive(topic))
+            if answer:
+                self._repeats = REPEATS_IN_DOUBT
+                return True
+            if answer is not None:
+                verdict = False
+        self._repeats = REPEATS
+        return verdict
+
+    def _may_wait(self, topic: bytes) -> bool:
+        """Note an undecided topic. Returns whether its grace period still lasts."""
+        client = self._subscriber.client
+        now_ms = client.committer.clock.now_ms()
+        since_ms = self._undecided_ms.setdefault(topic, now_ms)
+        if len(self._undecided_ms) > UNDECIDED_MAX:
+            del self._undecided_ms[next(iter(self._undecided_ms))]
+        return now_ms < since_ms + client.parts.settings.denial_grace_s * 1000
 
     def _skip(self, flight: Flight, entry: Entry) -> None:
         if len(self._logged) < TOPICS_LOGGED_MAX and entry.topic not in self._logged:

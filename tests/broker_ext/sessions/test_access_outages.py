@@ -1,0 +1,85 @@
+"""An access server that fails in part, or hangs, costs no message and no will."""
+
+import asyncio
+from itertools import chain, cycle, repeat
+from types import SimpleNamespace
+
+import pytest
+from aiohttp import test_utils, web
+from amqtt.contrib.http import ResponseMode
+
+from tests.broker_ext.mqtt import Guard
+from tests.broker_ext.plugin import amqtt_broker
+from tests.broker_ext.sessions.test_denials import HOUR_MS, Site, topics
+
+
+@pytest.fixture
+def site(broker, monkeypatch):
+    return Site(broker, monkeypatch)
+
+
+@pytest.fixture
+async def http(tmp_path, request):
+    """The HTTP plugin in a response mode. ``status`` answers by the number of the action."""
+    http = SimpleNamespace(status=lambda _: 200)
+
+    async def answer(question):
+        return web.json_response({"ok": True}, status=http.status((await question.json())["acc"]))
+
+    async with test_utils.RawTestServer(answer) as server:
+        mode = ResponseMode(request.param)
+        options = {"host": server.host, "port": server.port, "response_mode": mode}
+        plugins = {**amqtt_broker.ANONYMOUS, "amqtt.contrib.http.TopicAuthHttpPlugin": options}
+        async with amqtt_broker.running(tmp_path, plugins=plugins) as http.broker:
+            yield http
+
+
+def in_turn(answers):
+    return lambda *_: next(answers)
+
+
+@pytest.mark.parametrize("http", ["status", "json"], indirect=True)
+async def test_one_of_two_backends_is_down(http):
+    client = await http.broker.subscriber(b"c", b"a")
+    http.status = in_turn(cycle([503, 200]))
+    for payload in topics(b"a", 10):
+        http.broker.hub.router.publish(b"a", payload, 1)
+    for payload in topics(b"a", 10):
+        assert await client.payloads(1) == [payload]
+
+
+@pytest.mark.parametrize("http", ["status"], indirect=True)
+@pytest.mark.parametrize(("status", "dropped"), [(503, 0), (403, 1)])
+async def test_only_a_definite_no_drops_a_message(http, status, dropped):
+    hub = http.broker.hub
+    await http.broker.subscriber(b"c", b"a")
+    http.status = lambda action: status if action == 1 else 200
+    hub.router.publish(b"a", b"", 1)
+    while not (hub.figures.forbidden or hub.losses.denied):  # noqa: ASYNC110 - a turn, not a time
+        await asyncio.sleep(0)
+    assert hub.figures.forbidden == dropped
+
+
+async def test_a_plugin_that_contradicted_itself_is_asked_more_often(broker, site, monkeypatch):
+    client = await broker.subscriber(b"c", b"a/#")
+    answers = chain([False, True], [False] * 10, repeat(True))
+    monkeypatch.setattr(Guard, "may_receive", in_turn(answers))
+    await site.publish(*topics(b"a", 3))
+    assert await client.payloads(2) == topics(b"a", 2)
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+async def test_an_undecided_topic_waits_for_the_grace_period(broker, site, monkeypatch, recovers):
+    client = await broker.subscriber(b"c", b"a/#")
+    answers = {b"a/0": None, b"a/1": True}
+    monkeypatch.setattr(Guard, "may_receive", lambda _, topic: asyncio.sleep(0, answers[topic]))
+    await site.publish(*answers)
+    await broker.turns(lambda: broker.hub.losses.denied or broker.hub.figures.forbidden)
+    assert broker.hub.figures.forbidden == 0
+    await site.wait(HOUR_MS // 2)
+    await site.paused()
+    if recovers:
+        answers[b"a/0"] = True
+    await site.wait(HOUR_MS // 2)
+    assert await client.payloads(1) == [b"a/0" if recovers else b"a/1"]
+    assert broker.hub.figures.forbidden == (0 if recovers else 1)
