@@ -9,6 +9,8 @@ Rule 3. Deliveries that the history cannot give again are *parked*: those that m
         and copies of retained messages. They stay claimed, outside the send queue.
 Rule 4. When ``denial_grace`` is over, the backlog is dropped and recorded as a loss, and the next
         period begins. A shared subscription only leaves its group, which has the backlog.
+Rule 5. Nobody asks about an offline client, so an old denial proves little: it must also have
+        lasted CONFIRM_MS on this connection.
 """
 
 from __future__ import annotations
@@ -36,6 +38,8 @@ ASKED_MAX: Final = 16
 RECHECK_MS_MIN: Final = 1000
 RECHECK_MS_MAX: Final = 30_000
 """The pause between two questions doubles: a whole fleet asks a server that is in trouble."""
+CONFIRM_MS: Final = 300_000
+"""See Rule 5. Longer than the restart of an access server."""
 
 
 async def denied_of(peer: Peer, filters: Sequence[bytes]) -> set[bytes]:
@@ -65,7 +69,16 @@ class Denials:
     filters: theirs. changing: held while the session's subscriptions change (P8).
     """
 
-    __slots__ = ("_changing", "_client", "_due_ms", "_pause_ms", "_subscriber", "_task", "filters")
+    __slots__ = (
+        "_changing",
+        "_client",
+        "_connected_ms",
+        "_due_ms",
+        "_pause_ms",
+        "_subscriber",
+        "_task",
+        "filters",
+    )
 
     def __init__(self, subscriber: Subscriber, changing: asyncio.Lock) -> None:
         self._subscriber = subscriber
@@ -74,6 +87,7 @@ class Denials:
         self.filters = {s.filter: None for s in subscriber.subscriptions.values() if s.denied_ms}
         self._pause_ms = RECHECK_MS_MIN
         self._due_ms = 0
+        self._connected_ms = self._client.committer.clock.now_ms()
         self._task: asyncio.Task[None] | None = None
 
     def start(self, denied: set[bytes]) -> None:
@@ -238,8 +252,7 @@ class Denials:
         """Tell the broker's timer and the dashboard whether there are paused subscriptions."""
         client, parts = self._client, self._client.parts
         if self.filters:
-            since_ms = min(self._subscriber.subscriptions[name].denied_ms for name in self.filters)
-            parts.losses.denied[client.id] = since_ms + int(parts.settings.denial_grace_s * 1000)
+            parts.losses.denied[client.id] = min(map(self._grace_ends_ms, self.filters))
         else:
             parts.losses.denied.pop(client.id, None)
 
@@ -270,10 +283,14 @@ class Denials:
 
     def _overdue(self) -> list[Subscription]:
         """Return the paused subscriptions whose grace period is over."""
-        client = self._client
-        since_ms = client.committer.clock.now_ms() - client.parts.settings.denial_grace_s * 1000
-        paused = (self._subscriber.subscriptions[name] for name in self.filters)
-        return [s for s in paused if s.denied_ms <= since_ms]
+        now_ms = self._client.committer.clock.now_ms()
+        names = (name for name in self.filters if self._grace_ends_ms(name) <= now_ms)
+        return [self._subscriber.subscriptions[name] for name in names]
+
+    def _grace_ends_ms(self, name: bytes) -> int:
+        grace_ms = int(self._client.parts.settings.denial_grace_s * 1000)
+        confirmed_ms = self._connected_ms + min(grace_ms, CONFIRM_MS)
+        return max(self._subscriber.subscriptions[name].denied_ms + grace_ms, confirmed_ms)
 
     async def _drop_backlog(self, overdue: list[Subscription]) -> None:
         subscriber, client = self._subscriber, self._client

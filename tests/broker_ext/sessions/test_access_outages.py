@@ -83,3 +83,17 @@ async def test_an_undecided_topic_waits_for_the_grace_period(broker, site, monke
     await site.wait(HOUR_MS // 2)
     assert await client.payloads(1) == [b"a/0" if recovers else b"a/1"]
     assert broker.hub.figures.forbidden == (0 if recovers else 1)
+
+
+async def test_two_short_outages_a_day_apart_drop_nothing(broker, site):
+    await broker.sleeper(b"c", b"a/#")
+    await site.publish(*topics(b"a", 5))
+    site.denied = (b"a",)
+    await (await broker.connect(b"c")).disconnect()
+    broker.clock.advance(ms=24 * HOUR_MS)
+    client = await broker.connect(b"c")
+    await site.wait()
+    assert broker.hub.figures.forbidden == 0
+    assert broker.hub.losses.denied[b"c"] > broker.clock.now_ms()
+    await site.allow()
+    assert await client.payloads(5) == topics(b"a", 5)

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from broker_ext.sessions import subscriber
-from broker_ext.sessions.denials import RECHECK_MS_MAX
+from broker_ext.sessions.denials import CONFIRM_MS, RECHECK_MS_MAX
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.broker_ext.mqtt import Guard, running
 from tests.broker_ext.sessions.test_feed import last
@@ -198,12 +198,12 @@ async def test_after_the_grace_period_the_backlog_is_a_recorded_loss(durable_bro
     await site.publish(*topics(b"a", 5))
     await site.paused()
     assert broker.hub.losses.denied == {b"c": broker.clock.now_ms() + HOUR_MS}
-    await site.wait(HOUR_MS - 60_000)
+    await site.wait(HOUR_MS - CONFIRM_MS)
     await site.prune_and_crash()  # which does not prolong the period
     client = await broker.connect(b"c")
     await broker.turns(lambda: broker.session(b"c").out.parked)
     assert broker.hub.figures.forbidden == 0
-    await site.wait(60_000)
+    await site.wait(CONFIRM_MS)
     assert await broker.unsettled(b"c") == []
     (lost,) = await broker.store.losses()
     assert (lost.client_id, lost.kind, lost.messages) == (b"c", "denied", 6)
