@@ -18,12 +18,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Collection, Sequence
+from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Final
 
 from broker_ext.delivery.ledger import PAST, Flight
 from broker_ext.events import text_of
 from broker_ext.figures import Drop
 from broker_ext.history.reader import Reader, began
+from broker_ext.routing.options import Options
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.client import ACTIVE, ENDED
 from broker_ext.sessions.peer import Peer
@@ -63,6 +66,36 @@ def _has_backlog(subscription: Subscription) -> bool:
     return subscription.qos > 0 and not is_shared(subscription.filter)
 
 
+@dataclass(frozen=True, slots=True)
+class _DropCounter:
+    """The router's ``Receiver`` for the paused subscriptions of a session. It counts the messages
+    that are not queued for them. Two of one session are equal."""
+
+    subscriber: Subscriber
+    durable = keeps_qos0 = catches_up = False
+
+    @property
+    def client_id(self) -> bytes:
+        return self.subscriber.client_id
+
+    def attach(self, filters: Collection[bytes]) -> None:
+        for name in filterfalse(is_shared, filters):
+            self.subscriber.client.router.attach(self, self.subscriber.subscriptions[name])
+
+    def detach(self, filters: Collection[bytes]) -> None:
+        for name in filterfalse(is_shared, filters):
+            self.subscriber.client.router.detach(self, name)
+
+    def deliver(self, entry: Entry, _qos: int, _options: Options, /) -> None:
+        client = self.subscriber.client
+        can_queue = entry.qos or client.router.queues_qos0
+        matching = self.subscriber.subscriptions.match(entry.topic)
+        if all(s.denied_ms and not (s.qos and can_queue) for s in matching):
+            client.figures.drop(Drop.FORBIDDEN)
+
+    offer = deliver
+
+
 class Denials:
     """The paused subscriptions of one session.
 
@@ -94,6 +127,7 @@ class Denials:
         """Apply the answers that the CONNECT got."""
         if denied or self.filters:
             self.allow(self.filters.keys() - denied)
+            _DropCounter(self._subscriber).attach(self.filters)
             self._pause(denied)
             self._schedule()
             if self._overdue():
@@ -101,6 +135,7 @@ class Denials:
 
     def end(self) -> None:
         if self.filters:
+            _DropCounter(self._subscriber).detach(self.filters)
             self.filters.clear()
             self._register()
         if self._task is not None:
@@ -131,6 +166,7 @@ class Denials:
         subscriber.retained.forget(names)
         for name in names:
             client.router.detach(subscriber, name)
+        _DropCounter(subscriber).attach(names)
         self._note("denied", names)
         self._save(paused)
 
@@ -166,6 +202,7 @@ class Denials:
             return
         for name in filters:
             self.filters.pop(name, None)
+        _DropCounter(self._subscriber).detach(filters)
         self._register()
         self._subscriber.out.unpark()
 
@@ -322,13 +359,19 @@ class Denials:
         client = self._client
         wanted = [subscription._replace(denied_ms=0) for subscription in paused]
         reader = Reader(client.committer, wanted, client_id=client.id)
-        is_flowing = self._subscriber.cursor.reader.accepts
+        names = {subscription.filter for subscription in paused}
+        others = (  # each has delivered, or still waits for, all that came after it began
+            s._replace(from_offset=began(s), subscribed_at=None, denied_ms=0)
+            for s in self._subscriber.subscriptions.values()
+            if s.filter not in names and _has_backlog(s)
+        )
+        kept = Reader(client.committer, others, client_id=client.id)
         after = min((subscription.from_offset for subscription in paused), default=head)
         messages = 0
         while after < head:
             entries, after, _ = await reader.next(after)
             messages += sum(
-                entry.offset <= head and reader.granted(entry) >= 0 and not is_flowing(entry.topic)
+                entry.offset <= head and reader.granted(entry) >= 0 and kept.granted(entry) < 0
                 for entry in entries
             )
         return messages

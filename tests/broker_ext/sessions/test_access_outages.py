@@ -8,7 +8,7 @@ import pytest
 from aiohttp import test_utils, web
 from amqtt.contrib.http import ResponseMode
 
-from tests.broker_ext.mqtt import Guard
+from tests.broker_ext.mqtt import Guard, running
 from tests.broker_ext.plugin import amqtt_broker
 from tests.broker_ext.sessions.test_denials import HOUR_MS, Site, topics
 
@@ -97,3 +97,33 @@ async def test_two_short_outages_a_day_apart_drop_nothing(broker, site):
     assert broker.hub.losses.denied[b"c"] > broker.clock.now_ms()
     await site.allow()
     assert await client.payloads(5) == topics(b"a", 5)
+
+
+async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, site):
+    await broker.sleeper(b"c", b"a/#")
+    await site.publish(*[b"a/1"] * 50)
+    site.denied = (b"a/#",)
+    client = await broker.subscriber(b"c", b"a/1")
+    await site.publish(b"a/1")
+    await client.payloads(1)
+    await site.wait(HOUR_MS)
+    assert [lost.messages for lost in broker.hub.losses.recent] == [50]
+    assert broker.hub.figures.forbidden == 50
+
+
+@pytest.mark.parametrize(("granted", "qos"), [(0, 0), (0, 1), (1, 0)])
+async def test_what_is_not_queued_for_a_paused_subscription_is_counted(monkeypatch, granted, qos):
+    async with running(queue_qos0=False) as broker:
+        site = Site(broker, monkeypatch)
+        await broker.sleeper(b"c", (b"a/#", granted), b"a/1")
+        site.denied = (b"a/#",)
+        for connections in (1, 2):
+            client = await broker.connect(b"c")
+            await site.publish(b"a/0", b"a/1", qos=qos)
+            assert await client.payloads(1) == [b"a/1"]
+            await client.quiet()
+            assert broker.hub.figures.forbidden == connections
+        await site.allow()
+        await site.publish(b"a/2", qos=qos)
+        assert await client.payloads(1) == [b"a/2"]
+        assert broker.hub.figures.forbidden == 2
