@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Final
@@ -38,6 +39,8 @@ log = logging.getLogger("amqtt_durable.session")
 
 ASKED_MAX: Final = 16
 """Subscriptions of one session that plugins are asked about at a time."""
+ANSWER_S: Final = 5.0
+"""Half the default ``takeover_timeout``: a CONNECT holds its client id's turn meanwhile."""
 RECHECK_MS_MIN: Final = 1000
 RECHECK_MS_MAX: Final = 30_000
 """The pause between two questions doubles: a whole fleet asks a server that is in trouble."""
@@ -45,20 +48,28 @@ CONFIRM_MS: Final = 300_000
 """See Rule 5. Longer than the restart of an access server."""
 
 
-async def denied_of(peer: Peer, filters: Sequence[bytes]) -> set[bytes]:
-    """Return the filters that a client may not subscribe to."""
-    denied: set[bytes] = set()
+async def denied_of(
+    peer: Peer, filters: Sequence[bytes], *, timeout_s: float = ANSWER_S
+) -> set[bytes]:
+    """Return the filters that a client may not subscribe to, or that get no answer in time."""
+    denied = set(filters)
+    deadline_s = asyncio.get_running_loop().time() + timeout_s
     for begin in range(0, len(filters), ASKED_MAX):
-        pending: dict[bytes, Awaitable[bool]] = {}
+        pending: dict[asyncio.Future[bool], bytes] = {}
         for name in filters[begin : begin + ASKED_MAX]:
             answer = peer.may_subscribe(plain_filter(name))
             if not isinstance(answer, bool):
-                pending[name] = answer
-            elif not answer:
-                denied.add(name)
+                pending[asyncio.ensure_future(answer)] = name
+            elif answer:
+                denied.discard(name)
         if pending:
-            answers = await asyncio.gather(*pending.values())
-            denied.update(name for name, ok in zip(pending, answers, strict=True) if not ok)
+            with suppress(TimeoutError):  # the unanswered ones stay denied
+                async with asyncio.timeout_at(deadline_s):
+                    await asyncio.gather(*pending, return_exceptions=True)
+            answered = [asked for asked in pending if not asked.cancelled()]
+            denied.difference_update(pending[asked] for asked in answered if asked.result())
+            if len(answered) < len(pending):
+                break
     return denied
 
 
@@ -307,7 +318,12 @@ class Denials:
     async def _recheck(self) -> None:
         try:
             asked = list(self.filters)
-            denied = await denied_of(self._client.peer, asked)
+            denied: set[bytes] = set()
+            timeout_s = self._client.parts.settings.takeover_timeout_s
+            # a deadline for each part, or a request that always hangs would deny all behind it
+            for begin in range(0, len(asked), ASKED_MAX):
+                some = asked[begin : begin + ASKED_MAX]
+                denied |= await denied_of(self._client.peer, some, timeout_s=timeout_s)
             async with self._changing:
                 self.allow([name for name in asked if name not in denied])
                 if overdue := self._overdue():

@@ -127,3 +127,33 @@ async def test_what_is_not_queued_for_a_paused_subscription_is_counted(monkeypat
         await site.publish(b"a/2", qos=qos)
         assert await client.payloads(1) == [b"a/2"]
         assert broker.hub.figures.forbidden == 2
+
+
+@pytest.fixture
+async def hung(monkeypatch):
+    """A request that is never answered. The loop's time jumps ahead once it is made."""
+    loop = asyncio.get_running_loop()
+
+    async def request(seconds):
+        time = loop.time
+        monkeypatch.setattr(loop, "time", lambda: time() + seconds)
+        await asyncio.Event().wait()
+
+    return request
+
+
+async def test_a_hung_request_pauses_only_its_own_subscription(broker, site, monkeypatch, hung):
+    await broker.sleeper(b"c", b"a", b"b")
+    await site.publish(b"a", b"b")
+    hangs_s = [10, 5]  # of the first recheck, and of the CONNECT
+
+    async def may_subscribe(_, name):
+        return await hung(hangs_s.pop()) if name == b"a" and hangs_s else True
+
+    monkeypatch.setattr(Guard, "may_subscribe", may_subscribe)
+    client = await broker.connect(b"c")
+    assert await client.payloads(1) == [b"b"]
+    await site.wait()
+    await client.quiet()
+    await site.wait()
+    assert await client.payloads(1) == [b"a"]
