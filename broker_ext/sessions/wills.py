@@ -16,6 +16,9 @@ The wills of one client are published in the order of its connections, and befor
 is answered. So "offline" never follows the "online" of the next connection. If the broker died
 during a CONNECT, a client may have two stored wills. Then the earlier one waits no longer than the
 later one.
+
+A will that the topic plugins leave *undecided* (None, an exception, no answer in time) waits and is
+asked about again, for ``denial_grace`` at most. Its client's return or a later will deletes it.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from sortedcontainers import SortedKeyList
 
 from broker_ext.figures import Drop
 from broker_ext.routing.router import Router
+from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN
 from broker_ext.sessions.peer import NODE_LOST, End
 from broker_ext.sessions.session import Session
 from broker_ext.settings import Settings
@@ -44,6 +48,9 @@ PUBLISHING_MAX: Final = 16
 """Wills whose messages are in memory at a time. If a network fails, thousands are due."""
 SETTLE_S: Final = 3.0
 """How long a stop waits for wills that are being published. The others stay in the store."""
+UNDECIDED_MAX: Final = 100_000
+SESSIONS_KEPT_MAX: Final = 1000
+"""Undecided wills, and those of them whose ended session stays in memory for the plugins (P12)."""
 
 
 class Waiting(NamedTuple):
@@ -52,6 +59,13 @@ class Waiting(NamedTuple):
     due_ms: int
     will: WillHeader
     orphan: bool = False
+
+
+class _Undecided(NamedTuple):
+    """When a will was first undecided, and the session to ask with."""
+
+    since_ms: int
+    session: Session | None
 
 
 @dataclass(slots=True)
@@ -71,13 +85,14 @@ class Wills:
         self.committer = router.committer
         self.figures = router.figures
         self.settings = settings
-        self.permits: Callable[[Will, Session | None], Awaitable[bool]] | None = None
+        self.permits: Callable[[Will, Session | None], Awaitable[bool | None]] | None = None
         """Asks the topic plugins, if there are some."""
         self._connected: dict[bytes, WillHeader] = {}  # by incarnation
         self._saving: dict[bytes, asyncio.Future[Outcome]] = {}
         self._waiting: dict[bytes, list[Waiting]] = {}  # by client id
         self._due = SortedKeyList(key=lambda waiting: (waiting.due_ms, waiting.will.number))
         self._kept: dict[bytes, _OfUser] = {}  # by user
+        self._undecided: dict[bytes, _Undecided] = {}  # by incarnation
         self._last = 0
         self._publishing: dict[bytes, asyncio.Task[None]] = {}  # client id -> of its last will
         self._slots = asyncio.Semaphore(PUBLISHING_MAX)
@@ -176,6 +191,7 @@ class Wills:
 
     def _delete(self, will: WillHeader) -> None:
         self._count(will, -1)
+        self._undecided.pop(will.incarnation, None)
         self.committer.submit(DropWill(will.incarnation))
 
     # ------------------------------------------------------------------------- publishing
@@ -196,6 +212,11 @@ class Wills:
     ) -> None:
         if before is not None:
             await asyncio.wait([before])
+        for earlier in self._take_undecided(header.client_id):  # it must not follow this one
+            self.figures.drop(Drop.PUBLISH_DENIED)
+            self._delete(earlier.will)
+        if header.incarnation in self._undecided:
+            session = self._undecided[header.incarnation].session
         async with self._slots:
             try:
                 will = await self.committer.store.will(header.incarnation)
@@ -206,9 +227,11 @@ class Wills:
             if will is None:
                 log.error("the will of %r is damaged: it is not published", header.client_id)
                 self.figures.drop(Drop.DAMAGED)
-            elif await self._is_permitted(will, session):
+            elif answer := await self._is_permitted(will, session):
                 await self._has_room_to_write()
                 self._send(will)
+            elif answer is None and self._ask_later(header, session):
+                return
             else:
                 self.figures.drop(Drop.PUBLISH_DENIED)
             self._delete(header)
@@ -220,8 +243,8 @@ class Wills:
             self._is_unreadable = True
             log.error("wills wait until the store can be read: %s", error)
 
-    async def _is_permitted(self, will: Will, session: Session | None) -> bool:
-        """Whether the client may publish it, as by a PUBLISH."""
+    async def _is_permitted(self, will: Will, session: Session | None) -> bool | None:
+        """Whether the client may publish it, as by a PUBLISH. None = undecided."""
         if will.message.topic.startswith(b"$"):
             log.info("the will of %r is for a topic of the broker", will.client_id)
             return False
@@ -229,14 +252,33 @@ class Wills:
         if permits is None:
             return True
         try:
-            if await permits(will, session):
-                return True
+            # the client's next CONNECT waits for this
+            async with asyncio.timeout(self.settings.takeover_timeout_s / 2):
+                answer = await permits(will, session)
+                if answer is False:  # some plugins say the same after a 503
+                    answer = await permits(will, session)
         except Exception:
-            # a bug of the plugin: without a yes the answer is no
-            log.exception("a topic plugin failed on the will of %r", will.client_id)
+            if will.incarnation not in self._undecided:
+                log.warning(
+                    "a topic plugin failed on the will of %r", will.client_id, exc_info=True
+                )
+            return None
+        if answer is False:
+            log.info("the will of %r is not permitted", will.client_id)
+        return answer
+
+    def _ask_later(self, will: WillHeader, session: Session | None) -> bool:
+        """Let an undecided will wait, with doubling pauses. False: it may not wait any more."""
+        now_ms, undecided = self.committer.clock.now_ms(), self._undecided
+        first = _Undecided(now_ms, session if len(undecided) < SESSIONS_KEPT_MAX else None)
+        waited_ms = now_ms - undecided.setdefault(will.incarnation, first).since_ms
+        if waited_ms >= self.settings.denial_grace_s * 1000 or len(undecided) > UNDECIDED_MAX:
+            log.warning("the will of %r is dropped: topic plugins did not decide", will.client_id)
             return False
-        log.info("the will of %r is not permitted", will.client_id)
-        return False
+        if not will.due_ms:  # or a restart would take it for an orphan
+            will = self._remember(will, now_ms)
+        self._wait(Waiting(now_ms + min(max(waited_ms, RECHECK_MS_MIN), RECHECK_MS_MAX), will))
+        return True
 
     async def _has_room_to_write(self) -> None:
         """Wait, as a publisher does, while the store has too much to write (P12)."""
@@ -307,6 +349,16 @@ class Wills:
             self._due.remove(waiting)
         return taken
 
+    def _take_undecided(self, client_id: bytes) -> list[Waiting]:
+        """Like ``_take``, but only the undecided ones."""
+        taken: list[Waiting] = []
+        for waiting in self._take(client_id):
+            if waiting.will.incarnation in self._undecided:
+                taken.append(waiting)
+            else:
+                self._wait(waiting)
+        return taken
+
     async def returned(self, client_id: bytes, *, clean: bool) -> list[tuple[Waiting, Will]]:
         """Delete the wills that waited for this client: it has returned. This is committed before
         CONNACK, so that a crash does not bring them back.
@@ -318,14 +370,14 @@ class Wills:
         if client_id not in self._waiting and client_id not in self._publishing:
             return []
         now_ms = self.committer.clock.now_ms()
-        unwanted: list[Waiting] = []
+        unwanted = self._take_undecided(client_id)
         for waiting in self._take(client_id):
             if waiting.orphan or not (clean or waiting.due_ms <= now_ms):
                 unwanted.append(waiting)
             else:
                 self._publish(waiting.will)
         try:
-            await self._all_published(client_id)
+            unwanted += await self._all_published(client_id)
             stored = [await self.committer.store.will(one.will.incarnation) for one in unwanted]
         except BaseException:
             for waiting in unwanted:
@@ -335,6 +387,7 @@ class Wills:
             return []
         for waiting in unwanted:
             self._count(waiting.will, -1)
+            self._undecided.pop(waiting.will.incarnation, None)
         apply = self.committer.apply
         await asyncio.gather(*(apply(DropWill(w.will.incarnation), retry=True) for w in unwanted))
         return [
@@ -343,12 +396,14 @@ class Wills:
             if will is not None
         ]
 
-    async def _all_published(self, client_id: bytes) -> None:
-        """Wait until the wills of a client that are due are published. Raises StoreUnavailable."""
-        if client_id in self._publishing:
+    async def _all_published(self, client_id: bytes) -> list[Waiting]:
+        """Wait until the wills of a client that are due are published. Takes and returns those
+        that stay undecided. Raises StoreUnavailable."""
+        while client_id in self._publishing:
             await asyncio.wait([self._publishing[client_id]])
-        if client_id in self._waiting:
+        if any(w.will.incarnation not in self._undecided for w in self._waiting.get(client_id, ())):
             raise StoreUnavailable("a will that is due cannot be read")
+        return self._take(client_id)
 
     async def wait_again(self, deleted: list[tuple[Waiting, Will]]) -> None:
         """Store deleted wills again: the client left before its CONNACK."""

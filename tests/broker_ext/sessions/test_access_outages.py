@@ -8,9 +8,12 @@ import pytest
 from aiohttp import test_utils, web
 from amqtt.contrib.http import ResponseMode
 
-from tests.broker_ext.mqtt import Guard, running
+from broker_ext.figures import Drop
+from broker_ext.sessions import wills as wills_module
+from tests.broker_ext.mqtt import Guard, running, will
 from tests.broker_ext.plugin import amqtt_broker
 from tests.broker_ext.sessions.test_denials import HOUR_MS, Site, topics
+from tests.broker_ext.sessions.test_wills import wills
 
 
 @pytest.fixture
@@ -157,3 +160,91 @@ async def test_a_hung_request_pauses_only_its_own_subscription(broker, site, mon
     await client.quiet()
     await site.wait()
     assert await client.payloads(1) == [b"a"]
+
+
+class WillPlugin:
+    """Gives ``answer`` about every will, or raises it."""
+
+    def __init__(self, broker, answer=None):
+        self.broker, self.answer = broker, answer
+        self.sessions = []
+        broker.hub.wills.permits = self.permits
+
+    async def permits(self, _, session):
+        self.sessions.append(session)
+        if isinstance(self.answer, Exception):
+            raise self.answer
+        return self.answer
+
+    async def wait(self, ms=30_000):
+        self.broker.clock.advance(ms=ms)
+        self.broker.hub.wills.publish_due()
+        await self.broker.hub.wills.settle()
+
+
+async def die(broker, client_id=b"c"):
+    await (await broker.connect(client_id, will=will(b"w"))).cut()
+    await broker.hub.wills.settle()
+
+
+@pytest.mark.parametrize(("http", "failures"), [("status", 3), ("json", 1)], indirect=["http"])
+async def test_a_503_does_not_delete_a_will(http, failures):
+    client = await http.broker.connect(b"c", will=will(b"w"))
+    http.status = in_turn(chain([503] * failures, repeat(200)))
+    client.abort()
+    await http.broker.left(b"c")
+    await http.broker.hub.wills.settle()
+    assert getattr(http.broker.hub.figures, Drop.PUBLISH_DENIED) == 0
+
+
+@pytest.mark.parametrize("answer", [None, ConnectionRefusedError()])
+async def test_a_will_is_published_after_an_outage(broker, answer):
+    plugin = WillPlugin(broker, answer)
+    await die(broker)
+    for _ in range(100):
+        await plugin.wait(1000)
+    assert len(plugin.sessions) == len([0, 1, 2, 4, 8, 16, 32, 62, 92])
+    assert all(plugin.sessions)
+    plugin.answer = True
+    await plugin.wait()
+    assert (broker.hub.figures.wills, await wills(broker)) == (1, [])
+
+
+async def test_undecided_wills_are_bounded_in_time_and_number(broker, monkeypatch):
+    monkeypatch.setattr(wills_module, "UNDECIDED_MAX", 1)
+    plugin = WillPlugin(broker)
+    await die(broker)
+    await die(broker, b"one too many")
+    await plugin.wait(HOUR_MS - 1)
+    assert await wills(broker) == [b"gone"]
+    await plugin.wait()
+    assert await wills(broker) == []
+    assert getattr(broker.hub.figures, Drop.PUBLISH_DENIED) == 2
+
+
+async def test_an_undecided_will_outlives_a_crash(durable_broker):
+    WillPlugin(durable_broker)
+    await die(durable_broker)
+    await durable_broker.hub.committer.drain()
+    await durable_broker.crash_and_restart(publish_wills_after_crash=False)
+    await WillPlugin(durable_broker, answer=True).wait()
+    assert durable_broker.hub.figures.wills == 1
+
+
+@pytest.mark.promise("P9")
+@pytest.mark.parametrize("clean", [False, True])
+@pytest.mark.parametrize("takes_over", [False, True])
+async def test_an_undecided_will_never_follows_the_return_of_its_client(broker, clean, takes_over):
+    plugin = WillPlugin(broker)
+    await (broker.connect(b"c", will=will(b"w")) if takes_over else die(broker))
+    await broker.connect(b"c", clean=clean)
+    plugin.answer = True
+    await plugin.wait()
+    assert (broker.hub.figures.wills, await wills(broker)) == (0, [])
+
+
+async def test_a_hung_request_about_a_will_does_not_lock_its_client_out(broker, hung):
+    broker.hub.wills.permits = lambda *_: hung(5)
+    await broker.connect(b"c", will=will(b"w"))
+    await broker.connect(b"c")
+    assert await wills(broker) == []
