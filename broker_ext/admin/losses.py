@@ -110,7 +110,7 @@ async def _first_to_lose(broker: Broker, sessions: Mapping[bytes, Holding], limi
 
 def _unwanted(broker: Broker) -> Iterator[LostBacklog]:
     """Losses, newest first, without the deletions that a client or an operator asked for."""
-    return (loss for loss in reversed(broker.losses.recent) if loss.kind != "forgotten")
+    return (loss for loss in reversed(broker.losses.recent) if not loss.is_requested)
 
 
 def lost_today(broker: Broker) -> dict[bytes, int]:

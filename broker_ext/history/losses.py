@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import count
 from typing import Final
 
 from broker_ext.events import Events
@@ -52,7 +53,11 @@ class Losses:
         self._figures = figures
         self._committer: Committer
         self.events = events
-        self.recent: deque[LostBacklog] = deque(maxlen=LOSSES_MAX)
+        self._numbers = count()
+        self._by_number: dict[int, LostBacklog] = {}
+        self._requested: deque[int] = deque()
+        self._unwanted: deque[int] = deque()
+        self.recent = self._by_number.values()
         self.resets_to_report: dict[bytes, Words] = {}
         self.doubts_to_report: dict[bytes, Words] = {}
         self.denied: dict[bytes, int] = {}
@@ -61,7 +66,8 @@ class Losses:
     async def load(self, committer: Committer, generation: str) -> None:
         """Read the stored losses, and find the clients that have not heard of theirs."""
         self._committer = committer
-        self.recent.extend(await committer.store.losses())
+        for lost in await committer.store.losses():
+            self._remember(lost)
         last = {lost.client_id: lost for lost in self.recent if lost.kind in _DROPS}
         told = [lost for lost in last.values() if lost.code or lost.kind == "expired"]
         reads = (committer.store.snapshot(lost.client_id) for lost in told)
@@ -97,7 +103,7 @@ class Losses:
     def deleted(self, lost: LostBacklog | None) -> None:
         """Count the loss that the store recorded when it deleted a consumer, if there was one."""
         if lost is not None:
-            self.recent.append(lost)
+            self._remember(lost)
             self._figures.drop(_DROPS[lost.kind], lost.messages)
 
     def reset(self, client_id: bytes, finding: Finding) -> None:
@@ -142,8 +148,16 @@ class Losses:
 
     def record(self, lost: LostBacklog) -> None:
         """Store a loss, without counting it."""
-        self.recent.append(lost)
+        self._remember(lost)
         self._committer.submit(RecordLoss(lost))
+
+    def _remember(self, lost: LostBacklog) -> None:
+        """Add to ``recent``. As in the store, a requested loss evicts only its like."""
+        ring = self._requested if lost.is_requested else self._unwanted
+        ring.append(next(self._numbers))
+        self._by_number[ring[-1]] = lost
+        if len(ring) > LOSSES_MAX:
+            del self._by_number[ring.popleft()]
 
 
 def _words(lost: LostBacklog, generation: str) -> Words:

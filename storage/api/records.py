@@ -263,7 +263,7 @@ class Cause(NamedTuple):
 
 
 LOSSES_MAX: Final = 10_000
-"""Lost backlogs that the store remembers."""
+"""Lost backlogs that the store remembers: so many requested ones, and so many others."""
 
 
 class LostBacklog(NamedTuple):
@@ -284,3 +284,8 @@ class LostBacklog(NamedTuple):
     through: int
     messages: int = 0
     filters: tuple[tuple[bytes, int], ...] = ()
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether a client or an operator asked for it, as by a clean start."""
+        return self.kind == "forgotten"

@@ -211,7 +211,7 @@ class Store(Protocol):
         ...
 
     async def losses(self) -> list[LostBacklog]:
-        """Return the newest LOSSES_MAX losses, the oldest first."""
+        """Return the newest losses (see LOSSES_MAX), the oldest first."""
         ...
 
     async def owner(self, client_id: bytes) -> bytes | None:

@@ -1,7 +1,10 @@
 """The newest lost backlogs, so that a restart does not forget who lost what, and why.
 
-key    number u64
-value  ``LostBacklog`` as an array of MessagePack; checksum
+Requested losses have a ring of their own, so that the clean starts of a fleet evict no reset.
+
+key    number u64: from 1, or from _REQUESTED + 1
+value  ``LostBacklog`` as an array of MessagePack; if it is requested, u64 number of the last loss
+       in the other ring, which gives their order; checksum
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 FILTERS_MAX: Final = 100
 FILTERS_BYTES_MAX: Final = 4096
 
+_REQUESTED: Final = 1 << 62
 _decode: Final = msgspec.msgpack.Decoder(LostBacklog).decode
 
 
@@ -25,19 +29,40 @@ def add(txn: WriteTxn, lost: LostBacklog) -> LostBacklog:
     """Store a loss, and forget the oldest. Returns it as it is stored."""
     sizes = accumulate(len(name) for name, _ in lost.filters[:FILTERS_MAX])
     lost = lost._replace(filters=lost.filters[: sum(size <= FILTERS_BYTES_MAX for size in sizes)])
-    key, _ = next(txn.scan(Space.LOSS, reverse=True), (b"", b""))
-    number = int.from_bytes(key, "big") + 1
-    txn.put(Space.LOSS, U64.pack(number), with_crc(msgspec.msgpack.encode(lost), number))
-    if number > LOSSES_MAX:
+    packed = msgspec.msgpack.encode(lost)
+    ring = _REQUESTED if lost.is_requested else 0
+    if lost.is_requested:
+        packed += U64.pack(_last(txn, 0))
+    number = _last(txn, ring) + 1
+    txn.put(Space.LOSS, U64.pack(number), with_crc(packed, _seed(number)))
+    if number - ring > LOSSES_MAX:
         txn.delete(Space.LOSS, U64.pack(number - LOSSES_MAX))
     return lost
 
 
+def _last(txn: ReadTxn, ring: int) -> int:
+    start, stop = U64.pack(ring), U64.pack(ring + _REQUESTED - 1)
+    key, _ = next(txn.scan(Space.LOSS, start, stop, reverse=True), (start, b""))
+    return int.from_bytes(key, "big")
+
+
+def _seed(number: int) -> int:
+    """Fold the ring into the 32 bits that a checksum begins with."""
+    return number ^ (number >> 32)
+
+
 def fault(key: bytes, raw: bytes) -> str:
     """Return the fault of a row, "" = it has none."""
-    return "" if is_sound(raw, int.from_bytes(key, "big")) else "is damaged"
+    return "" if is_sound(raw, _seed(int.from_bytes(key, "big"))) else "is damaged"
 
 
 def read(txn: ReadTxn) -> list[LostBacklog]:
     """See storage.api.Store.losses. Damaged rows are left out."""
-    return [_decode(raw[:-CRC_BYTES]) for key, raw in txn.scan(Space.LOSS) if not fault(key, raw)]
+    rows: list[tuple[bytes, bytes, bytes]] = []
+    for key, raw in txn.scan(Space.LOSS):
+        if not fault(key, raw):
+            place, packed = key, raw[:-CRC_BYTES]
+            if key > U64.pack(_REQUESTED):
+                place, packed = packed[-U64.size :], packed[: -U64.size]
+            rows.append((place, key, packed))
+    return [_decode(packed) for _, _, packed in sorted(rows)]

@@ -257,3 +257,21 @@ async def test_metric_labels_are_printable_and_distinct(broker):
     assert text.decode().replace("\n", "").isprintable()
     labels = {key[1] for key in await samples(broker) if key[0] == "session_held_bytes"}
     assert labels == {r"a\x1b[2J\r", r"a\\x1b[2J\\r", r"ä\u2028"}
+
+
+async def test_clean_starts_do_not_evict_a_reset(disk, monkeypatch):
+    monkeypatch.setattr("storage.engine.losses.LOSSES_MAX", 2)
+    monkeypatch.setattr("broker_ext.history.losses.LOSSES_MAX", 2)
+    async with running(disk, max_held_messages=1) as broker:
+        for name in (b"0", b"reset", b"1", b"2", b"reset too", b"3"):
+            await broker.sleeper(name, b"alerts/#")
+            await publish(broker, b"1", b"2")
+            if name.startswith(b"reset"):
+                broker.clock.advance(ms=60_000)
+                await broker.hub.retention.prune()
+            else:
+                await broker.connect(name, clean=True)
+        for _ in range(2):
+            kept = [lost.client_id for lost in broker.hub.losses.recent]
+            assert kept == [b"reset", b"2", b"reset too", b"3"]
+            await broker.restart()
