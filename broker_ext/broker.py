@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from broker_ext.cluster.nodes import Cluster
 from broker_ext.connections.reception import Reception
@@ -28,7 +28,7 @@ from broker_ext.sessions.wills import Wills
 from broker_ext.settings import Settings
 from broker_ext.sinks.sinks import Sinks
 from broker_ext.wire import Reason
-from storage.api import Cause, Expire, Store
+from storage.api import Cause, Expire, Headroom, Store
 from storage.clock import Clock
 from storage.committer import Committer
 from storage.errors import StoreError
@@ -76,6 +76,8 @@ class Broker:
         if opened.minted:
             level = logging.INFO if opened.minted == "created" else logging.WARNING
             log.log(level, "database generation %s minted: %s", log_state.generation, opened.minted)
+        if opened.headroom is not None:
+            self._raise_limits(opened.headroom)
         settings, losses = self.settings, self.losses
         self.committer = Committer(
             self.store, self.clock, head=log_state.head, bytes_max=settings.commit_bytes_max
@@ -108,6 +110,17 @@ class Broker:
         # without filters and wills, which may be as many as the sessions
         self.opened = replace(opened, filters={}, wills=())
         self.retention = Retention(self.registry, self.history, self.bytes_max)
+
+    def _raise_limits(self, headroom: Headroom) -> None:
+        raised: dict[str, Any] = self.settings.raised_by(headroom)
+        for name, limit in raised.items():
+            log.warning(
+                "%s is %d instead of its default, to keep what an earlier release stored; "
+                "set the option to override this",
+                name,
+                limit,
+            )
+        self.settings = replace(self.settings, **raised)
 
     async def load(self) -> None:
         """Read what has to be in memory, such as retained messages, and start the timers."""

@@ -25,6 +25,7 @@ from broker_ext.validation import (
     shown,
 )
 from broker_ext.wire import valid_filter
+from storage.api import Headroom
 from storage.sealing.keys import looks_like_a_key
 
 
@@ -296,6 +297,17 @@ class Settings:
 
     # Not an option
     prune_interval_s: Seconds = 1.0
+    pinned_defaults: tuple[str, ...] = ()
+    """Options of ``Headroom`` that the YAML sets to the very value of their default."""
+
+    def raised_by(self, headroom: Headroom) -> dict[str, int]:
+        """Return the limits that are not configured and that a store needs higher, by option."""
+        return {
+            name: needed
+            for name, needed in headroom._asdict().items()
+            if name not in self.pinned_defaults
+            and getattr(self, name) == OPTIONS[name].default < needed
+        }
 
     def allows_name(self, name: bytes) -> bool:
         """Whether a topic name or a topic filter is neither too long nor too deep."""
@@ -333,7 +345,8 @@ def read_settings(given: object) -> Settings:
         settings[OPTIONS[name].name] = (
             about["read"](value) if about["read"] and value is not None else value
         )
-    return Settings(**settings)
+    pinned = tuple(name for name in Headroom._fields if options.get(name) == OPTIONS[name].default)
+    return Settings(**settings, pinned_defaults=pinned)
 
 
 def _refuse_a_key(is_given: bool, file: object, variable: object) -> None:

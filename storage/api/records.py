@@ -262,6 +262,15 @@ class Cause(NamedTuple):
     at_ms: int
 
 
+class Headroom(NamedTuple):
+    """The least defaults of these options, for data of a release that did not have them."""
+
+    max_held_messages: int = 0
+    max_held_bytes: int = 0
+    max_dead_letters: int = 0
+    max_dead_bytes: int = 0
+
+
 LOSSES_MAX: Final = 10_000
 """Lost backlogs that the store remembers: so many requested ones, and so many others."""
 

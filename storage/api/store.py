@@ -27,7 +27,16 @@ from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 from storage.api.entry import Entry
 from storage.api.operations import Op, Outcome, Snapshot
 from storage.api.outbox import OutboxReads
-from storage.api.records import Consumer, LogState, Loss, LostBacklog, Queued, Will, WillHeader
+from storage.api.records import (
+    Consumer,
+    Headroom,
+    LogState,
+    Loss,
+    LostBacklog,
+    Queued,
+    Will,
+    WillHeader,
+)
 
 T = TypeVar("T")
 
@@ -84,6 +93,7 @@ class Opened:
     seen_ms: the latest time that the store knows: ``now_ms``, or later if the clock was set back.
     bytes_max: the default limit of the history, 0 = none. The first opening computes it from the
         free space of the disk, and it never changes.
+    headroom: None = the store was not converted from a release without these limits.
     """
 
     log: LogState
@@ -92,6 +102,7 @@ class Opened:
     minted: str = ""
     seen_ms: int = 0
     bytes_max: int = 0
+    headroom: Headroom | None = None
 
 
 class Holder(NamedTuple):

@@ -32,7 +32,14 @@ from storage.errors import RecordDamaged
 from storage.kv import U64, ReadTxn, Space
 from storage.outbox.check import check_outbox, missing, surplus
 from storage.rows.blocks import Block, Damage, decode_message
-from storage.rows.meta import Ends, MetaDamaged, read_ends, read_format, read_identity
+from storage.rows.meta import (
+    Ends,
+    MetaDamaged,
+    read_ends,
+    read_format,
+    read_headroom,
+    read_identity,
+)
 from storage.rows.names import subscription_key, topic_key
 from storage.rows.records import Record, decode_will, indexes
 from storage.sealing.cipher import OVERHEAD_BYTES, is_sealed
@@ -44,6 +51,7 @@ def check(txn: ReadTxn) -> list[str]:
     try:
         read_format(txn)
         read_identity(txn)
+        read_headroom(txn)
         ends = read_ends(txn)
     except MetaDamaged as damage:
         return [f"the database cannot be used: {damage}"]

@@ -12,17 +12,18 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Final
 
-from storage.api import Claim, Consumer, Entry, Loss, Prune, Subscription, Will
+from storage.api import Claim, Consumer, Entry, Headroom, Loss, Prune, Subscription, Will
 from storage.engine import marks
 from storage.engine.consumers import restore
 from storage.engine.history import History
 from storage.engine.journal import Progress
 from storage.engine.retention import prune
 from storage.kv import U64, U64_U64, Database, Space, WriteTxn
+from storage.outbox.reads import backlog
 from storage.outbox.rows import FIGURES_PREFIX, Row
 from storage.outbox.tables import Tables
 from storage.rows.blocks import Block, encode_message, encode_sparse
-from storage.rows.meta import Ends, Identity
+from storage.rows.meta import Ends, Identity, write_headroom
 from storage.rows.names import topic_key
 from storage.rows.records import Record, encode_will
 
@@ -165,6 +166,18 @@ class Builder:
 
         while self._history.change(self._database, index):
             pass
+
+    def leave_headroom(self) -> None:
+        """After ``finish``: raise the default limits to twice the totals, so that a backlog can
+        still grow until its client returns."""
+        queues = self._database.read(backlog)
+        headroom = Headroom(
+            max_held_messages=2 * self.ends.messages,
+            max_held_bytes=2 * self.ends.bytes,
+            max_dead_letters=2 * sum(queue.dead for queue in queues),
+            max_dead_bytes=2 * sum(queue.dead_bytes for queue in queues),
+        )
+        self._database.write(partial(write_headroom, headroom))
 
     def _losses(self) -> dict[bytes, Loss]:
         match = self._history.accounts.match

@@ -52,7 +52,15 @@ from storage.outbox.check import message_faults
 from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Queue, Row, decode_audit
 from storage.rows.blocks import Block, Damage
 from storage.rows.checksum import is_sound
-from storage.rows.meta import Ends, Identity, MetaDamaged, read_ends, read_identity
+from storage.rows.meta import (
+    Ends,
+    Identity,
+    MetaDamaged,
+    read_ends,
+    read_headroom,
+    read_identity,
+    write_headroom,
+)
 from storage.rows.names import KEPT_BYTES
 from storage.rows.records import Record
 from storage.sealing.database import key_rows
@@ -157,9 +165,17 @@ class _Rebuild:
         self._messages()
         self._outbox()
         self._history()
+        self._headroom()
         self.target.read(self._name_resets)
         for space in sorted(self.source.unread):
             self.report.left_out.append(f"rows of kind {space.name.lower()} that cannot be read")
+
+    def _headroom(self) -> None:
+        """Copy the headroom, if there is one. If it cannot be read, measure it again."""
+        if headroom := self.source.read(read_headroom):
+            self.target.write(partial(write_headroom, headroom))
+        elif not self.source.read(lambda txn: read_headroom(txn) is None):
+            self.builder.leave_headroom()
 
     # ------------------------------------------------------------------------------ consumers
 

@@ -6,6 +6,7 @@ Rows in Space.META, each with a checksum:
     b"identity"  16s db_id, 16s generation, u64 boot
     b"ends"      u64 for each field of Ends
     b"applied"   u64 sequence, 16s digest: only of a copy (storage.log)
+    b"headroom"  u64 for each field of Headroom: only after a conversion of format 3
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 from struct import Struct
 from typing import Any, Final, Literal, NamedTuple
 
-from storage.api import LogState
+from storage.api import Headroom, LogState
 from storage.errors import StoreOfOtherVersion
 from storage.kv import ReadTxn, Space, WriteTxn
 from storage.rows.checksum import checked, with_crc
@@ -28,9 +29,11 @@ _FORMAT_KEY: Final = b"format"
 _IDENTITY_KEY: Final = b"identity"
 _ENDS_KEY: Final = b"ends"
 _APPLIED_KEY: Final = b"applied"
+_HEADROOM_KEY: Final = b"headroom"
 _FORMAT: Final = Struct(">I")
 _IDENTITY: Final = Struct(">16s16sQ")
 _APPLIED: Final = Struct(">Q16s")
+_HEADROOM: Final = Struct(">4Q")
 _ENDS: Final = Struct(">24Q")
 
 
@@ -158,6 +161,18 @@ def read_applied(txn: ReadTxn) -> Applied:
     if txn.get(Space.META, _APPLIED_KEY) is None:
         return Applied()
     return Applied(*_opened(txn, _APPLIED_KEY, _APPLIED))
+
+
+def read_headroom(txn: ReadTxn) -> Headroom | None:
+    """None = there is no such row. Raises MetaDamaged."""
+    if txn.get(Space.META, _HEADROOM_KEY) is None:
+        return None
+    return Headroom(*_opened(txn, _HEADROOM_KEY, _HEADROOM))
+
+
+def write_headroom(headroom: Headroom, txn: WriteTxn) -> None:
+    """Put the row."""
+    txn.put(Space.META, _HEADROOM_KEY, with_crc(_HEADROOM.pack(*headroom)))
 
 
 def check_format(txn: ReadTxn, directory: Path) -> None:

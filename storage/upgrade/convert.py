@@ -95,6 +95,8 @@ def convert(
         messages = _copy_history(old, builder, step)
         step("building the index")
         builder.finish()
+        if isinstance(old, Format3):
+            builder.leave_headroom()
         database.sync()
     step("verifying")
     with closing(open_database(file, old.trees.kind)) as database:

@@ -1,0 +1,85 @@
+"""Limits that a release did not have delete nothing of what it stored."""
+
+from contextlib import asynccontextmanager, closing
+from dataclasses import fields
+
+import pytest
+
+from broker_ext.broker import Broker
+from broker_ext.settings import OPTIONS, Settings, read_settings
+from storage import open_store
+from storage.errors import StoreCorrupt
+from storage.kv import Space
+from storage.maintenance.files import open_database
+from tests.clock import ManualClock
+from tests.releases.test_stores import Fixture
+
+LIMITS = ("max_held_messages", "max_held_bytes", "max_dead_letters", "max_dead_bytes")
+
+
+@pytest.fixture(autouse=True)
+def defaults_that_the_fixtures_exceed(monkeypatch):
+    for name in LIMITS:
+        monkeypatch.setattr(OPTIONS[name], "default", 0)
+    defaults = tuple(one.default for one in fields(Settings))
+    monkeypatch.setattr(Settings.__init__, "__defaults__", defaults)
+
+
+@asynccontextmanager
+async def started(site, **options):
+    broker = Broker(open_store(site.kind, site.data), read_settings(options), ManualClock())
+    await broker.start()
+    try:
+        await broker.load()
+        yield broker
+    finally:
+        await broker.stop()
+
+
+async def must_lose_nothing(site):
+    async with started(site) as broker:
+        await broker.retention.prune()
+        await broker.sinks.look()
+        assert (broker.figures.resets, broker.figures.dead_letters_deleted) == ({}, 0)
+        return broker.settings
+
+
+def damage(site, space, key):
+    with closing(open_database(site.file, site.kind)) as database:
+        database.write(lambda txn: txn.put(space, key, b"damaged"))
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "lmdb"])
+async def test_defaults_stay_raised_after_restart_restore_and_repair(tmp_path, caplog, kind):
+    site = Fixture(tmp_path, f"3-{kind}-plain")
+    raised = await must_lose_nothing(site)
+    assert "max_dead_letters is 4 instead of" in caplog.text
+    assert await must_lose_nothing(site) == raised
+    site.command("backup", tmp_path / "again")
+    site.command("restore", tmp_path / "again", "--force")
+    assert await must_lose_nothing(site) == raised
+    damage(site, Space.WILL, bytes(16))
+    site.command("check", "--repair")
+    assert await must_lose_nothing(site) == raised
+
+
+async def test_damaged_limits_stop_the_start_until_a_repair(tmp_path):
+    site = Fixture(tmp_path, "3-sqlite-plain")
+    site.command("upgrade")
+    damage(site, Space.META, b"headroom")
+    with pytest.raises(StoreCorrupt, match="headroom"):
+        await must_lose_nothing(site)
+    site.command("check", "--repair")
+    await must_lose_nothing(site)
+
+
+@pytest.mark.parametrize("limit", [0, 1], ids=["the default", "another value"])
+async def test_a_configured_limit_wins(tmp_path, limit):
+    async with started(Fixture(tmp_path, "3-sqlite-plain"), max_dead_letters=limit) as broker:
+        assert broker.settings.max_dead_letters == limit
+        assert broker.settings.max_dead_bytes > 0
+
+
+async def test_a_release_that_had_the_limits_keeps_them(tmp_path):
+    async with started(Fixture(tmp_path, "12-sqlite-plain")) as broker:
+        assert broker.settings == Settings()
