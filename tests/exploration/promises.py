@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from broker_ext.groups import Group
 from broker_ext.routing.topics import filter_of
+from broker_ext.sessions.denials import _DropCounter
 from broker_ext.sessions.sender import STALL_S
 from broker_ext.wire import (
     Connack,
@@ -744,7 +745,8 @@ class Ledger:
                 self.broken(f"P8: {name!r} is counted {counted} times and stored {stored} times")
             receivers = () if place is None else place.subscribers or ()
             attached = {r for r in receivers if not isinstance(r, Group)}
-            wanted = self._served(name)
+            paused = (s for s in self.sessions if name in s.denials.filters)
+            wanted = self._served(name) | {_DropCounter(s.subscriber) for s in paused}
             if attached != wanted:
                 self.broken(f"P8: {name!r} is delivered to {attached}, not to {wanted}")
 
@@ -807,12 +809,13 @@ class Ledger:
             ended = link.connection.ended
             due = link.session is not None and ended is not None and ended.publish_will
             times = self._published.get(link.will.payload, 0)
-            if times != due:
+            if times != (due and not self._was_overtaken(link)):
                 self.broken(f"P9: the will of {link} was published {times} times")
             if link.session is not None and (link.session.incarnation in stored) != (ended is None):
                 self.broken(f"P9: the will of {link} is stored although it ended, or is not")
         for payload, allowed in self.orphans.items():
-            if self._published.get(payload, 0) not in allowed:
+            is_overtaken = payload in self.world.unanswered and self.sessions
+            if self._published.get(payload, 0) not in ({0} if is_overtaken else allowed):
                 self.broken("P9: the will of a connection that died with the broker")
         connected = {link.session.incarnation for link in self.world.links if link.session}
         if stored - connected:
@@ -831,8 +834,16 @@ class Ledger:
         if link.session is None or ended is None or not ended.publish_will:
             if times or waits != (link.session is not None and ended is None):
                 self.broken(f"P9: the will of {link} was published, or is stored")
-        elif not (times or waits or self._came_back(link)):
+        elif not (times or waits or self._came_back(link) or self._was_overtaken(link)):
             self.broken(f"P9: the will of {link} is lost")
+
+    def _was_overtaken(self, link: Link) -> bool:
+        """Whether its client was accepted again while its will was undecided."""
+        assert link.will is not None
+        return link.will.payload in self.world.unanswered and any(
+            later.client_id == link.identity.client_id
+            for later in self.sessions[self.sessions.index(link.session) + 1 :]
+        )
 
     def _came_back(self, link: Link, before: int = 1 << 62) -> bool:
         """Whether its client was accepted after it, in the same session."""
@@ -857,6 +868,7 @@ class Ledger:
                 and ended is not None
                 and ended.publish_will
                 and not self._published.get(other.will.payload)
+                and other.will.payload not in self.world.unanswered
                 and not self._came_back(other, link.arrived)
             ):
                 self.broken(f"P9: the will of {other} was lost by a clean start")

@@ -69,6 +69,8 @@ class World:
         self.slow = slow
         self.faults = faults
         self.forbidden: set[bytes] = set()
+        self.unanswered: set[bytes] = set()
+        """Wills whose last question to the plugins has no answer."""
         self.links: list[Link] = []
         self.identities: dict[bytes, Identity] = {}
         self.questions: list[tuple[str, Link | None, asyncio.Future[None]]] = []
@@ -126,9 +128,11 @@ class World:
         self.questions.append((question, link, answer))
         await answer
 
-    async def _permits_will(self, will: object, session: object) -> bool:
-        del will, session
+    async def _permits_will(self, will: Will, session: object) -> bool:
+        del session
+        self.unanswered.add(will.message.payload)
         await self.ask("may_publish_will", None)
+        self.unanswered.remove(will.message.payload)
         return True
 
     def do(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -173,7 +177,7 @@ class World:
         """A connection of this client died with the broker, before it was started again."""
         will = Will(client_id, b"died with broker", b"", Entry(0, topic, b"orphan", 1))
         self.store.memory.apply_whole(Batch(ops=[StoreWill(will)]))
-        self.hub.wills.load((will,))
+        self.hub.wills.load((will.header,))
 
     def recover(self, link: Link) -> None:
         """The wills of those who have not come back are published; of one who is about to be
@@ -294,10 +298,12 @@ class World:
         return True
 
     def _try_wills_again(self) -> bool:
-        """What the hub's timer does for a will that could not be read."""
+        """What the hub's timer does for a will that could not be read, or is undecided."""
         wills = self.hub.wills
+        if wills._undecided and wills._due:
+            self.loop.pass_time(max(wills._due[0].due_ms + 1 - self.clock.now_ms(), 0) / 1000)
         due = wills._due and wills._due[0].due_ms <= self.clock.now_ms()
-        if self.stopped or not (wills._is_unreadable and due):
+        if self.stopped or not ((wills._is_unreadable or wills._undecided) and due):
             return False
         wills.publish_due()
         return True
