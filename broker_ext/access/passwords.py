@@ -87,6 +87,8 @@ class PasswordFile:
         self._reading = asyncio.Lock()
         self._turns = asyncio.Semaphore(AT_ONCE_MAX)
         self._threads = _threads()
+        self._admitted: set[str] = set()
+        """Users who have logged in. They may stay connected through a reading that lacks them."""
         self.deleted: set[str] = set()
         """Users who have logged in, and are no longer in the file."""
         self._use(*_read(self._file, hashes, self._refuse))
@@ -125,6 +127,7 @@ class PasswordFile:
         if not is_right or self.users.get(user) != stored:  # unknown, or changed meanwhile
             return False
         self._verified[user] = self._digest(stored, password)
+        self._admitted.add(user)
         return True
 
     def remembers(self, user: str, password: bytes) -> bool:
@@ -160,7 +163,7 @@ class PasswordFile:
     def _use(self, users: dict[str, str], problems: list[str]) -> None:
         self.users = users
         self.problems = problems
-        self.deleted = (self.deleted | self._verified.keys()) - users.keys()
+        self.deleted = self._admitted - users.keys()
         self._verified = {user: known for user, known in self._verified.items() if user in users}
 
     def _stamp(self) -> tuple[int, int, int] | None:

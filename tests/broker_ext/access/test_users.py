@@ -127,3 +127,16 @@ async def test_a_name_claimed_on_an_anonymous_listener_has_no_rights_of_that_use
         assert not await may_publish(claiming, b"d/1/x")
         assert not await broker.admits(b"backend")
         assert await may_publish(real, b"d/1/x")
+
+
+async def test_a_user_who_was_missing_from_one_reading_is_disconnected_when_deleted():
+    async with deployed(access=FILES) as broker:
+        device = await broker.login(b"1", version=5)
+        write("passwd", "")
+        assert not await broker.admits(b"2")
+        write("passwd", users("1", "2"))
+        await broker.reload()
+        assert await may_publish(device, b"d/1/x")
+        write("passwd", users("2"))
+        await broker.reload()
+        assert (await device.next(Disconnect)).reason == 0x87
