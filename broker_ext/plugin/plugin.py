@@ -53,11 +53,13 @@ from broker_ext.plugin.process import (
 from broker_ext.plugin.requires import SeamError, broker_of
 from broker_ext.plugin.session_db import clear_queue
 from broker_ext.settings import Settings, read_settings
+from broker_ext.sinks.dispatcher import Sender
 from broker_ext.sinks.sink import sender_of
+from broker_ext.sinks.sinks import reload_senders
 from storage import open_store
 from storage.api import Store
 from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
-from storage.clock import SystemClock
+from storage.clock import Clock, SystemClock
 from storage.errors import StoreError
 from storage.outbox.schedule import Schedule
 from storage.queues import LEASE_MS, Producer, Worker
@@ -92,6 +94,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._rekeying: Rekeying | None = None
         """Only if the store is sealed."""
         self._access: Access | None = None
+        self._senders: dict[str, Sender] = {}
+        """Of the sinks. A standby holds them too, with the last good content of their files."""
         self._events = Events(SystemClock())
         """Replaced by the broker's as soon as there is one."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -178,7 +182,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             raise ValueError(mistake)
         self._keys()
         _check_data(self._data)
-        self._check_sinks()
+        self._load_senders(SystemClock())
         if self.config.cluster is not None:
             self._check_cluster()
         if self.config.admin is not None:
@@ -193,19 +197,15 @@ class DurableSessionPlugin(BasePlugin[Any]):
     def _mistakes(self, access: Access) -> list[str]:
         return [*unused_certificates(self._broker), *access.mistakes()]
 
-    def _check_sinks(self) -> None:
-        for sink in self.config.sinks:
-            try:
-                sender_of(sink, SystemClock(), "").read_files()
-            except ValueError as error:
-                raise sink.bad(str(error)) from None
+    def _load_senders(self, clock: Clock) -> dict[str, Sender]:
+        return {sink.name: sender_of(sink, clock) for sink in self.config.sinks}
 
     def _check_cluster(self) -> None:
         from broker_ext.plugin.member import check  # noqa: PLC0415 - only in a cluster
 
         check(self.config)
 
-    def _prepare(self) -> Access:
+    def _prepare(self, clock: Clock) -> Access:
         """Do all that needs no store. Raises OSError, SeamError, ValueError."""
         broker = self._broker
         reload_on_hangup(broker, self.reload)
@@ -218,8 +218,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._undo.callback(access.close)
         for mistake in self._mistakes(access):
             log.warning("%s", mistake)
+        self._senders = self._load_senders(clock)
         if self.config.cluster is not None:
-            self._check_sinks()  # a standby must not learn of a bad file at the failover
             self._check_cluster()
             own_process(broker)  # a standby has to stop gracefully, too
         others = (one for one in self._plugins.all if isinstance(one, BasePlugin))
@@ -232,7 +232,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         hub: Broker | None = None
         clock = SystemClock()
         try:
-            access = self._access = self._prepare()
+            access = self._access = self._prepare(clock)
             store: Store
             keyring = self._keys()
             disk = store = open_store(
@@ -260,7 +260,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             await starting.start()
             hub = starting
             if self._member is not None:
-                await self._reload_access(access)  # the files may have changed during standby
+                await self._reload_files(access)  # the files may have changed during standby
             self._take_over(hub, access)
             await hub.load()
             if self._member is not None:
@@ -285,6 +285,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
     def _take_over(self, hub: Broker, access: Access) -> None:
         """Put our parts in place of amqtt's connections and contexts. Raises SeamError."""
         plugins = self._plugins
+        hub.sinks.prepared = self._senders
         hub.losses.on_reset = plugins.tell_reset
         hub.router.guarded = plugins.filter_topics
         if plugins.filter_topics:
@@ -328,24 +329,25 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _reload_access(self, access: Access) -> None:
+    async def _reload_files(self, access: Access) -> None:
         async with self._reloading:  # else an older reading could finish last
             failures = await access.reload()
         if self._member is not None:
             failures += self._member.reload()
         if self.hub is not None:
             recheck(self.hub.reception, access.keeps)
+            failures += self.hub.sinks.reload().values()
+        else:
+            failures += reload_senders(self._senders).values()
         for failure in failures:
             self._events.add("reload_failed", reason=failure)
         if not failures:
             self._events.add("reloaded")
 
     async def _reload(self, access: Access) -> None:
-        await self._reload_access(access)
+        await self._reload_files(access)
         if self.site is not None:
             self.site.reload()
-        if self.hub is not None:
-            self.hub.sinks.reload()
         if self._rekeying is None:
             return
         try:

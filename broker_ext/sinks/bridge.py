@@ -99,13 +99,13 @@ class Bridge:
 
     ordered = True
 
-    def __init__(self, settings: BridgeSettings, clock: Clock, *, client_id: str) -> None:
+    def __init__(self, settings: BridgeSettings, clock: Clock) -> None:
         self.window = settings.window
         self.is_ready = False
         self.problem = ""
         self._settings = settings
         self._clock = clock
-        self._client_id = (settings.client_id or client_id).encode()
+        self._client_id = b""
         self._password: bytes | None = None
         self._tls: ssl.SSLContext | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -134,10 +134,11 @@ class Bridge:
             self._password = read_secret("password_file", settings.password_file)
         self._tls = tls
 
-    async def open(self, on_change: Callable[[], None]) -> None:
+    async def open(self, on_change: Callable[[], None], db_id: str) -> None:
         self._on_change = on_change
-        self.read_files()
         settings = self._settings
+        client_id = settings.client_id or f"amqtt-durable-{settings.name}-{db_id[:8]}"
+        self._client_id = client_id.encode()
         if (settings.version, settings.qos) == (4, 2) and self.window > MOSQUITTO_INFLIGHT:
             log.warning(
                 "sink %r: inflight is %d; Mosquitto silently discards QoS 2 messages of MQTT 3.1.1"

@@ -101,9 +101,9 @@ class Sender(Protocol):
     problem: str
     """What is wrong with its connection, "" = nothing. It has no secret."""
 
-    async def open(self, on_change: Callable[[], None]) -> None:
+    async def open(self, on_change: Callable[[], None], db_id: str) -> None:
         """Prepare to send; connects to nobody yet. on_change: called when ``is_ready`` becomes true
-        or ``problem`` changes. Raises ValueError as ``read_files``."""
+        or ``problem`` changes. db_id: of the store. Call ``read_files`` first."""
         ...
 
     def read_files(self) -> None:

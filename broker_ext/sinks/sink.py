@@ -59,17 +59,23 @@ ENQUEUE_MAX: Final = 256
 """Messages in one operation, so that other commits do not wait long."""
 
 
-def sender_of(settings: SinkSettings, clock: Clock, db_id: str) -> Sender:
-    """Make the sender of a sink; it is not open yet."""
+def sender_of(settings: SinkSettings, clock: Clock) -> Sender:
+    """Make the sender of a sink, and read its files; it is not open yet. Raises ValueError."""
+    sender: Sender
     if isinstance(settings, WebhookSettings):
         from broker_ext.sinks.webhook import Webhook  # noqa: PLC0415 - aiohttp takes 0.2 s
 
-        return Webhook(settings, clock)
-    assert isinstance(settings, BridgeSettings)
-    from broker_ext.sinks.bridge import Bridge  # noqa: PLC0415 - only where there is one
+        sender = Webhook(settings, clock)
+    else:
+        assert isinstance(settings, BridgeSettings)
+        from broker_ext.sinks.bridge import Bridge  # noqa: PLC0415 - only where there is one
 
-    client_id = f"amqtt-durable-{settings.name}-{db_id[:8]}"
-    return Bridge(settings, clock, client_id=client_id)
+        sender = Bridge(settings, clock)
+    try:
+        sender.read_files()
+    except ValueError as error:
+        raise settings.bad(str(error)) from None
+    return sender
 
 
 class Sink:
@@ -87,6 +93,8 @@ class Sink:
         settings: SinkSettings,
         losses: Losses,
         log_state: LogState,
+        *,
+        sender: Sender,
     ) -> None:
         self.router = router
         self.committer = router.committer
@@ -100,7 +108,8 @@ class Sink:
         """Why the destination takes no messages, "" = it takes them. It has no secret."""
         self.trouble_since_ms = 0
         self.cursor: Cursor
-        self.sender = sender_of(settings, self.committer.clock, log_state.db_id)
+        self.sender = sender
+        self._db_id = log_state.db_id
         self.dispatcher = Dispatcher(
             self.name,
             self.sender,
@@ -133,9 +142,8 @@ class Sink:
     # ------------------------------------------------------------------------ life cycle
 
     async def start(self) -> None:
-        """Begin at the stored position. Raises StoreError; ValueError for a file that cannot be
-        used."""
-        await self.sender.open(self.dispatcher.wake)
+        """Begin at the stored position. Raises StoreError."""
+        await self.sender.open(self.dispatcher.wake, self._db_id)
         try:
             await self._acquire()
         except BaseException:

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
 from broker_ext.figures import Drop
@@ -20,7 +20,8 @@ from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
 from broker_ext.routing.router import Router
 from broker_ext.settings import Settings
-from broker_ext.sinks.sink import SINK_PREFIX, Sink
+from broker_ext.sinks.dispatcher import Sender
+from broker_ext.sinks.sink import SINK_PREFIX, Sink, sender_of
 from storage.api import INCARNATION_BYTES, Detach, LogState
 from storage.api.outbox import Backlog, Purge, Purged, Reap, Reaped, Trim, Trimmed
 
@@ -34,6 +35,19 @@ ALL_QUEUES: Final = 4
 """All queues together keep this many times as many dead letters as one queue."""
 
 
+def reload_senders(senders: Mapping[str, Sender]) -> dict[str, str]:
+    """Read secrets and certificates again. Returns, by name, why a sink keeps its old ones."""
+    failures = {}
+    for name, sender in senders.items():
+        try:
+            sender.read_files()
+        except ValueError as error:
+            failures[name] = f"sink {name!r} keeps what it had: {error}"
+        else:
+            log.info("sink %r has read its files again", name)
+    return failures
+
+
 class Sinks:
     """Starts, looks after and stops the sinks of a broker."""
 
@@ -44,11 +58,13 @@ class Sinks:
         self.committer = router.committer
         self.settings = settings
         self.sinks: list[Sink] = []
+        self.prepared: Mapping[str, Sender] = {}
+        """Senders that have read their files already, by name. ``start`` makes the others."""
         self.losses = losses
         self.log_state = log_state
 
     async def start(self) -> None:
-        """Start the configured sinks. Raises StoreError, and OSError for a file that cannot be
+        """Start the configured sinks. Raises StoreError, and ValueError for a file that cannot be
         used."""
         configured = {SINK_PREFIX + s.name.encode() for s in self.settings.sinks}
         async for one in records_of(self.committer.store, SINK_PREFIX):
@@ -58,13 +74,13 @@ class Sinks:
         if any(queue.claimed for queue in await self.committer.store.outbox.backlog()):
             await self._reap(all_leases=True)
         for settings in self.settings.sinks:
-            sink = Sink(self.router, self.settings, settings, self.losses, self.log_state)
+            sender = self.prepared.get(settings.name) or sender_of(settings, self.committer.clock)
+            sink = Sink(
+                self.router, self.settings, settings, self.losses, self.log_state, sender=sender
+            )
             self.sinks.append(sink)
             self.router.figures.sinks[sink.name] = sink.figures
-            try:
-                await sink.start()
-            except ValueError as error:  # amqtt would call it a bug
-                raise OSError(f"sinks.{sink.name}: {error}") from None
+            await sink.start()
 
     async def _leave(self, client_id: bytes) -> None:
         """Have the record of a sink that is not configured any more expire."""
@@ -81,16 +97,13 @@ class Sinks:
             UNUSED_S // 86_400,
         )
 
-    def reload(self) -> None:
-        """Read secrets and certificates again. A sink keeps the old ones if one is of no use."""
+    def reload(self) -> dict[str, str]:
+        """As ``reload_senders``; a paused sink tries its new files at once."""
+        failures = reload_senders({sink.name: sink.sender for sink in self.sinks})
         for sink in self.sinks:
-            try:
-                sink.sender.read_files()
-            except ValueError as error:
-                log.error("sink %r keeps what it had: %s", sink.name, error)  # noqa: TRY400
-            else:
-                log.info("sink %r has read its files again", sink.name)
+            if sink.name not in failures:
                 sink.dispatcher.retry_now()
+        return failures
 
     def wake(self) -> None:
         """Have the sinks look for messages that are due: one was reissued."""

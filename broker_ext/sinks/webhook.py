@@ -209,10 +209,9 @@ class Webhook:
         self._proxy = _proxy(settings)
         self._keys, self._headers, self._tls = keys, headers, tls
 
-    async def open(self, on_change: Callable[[], None]) -> None:
-        del on_change  # it is always ready
+    async def open(self, on_change: Callable[[], None], db_id: str) -> None:
+        del on_change, db_id  # it is always ready, and has no client id
         settings = self._settings
-        self.read_files()
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=settings.workers, keepalive_timeout=IDLE_S),
             timeout=aiohttp.ClientTimeout(total=settings.timeout, connect=settings.timeout / 2),

@@ -16,6 +16,7 @@ from amqtt.broker import Broker
 from tests.broker_ext.cluster import network
 from tests.broker_ext.cluster.fleet import Wire
 from tests.broker_ext.cluster.hosts import BIN, start, until
+from tests.broker_ext.sinks.receiver import answering
 
 pytestmark = pytest.mark.campaign
 
@@ -43,23 +44,42 @@ async def fails_with(host, words):
     await until(look)
 
 
-async def test_a_standby_of_amqtt_reloads_and_takes_over_with_the_last_good_files(trio):
+@pytest.fixture
+async def receiver():
+    async with answering() as found:
+        yield found
+
+
+async def test_a_standby_of_amqtt_reloads_and_takes_over_with_the_last_good_files(trio, receiver):
     a, b, _ = trio
+    token = b.folder / "token"
+    token.write_text("first")
+    with b.config() as (_, options):
+        hook = {"type": "webhook", "filters": ["t"], "url": receiver.url}
+        options["sinks"] = {"hook": hook | {"header_files": {"Authorization": "token"}}}
     await start(a)
     b.start(command=(BIN / "amqtt", "-c", "broker.yaml"))
     await b.ready()
     b.set_users(other="new")
-    b.send(SIGHUP)
+    token.write_text("second")
 
-    async def has_reloaded():
-        return (await b.ask("events", kind="reloaded"))["events"]
+    async def reload(outcome):
+        async def events():
+            return (await b.ask("events", kind=outcome))["events"]
 
-    await until(has_reloaded)
+        b.send(SIGHUP)
+        return (await until(events))[0]["about"]
+
+    await reload("reloaded")
+    token.unlink()
+    assert "sink 'hook'" in (await reload("reload_failed"))["reason"]
     for name in ("passwd", "mqtt.pem"):
         (b.folder / name).write_text("broken")
     await a.stop(SIGKILL)
     await b.owns()
-    (await Wire.open(b, "", user="other", password="new")).close()  # noqa: S106
+    with closing(await Wire.open(b, "", user="other", password="new")) as wire:  # noqa: S106
+        await wire.publish("t", b"")
+    assert (await receiver.count(1))[0].headers["authorization"] == "second"
     with pytest.raises(PermissionError):
         await Wire.open(b, "")
     a.start(command=(BIN / "amqtt", "-c", "broker.yaml"))

@@ -54,7 +54,8 @@ async def webhook(
 ) -> AsyncIterator[Webhook]:
     settings = WebhookSettings(name="alerts", filters=("alerts/#",), url=url, **options)
     sender = Webhook(settings, clock or ManualClock(NOW_MS))
-    await sender.open(lambda: None)
+    sender.read_files()
+    await sender.open(lambda: None, "")
     try:
         yield sender
     finally:
