@@ -55,9 +55,11 @@ def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None
 
 
 def refuse_to_start(broker: Any, reason: BaseException) -> None:
-    """Let ``Broker.start`` fail: the store cannot be used, so the broker must not serve."""
+    """Let this ``Broker.start`` fail: the store cannot be used, so the broker must not serve."""
+    start = broker._start_listeners
 
     async def refuse() -> None:
+        broker._start_listeners = start
         log.critical("the broker does not start: %s", reason)
         _leave_script(broker)
         raise BrokerError(str(reason)) from reason

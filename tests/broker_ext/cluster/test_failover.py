@@ -12,6 +12,7 @@ from signal import SIGCONT, SIGHUP, SIGKILL, SIGSTOP
 
 import pytest
 from amqtt.broker import Broker
+from amqtt.errors import BrokerError
 
 from tests.broker_ext.cluster import network
 from tests.broker_ext.cluster.fleet import Wire
@@ -304,6 +305,11 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
     tasks = asyncio.all_tasks()
     with b.config() as (config, _):
         broker = Broker(config)
+    (b.folder / "passwd").write_text("broken")
+    with pytest.raises(BrokerError, match="passwd:1"):
+        await broker.start()
+    await broker.shutdown()
+    b.set_users(device="secret")
     await broker.start()
 
     async def until_owner_is(host):
