@@ -71,7 +71,7 @@ class PluginGuard:
         if user is not None:
             view.user = user
             self.load_rights()
-            if connect.will is not None and view.password and self._plugins.topics.awaited:
+            if connect.will is not None and self._plugins.filter_topics:
                 await self._authorize_will(connect.will.topic)
         return user
 
@@ -85,17 +85,26 @@ class PluginGuard:
                 self._connection.acl = self._acl
 
     async def _authorize_will(self, topic: bytes) -> None:
-        """Decide now on a will that topic plugins allow only by the password, which is a token.
+        """Decide now on a will that is allowed only by what is never stored: a password that topic
+        plugins take as a token, or the name that an anonymous client claims.
 
         Other wills are checked when they are published. By then a token may have expired, and after
-        a restart it is gone, since it is never stored.
+        a delay or a restart both are gone.
         """
-        without_token = _view_of(str(self.view.client_id).encode(), self.view.user)
-        needs_token = not await self._allows_will(without_token, topic)
-        if needs_token and await self._allows_will(self.view, topic) and self._connection:
+        view = self.view
+        has_token = view.password and self._plugins.topics.awaited
+        claims_name = view.username and not view.user
+        if not (has_token or claims_name):
+            return
+        if await self._allows_will(_view_of(str(view.client_id).encode(), view.user), topic):
+            return
+        if await self._allows_will(view, topic) and self._connection:
             self._connection.will_flags = AUTHORIZED
 
     async def _allows_will(self, view: SessionView, topic: bytes) -> bool:
+        """What AUTHORIZED stands for: the awaited plugins and, without a user, the ACLs too."""
+        if not view.user and not self._plugins.topics.acl_of(view).may_publish(topic):
+            return False
         try:
             return await self._plugins.topics.ask(view, topic, Action.PUBLISH)
         except Exception:  # noqa: BLE001 - a plugin may not expect a session without a password
@@ -278,13 +287,16 @@ def _view_of(client_id: bytes, user: bytes) -> SessionView:
 async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool:
     """Whether a will may be published. session: None after a delay or a restart."""
     guard = getattr(session.peer, "guard", None) if session is not None else None
-    view = (
-        guard.will_view if isinstance(guard, PluginGuard) else _view_of(will.client_id, will.user)
-    )
+    is_authorized = will.message.flags & AUTHORIZED != 0
+    if isinstance(guard, PluginGuard):
+        view = guard.will_view
+    elif is_authorized and not will.user:
+        return True  # the ACLs cannot be asked again without the name that it claimed
+    else:
+        view = _view_of(will.client_id, will.user)
     topic = will.message.topic
     if not plugins.topics.acl_of(view).may_publish(topic):
         return False
-    is_authorized = will.message.flags & AUTHORIZED != 0
     return is_authorized or await plugins.topics.ask(view, topic, Action.PUBLISH)
 
 

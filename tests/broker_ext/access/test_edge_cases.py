@@ -8,6 +8,7 @@ from broker_ext.mosquitto.translate import translate
 from broker_ext.wire import Properties, Property, Publish
 from tests.broker_ext.access.deployment import deployed, users, write
 from tests.broker_ext.access.test_users import FILE_AUTH, FILES, may_publish
+from tests.broker_ext.mqtt import will
 from tests.broker_ext.plugin.amqtt_broker import DURABLE
 
 OPEN = {"acl_file": "acl", "allow_anonymous": True}
@@ -69,3 +70,30 @@ def test_the_import_says_that_claimed_names_lose_their_rights():
     )
     dropped = translate(read_conf(write("mosquitto.conf", conf))).dropped
     assert [one.directive.name for one in dropped] == ["acl_file"]
+
+
+async def test_a_stored_will_keeps_the_rights_of_a_claimed_name():
+    write("acl", "pattern write d/%u/#\npattern read d/#")
+    async with deployed(access=OPEN) as broker:
+        await (await broker.login(b"backend")).subscribe(b"d/#")
+        for name in (b"1", b"2"):
+            await broker.login(name, password=None, will=will(b"d/2/state", name))
+        await broker.plugin.close()  # while they are connected, so that their wills stay stored
+    async with deployed(access=OPEN, will_recovery_delay=0) as broker:
+        backend = await broker.login(b"backend")
+        assert await backend.payloads(1) == [b"2"]
+        await backend.quiet()
+
+
+async def test_an_immediate_will_of_a_claimed_name_obeys_the_reloaded_acl():
+    write("acl", "pattern write d/%u\npattern read d/#")
+    async with deployed(access=OPEN) as broker:
+        backend = await broker.login(b"backend")
+        await backend.subscribe(b"d/#")
+        devices = {n: await broker.login(n, will=will(b"d/" + n, n)) for n in (b"1", b"2")}
+        write("acl", "pattern write d/2\npattern read d/#")
+        await broker.reload()
+        for name, device in devices.items():
+            device.abort()
+            await broker.left(name)
+        assert await backend.payloads(1) == [b"2"]
