@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.errors import Error, NoRespondersError
-from nats.js.api import DiscardPolicy, StorageType, StreamConfig
+from nats.js.api import DiscardPolicy, StorageType, StreamConfig, StreamInfo
 from nats.js.errors import APIError, NotFoundError
 
 from storage.errors import StoreUnavailable, StoreUnusable
@@ -190,8 +190,8 @@ class JetStream:
             least = ".".join(map(str, VERSION_LEAST))
             raise self._unusable(f"nats-server is {version}, and {least} is needed")
         try:
-            config = await self._find_or_create(client)
-            payload_bytes_max = await check(client, must_sync=must_sync)
+            stream = await self._find_or_create(client)
+            payload_bytes_max = await check(client, self._servers_up(stream), must_sync=must_sync)
         except APIError as error:
             raise self._refused(error, client.greeting) from error
         except (Error, OSError) as error:
@@ -199,6 +199,7 @@ class JetStream:
                 raise self._unusable(f"NATS refuses this node: {client.denied}") from error
             raise StoreUnavailable("JetStream: no answer") from error
         self.record_bytes_max = min(payload_bytes_max - HEADERS_BYTES, RECORD_BYTES_MAX)
+        config = stream.config
         if config.storage != StorageType.FILE.value:
             raise self._unusable("its storage is not `file`")
         if not config.allow_direct:
@@ -211,10 +212,18 @@ class JetStream:
                 config.num_replicas or 1,
             )
 
-    async def _find_or_create(self, client: Client) -> StreamConfig:
+    def _servers_up(self, stream: StreamInfo) -> set[str]:
+        """The servers that this node is connected to, and those online that have the stream."""
+        names: list[str | None] = [link.server for link in self.links.all if link.client]
+        if stream.cluster is not None and stream.cluster.replicas:
+            names.append(stream.cluster.leader)
+            names += [one.name for one in stream.cluster.replicas if not one.offline]
+        return {name for name in names if name}
+
+    async def _find_or_create(self, client: Client) -> StreamInfo:
         manager = client.jsm(timeout=ANSWER_S)
         with suppress(NotFoundError):
-            return (await manager.stream_info(self._subjects.stream)).config
+            return await manager.stream_info(self._subjects.stream)
         config = StreamConfig(
             name=self._subjects.stream,
             subjects=[self._subjects.log],
@@ -224,11 +233,11 @@ class JetStream:
             allow_direct=True,
         )
         try:
-            return (await manager.add_stream(config, num_replicas=REPLICAS)).config
+            return await manager.add_stream(config, num_replicas=REPLICAS)
         except APIError as error:
             if error.err_code != _NO_REPLICAS:  # a single server
                 raise
-        return (await manager.add_stream(config, num_replicas=1)).config
+        return await manager.add_stream(config, num_replicas=1)
 
     def _refused(self, error: APIError, greeting: dict[str, Any]) -> Exception:
         words = error.description or "no leader"

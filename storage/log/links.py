@@ -41,6 +41,8 @@ class Connection(Client):
     """Prefix of the subjects for answers to appends."""
     denied = ""
     """The server's words when it refused a subject that the node needs."""
+    denied_optional: frozenset[str] = frozenset()
+    """The optional subjects that it has refused."""
 
     @property
     def greeting(self) -> dict[str, Any]:
@@ -101,7 +103,7 @@ class Links:
         self._login = login
         self._name = name
         self._prepare = prepare
-        self._optional = [f'"{subject.lower()}"' for subject in optional]
+        self._optional = optional
         self._discovers = len(servers) < SERVERS
         self.reload()
         self._tasks = Tasks()
@@ -148,7 +150,9 @@ class Links:
         async def failed(error: Exception) -> None:
             text = str(error).lower()
             if "permissions violation" in text:
-                if not any(subject in text for subject in self._optional):
+                if optional := {one for one in self._optional if f'"{one.lower()}"' in text}:
+                    client.denied_optional |= optional
+                else:
                     client.denied = client.denied or text.removeprefix("nats: ")
             elif not client.greeting:
                 raise error  # or nats-py would go on dialling

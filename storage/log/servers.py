@@ -11,14 +11,16 @@ import json
 import logging
 from typing import Final, NamedTuple
 
-from nats.aio.client import Client
 from nats.aio.msg import Msg
 
 from storage.errors import StoreUnusable
+from storage.log.links import Connection
 
 QUESTION: Final = "$SYS.REQ.SERVER.PING.VARZ"
-ANSWERS_S: Final = 0.15
-"""All that are there answer within some 30 ms."""
+LOOK_S: Final = 0.02
+LOOKS_MAX: Final = 100
+"""A silent server must not stop a start. Counted in looks, so that a stall of this process is not
+blamed on a server."""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -31,34 +33,45 @@ class ServerSettings(NamedTuple):
     is_synced: bool
 
 
-async def ask(client: Client) -> list[ServerSettings]:
-    """The settings of all servers that answer; [] = this account may not ask."""
+async def ask(client: Connection, expected: set[str]) -> list[ServerSettings]:
+    """The settings of all servers that answer; [] = this account may not ask.
+
+    expected: names of the servers to wait for. Those that stay silent are logged.
+    """
     found: list[ServerSettings] = []
+    missing = set(expected)
 
     async def answered(answer: Msg) -> None:
-        if answer.data:  # else nobody is there to answer
-            told = json.loads(answer.data)
-            config = told["data"].get("jetstream", {}).get("config", {})
-            is_synced = config.get("sync_always", False)
-            found.append(
-                ServerSettings(told["server"]["name"], told["data"]["max_payload"], is_synced)
-            )
+        if not answer.data:  # no responders
+            missing.clear()
+            return
+        told = json.loads(answer.data)
+        name, config = told["server"]["name"], told["data"].get("jetstream", {}).get("config", {})
+        is_synced = config.get("sync_always", False)
+        found.append(ServerSettings(name, told["data"]["max_payload"], is_synced))
+        missing.discard(name)
 
     inbox = client.new_inbox()
     answers = await client.subscribe(inbox, cb=answered)
     await client.publish(QUESTION, b"{}", reply=inbox)
-    await asyncio.sleep(ANSWERS_S)
+    for _ in range(LOOKS_MAX):
+        await asyncio.sleep(LOOK_S)
+        if not missing or QUESTION in client.denied_optional:
+            break
+    else:
+        names = ", ".join(sorted(missing))
+        log.warning("NATS server %s has not told whether it has `sync_interval: always`", names)
     await answers.unsubscribe()
     return found
 
 
-async def check(client: Client, *, must_sync: bool) -> int:
+async def check(client: Connection, expected: set[str], *, must_sync: bool) -> int:
     """Refuse servers that lose what they acknowledged.
 
     must_sync: not even a power failure may take what is acknowledged. Returns how large a message
     may be. Raises StoreUnusable.
     """
-    found = await ask(client)
+    found = await ask(client, expected)
     lazy = sorted(one.name for one in found if not one.is_synced)
     if lazy and must_sync:
         raise StoreUnusable(

@@ -14,12 +14,13 @@ from typing import Any, Final
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from nats.aio.client import Client
 from nats.js.errors import APIError
 from nats.js.manager import JetStreamManager
 
 from broker_ext.cli.demo.cluster import NatsServers
 from storage.errors import StoreUnusable
-from storage.log import jetstream
+from storage.log import jetstream, servers
 from storage.log.jetstream import JetStream, connect
 from tests.broker_ext.plugin.conftest import make_certificate
 from tests.programs import free_port
@@ -157,6 +158,45 @@ async def test_a_node_says_what_it_waits_for(
     assert "word" not in caplog.text
 
 
+@pytest.fixture
+def _late_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The question for the settings is delayed, and the wait for answers has no limit."""
+    publish = Client.publish
+
+    async def delayed(client: Client, subject: str, *rest: Any, **named: Any) -> None:
+        sending = publish(client, subject, *rest, **named)
+        if subject == servers.QUESTION:
+            asyncio.get_running_loop().call_later(0.2, asyncio.ensure_future, sending)
+        else:
+            await sending
+
+    monkeypatch.setattr(Client, "publish", delayed)
+    monkeypatch.setattr(servers, "LOOKS_MAX", 10**9)
+
+
+@pytest.mark.usefixtures("_late_answers")
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("imports:", "# imports:"), ("secret", 'secret, permissions: {publish: {deny: "$SYS.>"}}')],
+    ids=["no responders", "denied"],
+)
+async def test_a_node_that_may_not_ask_waits_for_no_answer(
+    tmp_path: Path, old: str, new: str
+) -> None:
+    async with server(tmp_path, ACCOUNTS.replace(old, new), sync='"2m"') as port:
+        await logs(await connect([f"nats://broker:secret@127.0.0.1:{port}"]))
+
+
+async def test_a_server_that_does_not_answer_is_named(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(servers, "LOOKS_MAX", 0)
+    async with server(tmp_path, ACCOUNTS) as port:
+        await logs(await connect([f"nats://broker:secret@127.0.0.1:{port}"]))
+    assert "NATS server nats-0 has not told" in caplog.text
+
+
+@pytest.mark.usefixtures("_late_answers")
 async def test_a_server_that_syncs_later_is_refused_by_name(tmp_path: Path) -> None:
     async with server(tmp_path, ACCOUNTS, sync='"2m"') as port:
         where = [f"nats://broker:secret@127.0.0.1:{port}"]
