@@ -38,6 +38,8 @@ LIMITS: Final = (
     "history_filters",
 )
 """Options by which the broker deletes what is stored."""
+COMBINED: Final = ("filters", "history_filters")
+"""Limits that several nodes can contribute to. Each contribution is an entry ``OPTION@NODE``."""
 LOCAL: Final = frozenset(
     {"data", "store", "map_bytes_max", "seal_key_file", "seal_key_env", "cluster", "admin"}
 )
@@ -100,17 +102,27 @@ def inherit(
     own = _values(settings)
     limits: Limits = {name: (own[name], node) for name in LIMITS}
     changes: dict[str, Any] = {}
-    for name in limits.keys() & before.keys():
-        value, source = before[name]
-        if source in nodes:
-            value = nodes[source].get(name, _DEFAULTS[name])
+    for key, (recorded, source) in _contributions(before).items():
+        name = key.partition("@")[0]
+        if name not in LIMITS:
+            continue
+        value = nodes[source].get(name, _DEFAULTS[name]) if source in nodes else recorded
         if name == "filters":
             if settings.filters and value != own[name]:  # rules have no order: use none
+                limits[f"{name}@{source}"] = value, source
                 limits[name], changes[name] = (value, source), ()
         elif name == "history_filters":
             if missing := set(json.loads(str(value))) - set(settings.history_filters):
-                both = sorted({*settings.history_filters, *missing})
+                both = sorted({*changes.get(name, settings.history_filters), *missing})
+                limits[f"{name}@{source}"] = value, source
                 limits[name], changes[name] = (json.dumps(both), source), tuple(both)
         elif room(name, value) > room(name, own[name]):
             limits[name], changes[name] = (value, source), value
+    limits |= {f"{name}@{node}": (own[name], node) for name in COMBINED if name in changes}
     return replace(settings, **changes), limits
+
+
+def _contributions(limits: Limits) -> Limits:
+    """The entries that each come from the configuration of one node."""
+    combined = {key.partition("@")[0] for key in limits if "@" in key}
+    return {key: entry for key, entry in limits.items() if key not in combined}

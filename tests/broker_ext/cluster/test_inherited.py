@@ -24,3 +24,27 @@ async def test_a_reader_resumes_on_an_owner_without_history_filters(tmp_path):
         async with broker.plugin.history.subscribe(["s/#"], resume=position) as messages:
             found = [(await anext(aiter(messages))).payload for _ in range(2)]
     assert found == [b"before", b"after"]
+
+
+def test_history_filters_of_each_owner_hold_until_that_node_is_reconfigured():
+    a, b = {"history_filters": ["a/#"]}, {"history_filters": ["b/#"]}
+    _, limits = take_over("a", a, {})
+    for node, options in (("b", b), ("c", {}), ("a", a), ("c", {})):
+        settings, limits = take_over(node, options, limits, a=a, b=b)
+        assert settings.history_filters == ("a/#", "b/#")
+    assert take_over("c", {}, limits, a={})[0].history_filters == ("b/#",)
+    assert take_over("c", {}, limits, b={})[0].history_filters == ("a/#",)
+
+
+def test_filters_stay_off_while_those_of_an_earlier_owner_differ():
+    a, b = ({"filters": {name: {"keep": "latest"}}} for name in ("a/#", "b/#"))
+    _, limits = take_over("a", a, {})
+    for node, options in (("b", b), ("a", a)):
+        settings, limits = take_over(node, options, limits)
+        assert not settings.filters
+    assert take_over("a", a, limits, b=a)[0].filters
+
+
+def test_limits_that_name_one_source_for_all_history_filters_are_read():
+    before = {"history_filters": ('["a/#"]', "a")}
+    assert take_over("b", {}, before)[0].history_filters == ("a/#",)
