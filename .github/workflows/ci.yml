@@ -18,5 +18,7 @@ jobs:
       options: --init --shm-size 4g
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # upgrade tests run a released commit
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run

@@ -1,5 +1,7 @@
 """A cluster of version 0.1.0, run from its own commit, is upgraded with its configuration."""
 
+import os
+import shutil
 import subprocess
 import sys
 from contextlib import closing
@@ -18,15 +20,17 @@ from tests.programs import free_port
 
 pytestmark = pytest.mark.campaign
 
+RELEASE = "e2a4495"
+
 
 @pytest.fixture
 def released(tmp_path):
     """The command that serves with the released code."""
-    command = ["git", "archive", "e2a4495", "broker_ext", "storage"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip("it needs the git history")
-    subprocess.run(["tar", "x"], cwd=tmp_path, input=archive.stdout, check=True)
+    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
+    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", RELEASE]):
+        pytest.skip(f"it needs commit {RELEASE} of the git history")
+    archive = subprocess.check_output([*git, "archive", RELEASE, "broker_ext", "storage"])
+    subprocess.run(["tar", "x"], cwd=tmp_path, input=archive, check=True)
     main = "from broker_ext.cli import main; main()"
     return ("env", f"PYTHONPATH={tmp_path}", sys.executable, "-c", main, *SERVE[1:])
 
