@@ -88,10 +88,12 @@ class Follower:
 
         announced: None = no owner is heard.
         """
+        before = self.at.sequence
         if announced is None:
             await self._read_on()
+            if before == self.at.sequence:  # a log that was trimmed past it gives nothing, too
+                await self.read_to_the_end()
             return
-        before = self.at.sequence
         await self._read_on(announced)
         is_stuck = before == self.at.sequence < announced
         if is_stuck or self._opened_at > announced:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from pathlib import Path
@@ -14,7 +15,7 @@ from storage.errors import CopyUnfit, StoreUnusable
 from storage.maintenance.backup import back_up, restore
 from storage.maintenance.inspect import inspect
 from tests.storage.harness import NOW_MS, message
-from tests.storage.log.shared import SharedLog, Site, equal
+from tests.storage.log.shared import MOMENT_S, SharedLog, Site, equal
 
 
 async def test_a_node_joins_late_with_a_backup(tmp_path: Path) -> None:
@@ -32,6 +33,34 @@ async def test_a_node_joins_late_with_a_backup(tmp_path: Path) -> None:
     await one.crash()
     assert (await two.take_over()).log.head == 3
     await two.stop()
+
+
+@pytest.mark.parametrize("log_is", ["trimmed", "shorter"])
+async def test_a_replica_that_cannot_follow_is_not_ready_before_it_hears_an_owner(
+    tmp_path: Path, log_is: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("storage.log.follower.UNFIT_LOOKS", 1)
+    shared = SharedLog()
+    one, two = Site("one", tmp_path, shared), Site("two", tmp_path, shared)
+    one.start()
+    await one.take_over()
+    two.start()
+    await equal(one, two)
+    await two.stop()
+    await one.database.append_each(message(), message())
+    await one.stop()
+    if log_is == "trimmed":
+        shared.lost = 2
+    else:
+        shared.records.clear()
+    two.start()
+    try:
+        while not two.opening.done():
+            assert two.copy.trouble
+            await asyncio.sleep(MOMENT_S)
+        assert isinstance(two.opening.exception(), CopyUnfit)
+    finally:
+        await two.stop()
 
 
 async def test_a_check_compares_copies(tmp_path: Path) -> None:
