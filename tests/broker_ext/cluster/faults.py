@@ -172,6 +172,7 @@ class Campaign:
                 yield datetime.strptime(stamp, "%Y/%m/%d %H:%M:%S.%f").astimezone().timestamp()
 
     async def large_message(self):
+        await until(lambda: 1 in self.fleet.subscribed)
         owner, _ = await until(self.settled)
         message = "d/1", self.chance.randbytes(self.options.large_mb * 1_000_000)
         begun, sent = time.time(), network.sent_bytes()

@@ -116,7 +116,9 @@ async def test_a_stream_that_is_deleted_and_made_anew_is_no_log_of_any_copy(site
     assert "the log ends with record 0" in str(one.ousted[0])
 
 
-async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(sites: Sites) -> None:
+async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one = await sites.join("one")
     await one.opening
     two = await sites.join("two")
@@ -124,6 +126,8 @@ async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(sites: Site
     await two.stop()
     await one.database.append_each(*[message()] * 5)
     await sites.log.links.clients()[0].jsm().purge_stream(sites.stream, keep=2)
+    # only the leader is known to have purged by now
+    monkeypatch.setattr(JetStream, "read_on", JetStream._read_from_leader)
     with pytest.raises(CopyUnfit, match="its last record is 1, and the log begins with 5"):
         await (await sites.join("two")).opening
 

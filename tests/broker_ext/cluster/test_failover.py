@@ -107,9 +107,12 @@ async def test_a_standby_that_nats_rejects_is_not_ready_and_recovers(trio):
             host.edit_nats(old, new)
             host.send(SIGHUP, "nats")
 
+    async def knows_no_owner():
+        return not (await b.ask())["owner"]
+
     rename_user("CN=amqtt-durable", "CN=another")
     await fails_with(b, "authorization violation")
-    assert not (await b.ask())["owner"]
+    await until(knows_no_owner)
     await a.stop(SIGKILL)
     rename_user("CN=another", "CN=amqtt-durable")
     await b.owns()

@@ -154,9 +154,9 @@ async def test_one_address_is_enough_and_a_silent_follower_stops_nothing(trio):
         heard = []
         await log.listen(heard.append)
         await log.beat(b"beat")
-        for _ in range(30):
-            assert await log.read_on(0) == [b"1"]
+        for _ in range(30):  # a follower may not have the record yet
+            assert await until(lambda: log.read_on(0)) == [b"1"]
         await append(log, b"2")
-        assert b"beat" in heard
+        await until(lambda: b"beat" in heard)
     finally:
         await log.close()

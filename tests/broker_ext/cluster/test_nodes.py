@@ -19,6 +19,7 @@ import pytest
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer, NoBroker, Refused
 from storage.sealing.keys import add_key
+from tests.broker_ext.cluster.hosts import until
 from tests.broker_ext.cluster.nodes import NAMES, Nodes
 from tests.broker_ext.mqtt import Broker, Client, open_connection
 from tests.crash.broker import Fate
@@ -47,9 +48,9 @@ async def ask(nodes: Nodes, of: str, operation: str, **arguments: Any) -> Any:
         await asyncio.sleep(0.1)
 
 
-async def look(nodes: Nodes, node: str, until: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+async def look(nodes: Nodes, node: str, is_it: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
     """What a node knows of its cluster, as soon as it is what is waited for."""
-    while not until(found := await ask(nodes, node, "cluster")):  # noqa: ASYNC110 - another process
+    while not is_it(found := await ask(nodes, node, "cluster")):  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.1)
     return found  # type: ignore[no-any-return]
 
@@ -63,12 +64,25 @@ async def happened(nodes: Nodes, of: str, kind: str, node: str) -> None:
         await asyncio.sleep(0.1)
 
 
-async def get(nodes: Nodes, node: str, path: str) -> tuple[int, str]:
-    """What the site of a node answers."""
-    log = (nodes.folder / f"{node}.log").read_text()
-    site = re.findall(r"the dashboard is at (\S+)", log)[-1]
-    async with aiohttp.ClientSession() as session, session.get(site + path) as answer:
-        return answer.status, await answer.text()
+async def shows(nodes: Nodes, node: str, path: str, *texts: str) -> None:
+    """Wait until the site of a node answers with status 200 and all the texts."""
+
+    async def is_shown() -> bool:
+        log = (nodes.folder / f"{node}.log").read_text()
+        if not (sites := re.findall(r"the dashboard is at (\S+)", log)):
+            return False
+        async with aiohttp.ClientSession() as session, session.get(sites[-1] + path) as answer:
+            body = await answer.text()
+        return answer.status == 200 and all(text in body for text in texts)
+
+    await until(is_shown)
+
+
+def is_settled(found: dict[str, Any]) -> bool:
+    """Whether there are an owner and a standby, and every server has the whole log."""
+    roles = sorted(one["role"] for one in found["nodes"])
+    states = {server["state"] for server in found["servers"]}
+    return roles == ["owner", "standby"] and states == {"leader", "current"}
 
 
 async def connects(nodes: Nodes, node: str) -> bool:
@@ -89,28 +103,27 @@ async def test_an_operator_looks_at_every_node_and_moves_the_sessions(tmp_path: 
     try:
         nodes.start(Fate())
         await nodes.listens()
-        found = await look(nodes, NAMES[0], lambda it: len(it["nodes"]) == len(NAMES))
+        found = await look(nodes, NAMES[0], is_settled)
         owner = found["owner"]
         (standby,) = set(NAMES) - {owner}
         assert {one["node"]: one["role"] for one in found["nodes"]} == {
             owner: "owner",
             standby: "standby",
         }
-        assert {server["state"] for server in found["servers"]} == {"leader", "current"}
 
         # a standby answers for itself, and says who knows the rest
         assert (await look(nodes, standby, lambda it: it["owner"] == owner))["node"] == standby
         code, told = await run(nodes, standby, "sessions")
         assert (code, f"ask node {owner}, which owns the sessions" in told) == (1, True), told
-        status, health = await get(nodes, standby, "/health/ready")
-        assert (status, f"node {owner} owns the sessions" in health) == (200, True), health
-        status, health = await get(nodes, owner, "/health/ready")
-        assert (status, f"owner; {standby} could take over" in health) == (200, True), health
+        await shows(nodes, standby, "/health/ready", f"node {owner} owns the sessions")
+        await shows(nodes, owner, "/health/ready", f"owner; {standby} could take over")
         for node, owns in ((owner, 1), (standby, 0)):
-            _, metrics = await get(nodes, node, "/metrics")
-            assert f"amqtt_durable_node_owns {owns}.0" in metrics
-            assert f'amqtt_durable_node_behind{{node="{standby}"}}' in metrics
-            assert 'amqtt_durable_log_server_current{server="nats-0"} 1.0' in metrics
+            metrics = (
+                f"amqtt_durable_node_owns {owns}.0",
+                f'amqtt_durable_node_behind{{node="{standby}"}}',
+                'amqtt_durable_log_server_current{server="nats-0"} 1.0',
+            )
+            await shows(nodes, node, "/metrics", *metrics)
 
         # each node seals its own copy anew: the standby first, so that it knows the new key
         add_key(keys, "second")
@@ -128,8 +141,10 @@ async def test_an_operator_looks_at_every_node_and_moves_the_sessions(tmp_path: 
         assert (code, json.loads(told)["owner"]) == (0, standby)
         await look(nodes, owner, lambda it: it["owner"] == standby)
         await happened(nodes, owner, "owner", standby)
+        await look(nodes, owner, lambda it: not any(n["forwarding_trouble"] for n in it["nodes"]))
         assert await connects(nodes, owner)
 
+        await shows(nodes, standby, "/health/ready", f"owner; {owner} could take over")
         process = nodes._processes[owner]  # a standby now
         process.send_signal(signal.SIGTERM)
         assert await asyncio.to_thread(process.wait, 20) == 0
@@ -151,9 +166,10 @@ async def test_a_node_stops_when_it_is_told_to_though_no_server_answers(tmp_path
         nodes.start(Fate())
         await nodes.listens()
         await look(nodes, nodes._owner, lambda it: len(it["nodes"]) == len(NAMES))
+        log = tmp_path / f"{nodes._owner}.log"
+        await until(lambda: "owns the sessions" in log.read_text())
         for number in range(3):
             nodes.engine.kill(number)
-        log = tmp_path / f"{nodes._owner}.log"
         while "the log takes no records" not in log.read_text():  # noqa: ASYNC110 - another process
             await asyncio.sleep(0.1)
         nodes.send(signal.SIGTERM)
