@@ -310,13 +310,13 @@ class Connection(asyncio.Protocol):
 
     # ------------------------------------------------------------------------------------ rights
 
-    def may_subscribe(self, topic_filter: bytes) -> bool | Awaitable[bool]:
+    def may_subscribe(self, topic_filter: bytes) -> bool | Awaitable[bool | None]:
         """Whether the client may have a subscription. Awaitable if a plugin has to be asked."""
         if self.acl is not None:
             return self.acl.may_subscribe(topic_filter)
         return self.guard.may_subscribe(topic_filter)
 
-    def may_receive(self, topic: bytes) -> bool | Awaitable[bool]:
+    def may_receive(self, topic: bytes) -> bool | Awaitable[bool | None]:
         """Whether the client may receive a topic. Awaitable if a plugin has to be asked."""
         if self.acl is not None:
             return self.acl.may_receive(topic)

@@ -101,7 +101,7 @@ class PluginGuard:
         if await self._allows_will(view, topic) and self._connection:
             self._connection.will_flags = AUTHORIZED
 
-    async def _allows_will(self, view: SessionView, topic: bytes) -> bool:
+    async def _allows_will(self, view: SessionView, topic: bytes) -> bool | None:
         """What AUTHORIZED stands for: the awaited plugins and, without a user, the ACLs too."""
         if not view.user and not self._plugins.topics.acl_of(view).may_publish(topic):
             return False
@@ -153,17 +153,17 @@ class PluginGuard:
         exchange = self._plugins.exchange(method, client_id)
         return None if exchange is None else _ListenerExchange(exchange, self.view)
 
-    async def may_publish(self, topic: bytes) -> bool:
+    async def may_publish(self, topic: bytes) -> bool | None:
         return self._acl.may_publish(topic) and await self._ask(topic, Action.PUBLISH)
 
-    async def may_subscribe(self, topic_filter: bytes) -> bool:
+    async def may_subscribe(self, topic_filter: bytes) -> bool | None:
         is_listed = self._acl.may_subscribe(topic_filter)
         return is_listed and await self._ask(topic_filter, Action.SUBSCRIBE)
 
-    async def may_receive(self, topic: bytes) -> bool:
+    async def may_receive(self, topic: bytes) -> bool | None:
         return self._acl.may_receive(topic) and await self._ask(topic, Action.RECEIVE)
 
-    def _ask(self, topic: bytes, action: Action) -> Awaitable[bool]:
+    def _ask(self, topic: bytes, action: Action) -> Awaitable[bool | None]:
         return self._plugins.topics.ask(self.view, topic, action)
 
     def packet_received(self, packet: Packet) -> None:
@@ -284,7 +284,7 @@ def _view_of(client_id: bytes, user: bytes) -> SessionView:
     return view
 
 
-async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool:
+async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool | None:
     """Whether a will may be published. session: None after a delay or a restart."""
     guard = getattr(session.peer, "guard", None) if session is not None else None
     is_authorized = will.message.flags & AUTHORIZED != 0

@@ -110,6 +110,11 @@ class _AllOf:
 UNRESTRICTED: Final[Acl] = _AllOf(())
 
 
+def _is_http(plugin: BaseTopicPlugin) -> bool:
+    """Whether it is amqtt's HTTP plugin or a subclass, without importing that."""
+    return any(kind.__module__ == "amqtt.contrib.http" for kind in type(plugin).__mro__)
+
+
 class TopicChecks:
     """The topic plugins and ACLs of one broker. A plugin with the method ``acl_for`` is an
     ``AclFactory``."""
@@ -131,13 +136,13 @@ class TopicChecks:
         acls = [acl for factory in self.factories if (acl := factory(view)) is not None]
         return acls[0] if len(acls) == 1 else _AllOf(acls)
 
-    async def ask(self, view: SessionView, topic: bytes, action: Action) -> bool:
+    async def ask(self, view: SessionView, topic: bytes, action: Action) -> bool | None:
         """Whether the awaited plugins allow an action. As in amqtt, each is asked; but there is no
-        task for each question. None, also in amqtt, is "undecided": none refuses, but one cannot
-        tell, as the HTTP plugin after a 503. That is no permission."""
+        task for each question. None is "undecided": none refuses, but the server of the HTTP
+        plugin has failed. That is no permission. Any other plugin's None is a no, as in amqtt."""
         is_allowed: bool | None = True
         for plugin in self.awaited:
             answer = await plugin.topic_filtering(session=view, topic=topic.decode(), action=action)
             if not answer and is_allowed is not False:
-                is_allowed = None if answer is None else False
-        return is_allowed  # type: ignore[return-value]
+                is_allowed = None if answer is None and _is_http(plugin) else False
+        return is_allowed

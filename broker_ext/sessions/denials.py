@@ -55,7 +55,7 @@ async def denied_of(
     denied = set(filters)
     deadline_s = asyncio.get_running_loop().time() + timeout_s
     for begin in range(0, len(filters), ASKED_MAX):
-        pending: dict[asyncio.Future[bool], bytes] = {}
+        pending: dict[asyncio.Future[bool | None], bytes] = {}
         for name in filters[begin : begin + ASKED_MAX]:
             answer = peer.may_subscribe(plain_filter(name))
             if not isinstance(answer, bool):

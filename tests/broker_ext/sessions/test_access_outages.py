@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import test_utils, web
 from amqtt.contrib.http import ResponseMode
+from amqtt.plugins.base import BaseTopicPlugin
 
 from broker_ext.figures import Drop
 from broker_ext.sessions import wills as wills_module
@@ -61,6 +62,21 @@ async def test_only_a_definite_no_drops_a_message(http, status, dropped):
     while not (hub.figures.forbidden or hub.losses.denied):  # noqa: ASYNC110 - a turn, not a time
         await asyncio.sleep(0)
     assert hub.figures.forbidden == dropped
+
+
+class DeniesWithNone(BaseTopicPlugin):
+    async def topic_filtering(self, *, session=None, topic=None, action=None):
+        return topic != "a/secret" or None
+
+
+async def test_another_plugins_none_skips_the_message_and_pauses_nothing(tmp_path):
+    plugins = {**amqtt_broker.ANONYMOUS, f"{__name__}.DeniesWithNone": {}}
+    async with amqtt_broker.running(tmp_path, plugins=plugins) as broker:
+        client = await broker.subscriber(b"c", b"a/#")
+        for topic in (b"a/secret", b"a/open"):
+            broker.hub.router.publish(topic, topic, 1)
+        assert await client.payloads(1) == [b"a/open"]
+        assert broker.hub.figures.forbidden == 1
 
 
 async def test_a_plugin_that_contradicted_itself_is_asked_more_often(broker, site, monkeypatch):
