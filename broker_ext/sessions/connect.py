@@ -342,7 +342,9 @@ class Registry:
                     assert empty.snapshot is not None
                     snapshot = empty.snapshot
                 elif self.router.guarded:
-                    denied = await denied_of(connection, [s.filter for s in snapshot.subscriptions])
+                    filters = [s.filter for s in snapshot.subscriptions]
+                    timeout_s = self.settings.takeover_timeout_s / 2
+                    denied = await denied_of(connection, filters, timeout_s=timeout_s)
             except BaseException:
                 now_ms = self.committer.clock.now_ms()
                 left = Detach(snapshot.consumer.id, request.incarnation, now_ms)

@@ -39,8 +39,6 @@ log = logging.getLogger("amqtt_durable.session")
 
 ASKED_MAX: Final = 16
 """Subscriptions of one session that plugins are asked about at a time."""
-ANSWER_S: Final = 5.0
-"""Half the default ``takeover_timeout``: a CONNECT holds its client id's turn meanwhile."""
 RECHECK_MS_MIN: Final = 1000
 RECHECK_MS_MAX: Final = 30_000
 """The pause between two questions doubles: a whole fleet asks a server that is in trouble."""
@@ -48,9 +46,7 @@ CONFIRM_MS: Final = 300_000
 """See Rule 5. Longer than the restart of an access server."""
 
 
-async def denied_of(
-    peer: Peer, filters: Sequence[bytes], *, timeout_s: float = ANSWER_S
-) -> set[bytes]:
+async def denied_of(peer: Peer, filters: Sequence[bytes], *, timeout_s: float) -> set[bytes]:
     """Return the filters that a client may not subscribe to, or that get no answer in time."""
     denied = set(filters)
     deadline_s = asyncio.get_running_loop().time() + timeout_s

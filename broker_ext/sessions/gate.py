@@ -146,7 +146,8 @@ class Gate:
         if not is_permitted and self._is_stored(flight):
             behind = self._denials.subscriptions_of(flight, entry)
             flowing = [s.filter for s in behind if not s.denied_ms]
-            denied = await denied_of(self._peer, flowing)
+            timeout_s = self._subscriber.client.parts.settings.takeover_timeout_s / 2
+            denied = await denied_of(self._peer, flowing, timeout_s=timeout_s)
             is_repeated = entry.topic in self._undecided_ms
             if not denied:
                 is_permitted = await self._ask_again(entry.topic)
