@@ -41,7 +41,16 @@ LIMITS: Final = (
 COMBINED: Final = ("filters", "history_filters")
 """Limits that several nodes can contribute to. Each contribution is an entry ``OPTION@NODE``."""
 LOCAL: Final = frozenset(
-    {"data", "store", "map_bytes_max", "seal_key_file", "seal_key_env", "cluster", "admin"}
+    {
+        "data",
+        "store",
+        "map_bytes_max",
+        "seal_key_file",
+        "seal_key_env",
+        "cluster",
+        "admin",
+        "pinned_defaults",
+    }
 )
 """Options that may differ between nodes."""
 

@@ -55,7 +55,6 @@ from storage.rows.meta import (
     log_state,
     read_applied,
     read_ends,
-    read_headroom,
 )
 from storage.sealing.database import Seals, guarded, unlock
 from storage.sealing.keys import Keyring
@@ -306,7 +305,6 @@ class DurableStore(ABC):
                 " go on by itself, with `amqtt-durable backup` and `restore`"
             )
             raise StoreUnusable(str(self.directory), reason)
-        headroom = database.read(read_headroom)
         minted = "created" if is_new else self._witness.compare(identity, ends.head)
         identity = mint(identity) if minted else replace(identity, boot=identity.boot + 1)
         bytes_max = self.bytes_max(ends)
@@ -322,7 +320,7 @@ class DurableStore(ABC):
         self._witness.opened(identity, ends.head, now_ms)
         self._looked_ms = now_ms
         self._remember_files()
-        return replace(cast("Opened", opened), headroom=headroom)
+        return cast("Opened", opened)
 
     def bytes_max(self, ends: Ends | LogState) -> int:
         """Return a limit for the history from the free space of the disk. It is set once: a disk

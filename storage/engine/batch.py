@@ -22,7 +22,7 @@ from storage.kv import ReadTxn, Space, WriteTxn
 from storage.outbox import operations as writing
 from storage.outbox.tables import Tables
 from storage.rows.blocks import decode_message, encode_message
-from storage.rows.meta import Identity
+from storage.rows.meta import Identity, read_headroom
 from storage.rows.names import topic_key
 from storage.rows.records import decode_will, encode_will, sound
 
@@ -67,7 +67,7 @@ def _take_over(txn: WriteTxn, history: History, op: api.TakeOver) -> Opened:
     consumers.detach_all(txn, history, now_ms)
     log = ends.log(identity)
     filters = {one.filter: one.subscribers for one in history.accounts.by_id.values()}
-    return Opened(log, filters, wills(txn), op.minted, now_ms, ends.bytes_max)
+    return Opened(log, filters, wills(txn), op.minted, now_ms, ends.bytes_max, read_headroom(txn))
 
 
 _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
