@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 RETAINED: Final = 0x04
 """Entry.flags: the publisher set RETAIN (for Retain As Published of MQTT 5)."""
 AUTHORIZED: Final = 0x08
-"""Entry.flags of a will: topic plugins allowed it at CONNECT, by a token that is not stored."""
+"""Entry.flags of a will: allowed at CONNECT, by a token or claimed name that is not stored."""
 
 
 class Entry(NamedTuple):

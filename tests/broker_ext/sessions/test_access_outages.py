@@ -65,7 +65,7 @@ async def test_only_a_definite_no_drops_a_message(http, status, dropped):
 
 
 class DeniesWithNone(BaseTopicPlugin):
-    async def topic_filtering(self, *, session=None, topic=None, action=None):
+    async def topic_filtering(self, *, topic=None, **_):
         return topic != "a/secret" or None
 
 
