@@ -280,6 +280,8 @@ def as_one_line(if_locked: str = "") -> Iterator[None]:
         yield
     except StoreLocked as error:
         raise CannotOperate(f"{error.path} is in use by {error.holder}: {if_locked}") from error
+    except BrokenPipeError:  # as in `| head`: typer ends quietly
+        raise
     except OSError as error:
         raise CannotOperate(str(StoreUnavailable.of(error))) from error
     except StoreError as error:
