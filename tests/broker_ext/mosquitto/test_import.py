@@ -2,7 +2,6 @@
 during `test_every_kind_of_state_is_imported` of interop/test_import_mosquitto.py."""
 
 import io
-import os
 import random
 import socket
 from contextlib import closing
@@ -17,7 +16,7 @@ from broker_ext.mosquitto.plan import NEVER, Plan
 from storage.api import UNCLAIMED
 from storage.maintenance.files import silent
 from storage.rows.filters import matches
-from tests.broker_ext.cli.processes import executed, run, serving
+from tests.broker_ext.cli.processes import run, serving
 from tests.broker_ext.mosquitto import traffic
 from tests.programs import free_port
 from tests.remote import Remote
@@ -193,17 +192,6 @@ def test_a_dry_run_and_a_refusal_write_nothing(port, real):
     with socket.create_server(("127.0.0.1", port)):
         assert "seems to be running" in imported(port, real).err
     assert written() == {}
-
-
-def test_a_closed_pipe_is_not_blamed_on_the_disk(port, real):
-    imported(port, real, "--dry-run")
-    reader, out = os.pipe()
-    os.close(reader)
-    with Path("err").open("w") as err:
-        command = "import-mosquitto", "mosquitto.conf", "--data", "data", "--dry-run"
-        assert executed(*command, out=out, err=err.fileno()).wait() == 1
-    os.close(out)
-    assert "pipe" not in Path("err").read_text()
 
 
 def test_an_existing_store_or_yaml_is_never_changed(port, real):

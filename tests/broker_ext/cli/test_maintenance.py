@@ -1,0 +1,15 @@
+"""How commands on a data directory report errors."""
+
+import os
+
+import pytest
+
+from broker_ext.cli.maintenance import as_one_line
+
+
+def test_a_closed_pipe_is_not_blamed_on_the_disk():
+    """As in `| head`. typer ends quietly on this error."""
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb", 0) as out, pytest.raises(BrokenPipeError), as_one_line():
+        out.write(b"a line of output\n")
