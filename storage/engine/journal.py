@@ -9,8 +9,8 @@ rows. ``storage.engine.consumers`` moves them between the two.
 
 Rule 1. Replaying the rows gives the state in memory, in the same order. So a replica that restarts
         writes the same rows as one that does not.
-Rule 2. The journal is bounded. When it has used its room, one row with the state of all active
-        consumers replaces it.
+Rule 2. The journal is bounded. When it has used its room, a snapshot of all active consumers
+        replaces it.
 """
 
 from __future__ import annotations
@@ -30,9 +30,12 @@ from storage.rows.records import Record
 
 ROOM_BYTES_MIN: Final = 256 << 10
 ROOM_FACTOR: Final = 4
-"""The journal may grow by this many times its first row, and by ROOM_BYTES_MIN in any case."""
+"""The journal may grow by this many times its snapshot, and by ROOM_BYTES_MIN in any case."""
 ROW_BYTES: Final = 256
 """What a row counts for besides its value, so that small rows do not pile up."""
+ROW_CONSUMERS: Final = 96
+"""Consumers in a row of a snapshot, which is then about a page. LMDB needs adjacent free pages for
+a long row, seldom has many, and would extend its file for each snapshot."""
 
 
 class Step(NamedTuple):
@@ -185,15 +188,23 @@ class Journal:
         """Write the steps of a batch."""
         if not self.steps:
             return
-        packed = _encode(self.steps)
+        rows = [_encode(self.steps)]
         self.steps = []
-        ends.journal_room -= len(packed) + ROW_BYTES
+        ends.journal_room -= len(rows[0]) + ROW_BYTES
         if ends.journal_room < 0 or not self.active:
             for number in range(ends.journal_first, ends.journal_next):
                 txn.delete(Space.JOURNAL, U64.pack(number))
-            packed = _encode([progress.whole() for progress in self.active.values()])
+            rows = self._snapshot()
             ends.journal_first = ends.journal_next
-            ends.journal_room = max(ROOM_BYTES_MIN, ROOM_FACTOR * len(packed))
-        if self.active:
+            ends.journal_room = max(ROOM_BYTES_MIN, ROOM_FACTOR * sum(map(len, rows)))
+        for packed in rows:
             txn.put(Space.JOURNAL, U64.pack(ends.journal_next), with_crc(packed, ends.journal_next))
             ends.journal_next += 1
+
+    def _snapshot(self) -> list[bytes]:
+        """Return the rows that activate all active consumers."""
+        steps = [progress.whole() for progress in self.active.values()]
+        return [
+            _encode(steps[start : start + ROW_CONSUMERS])
+            for start in range(0, len(steps), ROW_CONSUMERS)
+        ]

@@ -14,6 +14,7 @@ mark for all topics. A damaged row counts for all topics, too.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from operator import itemgetter
 from typing import Final, TypeAlias
 
@@ -27,8 +28,10 @@ from storage.rows.sieve import Sieve
 
 Marks: TypeAlias = dict[bytes, int]
 
-ROW_MARKS: Final = 4096
-"""Marks in a row after a merge."""
+ROW_MARKS: Final = 512
+"""Marks in a row. Long rows would fragment an LMDB file."""
+MERGE_MARKS: Final = 4096
+"""The unit in which marks may pile up between merges."""
 OPEN_BYTES: Final = 4096
 """The last row takes more marks while it is smaller than this."""
 MARK_BYTES: Final = 64
@@ -61,7 +64,9 @@ def add(txn: WriteTxn, ends: Ends, marks: Marks) -> None:
         last = next(txn.scan(Space.MARK, reverse=True), None)
         if last is not None and len(last[1]) < OPEN_BYTES:
             _absorb(txn, ends, marks, last[0])
-        _put(txn, ends, marks)
+        rest = iter(marks.items())
+        while row := dict(islice(rest, ROW_MARKS)):
+            _put(txn, ends, row)
 
 
 def _absorb(txn: WriteTxn, ends: Ends, marks: Marks, key: bytes) -> None:
@@ -83,8 +88,8 @@ def _put(txn: WriteTxn, ends: Ends, marks: Marks) -> None:
 
 def fold(txn: WriteTxn, ends: Ends, marks_max: int) -> None:
     """Merge the rows if their marks have about doubled, and keep the highest ``marks_max``."""
-    slack = marks_max - marks_max % ROW_MARKS
-    if ends.marks <= min(marks_max + slack, 2 * ends.marks_merged + 4 * ROW_MARKS):
+    slack = marks_max - marks_max % MERGE_MARKS
+    if ends.marks <= min(marks_max + slack, 2 * ends.marks_merged + 4 * MERGE_MARKS):
         return
     marks: Marks = {}
     for key in [key for key, _ in txn.scan(Space.MARK)]:

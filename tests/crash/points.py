@@ -185,8 +185,9 @@ def make_small(window: int) -> None:
     outbound.ROW_FLIGHTS_MAX = 16  # type: ignore[misc]
     subscriber.AHEAD_MIN = 2 * window  # type: ignore[misc]
     journal.ROOM_BYTES_MIN = 4 << 10
+    journal.ROW_CONSUMERS = 2
     retention.YOUNG_BLOCKS_MAX = 2
-    marks.ROW_MARKS = marks.OPEN_BYTES = 2
+    marks.ROW_MARKS = marks.MERGE_MARKS = marks.OPEN_BYTES = 2
     original = Core.__init__
 
     def init(self: Core, store: Any, settings: Any, *rest: Any) -> None:

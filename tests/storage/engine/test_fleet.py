@@ -96,6 +96,10 @@ async def stored_bytes(db, *spaces):
     )
 
 
+async def longest_row(db, space):
+    return await db.store._read(lambda txn: max(len(value) for _, value in txn.scan(space)))
+
+
 async def deliver_round(db, ids, number):
     """Each device gets a message, and acknowledges the one before."""
     head = (number - 1) * len(ids)
@@ -168,6 +172,18 @@ async def test_the_journal_is_bounded_and_a_crash_loses_none_of_it(
     assert (found.consumer.cursor, found.consumer.next_packet_id) == (490, 77)
     assert (found.claims, found.inbound) == ((Claim(49, (Delivery(483, 1, 1),)),), {9})
     assert await stored_bytes(again, Space.JOURNAL) == 0
+    await again.stop()
+
+
+async def test_the_snapshot_of_a_fleet_has_short_rows_and_survives_a_crash(db, files, tmp_path):
+    """A long row needs adjacent pages, for which LMDB extends its file again and again."""
+    ids = await devices(db, 1000, b"f/%d/+")  # the first batch of a store writes a snapshot
+    assert await longest_row(db, Space.JOURNAL) < 4096
+    await deliver_round(db, ids, 1)
+    again = crashed(files, tmp_path).database()
+    await again.open()
+    for n in ids:
+        assert (await again.snapshot(b"%d" % n)).claims == (Claim(1, (Delivery(n, 1, 1),)),)
     await again.stop()
 
 
@@ -271,6 +287,7 @@ async def test_new_topics_elsewhere_are_no_loss_to_a_reader_of_history_filters(d
 async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed, monkeypatch):
     """Devices with overlapping filters come and go, beside small steps of compaction."""
     monkeypatch.setattr(marks, "ROW_MARKS", 2)
+    monkeypatch.setattr(marks, "MERGE_MARKS", 2)
     rng = random.Random(seed)  # noqa: S311 - it chooses steps
     filters = dict(enumerate([b"a/1", b"a/1", b"a/+", b"+/2", b"b/3/#"], 1))
     for n, topic_filter in filters.items():
@@ -304,6 +321,16 @@ async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed,
     await db.write(*(Detach(n, A, NOW_MS, cursor=len(sent)) for n in filters))
     await compact(db)
     assert await stored_bytes(db, Space.HISTORY, Space.FILTER_INDEX, Space.CHORE) == 0
+
+
+async def test_the_marks_of_a_fleet_have_short_rows_before_and_after_a_merge(db):
+    topics = [b"f/%d/up" % n for n in range(3000)]
+    for _ in range(8):
+        sent = await db.append(*map(message, topics))
+        await compact(db)
+        assert await longest_row(db, Space.MARK) < 3 * 4096
+        found = await db.store._read(lambda txn: dict(sorted(marks.losses(txn))))
+        assert found == {entry.topic: entry.offset for entry in sent}
 
 
 async def test_long_topics_do_not_grow_the_marks_beyond_their_limit(db):
