@@ -6,6 +6,8 @@ Rule 2  Any user is accepted on loopback only. Elsewhere the file must have `acc
         or an authentication plugin, or `serve` refuses.
 Rule 3  Every `bind` is checked and rewritten as amqtt can use it.
 Rule 4  What amqtt would refuse in words that name nothing is refused here.
+Rule 5  amqtt takes no text for a plugin's option that is an enum, and YAML has nothing else. So the
+        text is converted here.
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ from __future__ import annotations
 import dataclasses
 import socket
 from collections.abc import Iterator, Mapping
+from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 from amqtt.contexts import BrokerConfig, ListenerConfig, ListenerType
 from amqtt.plugins.base import BaseAuthPlugin
@@ -99,6 +102,7 @@ def serving_config(
         listeners = _listeners(loaded, bind)
         _check_amqtt(loaded, listeners)
         times = read_values(_TIMES, {n: loaded[n] for n in _TIMES.keys() & loaded.keys()})
+        plugins = {plugin: _with_enums(plugin, given) for plugin, given in plugins.items()}
         if not any(map(_is_authentication, plugins)):
             access = read_settings({"access": ours.get("access")}).access or AccessSettings()
             plugins = _admit_local_clients(listeners, access) | plugins
@@ -243,8 +247,33 @@ def _admit_local_clients(
 def _is_authentication(plugin: str) -> bool:
     if plugin in PLUGIN_NAMES:
         return False
+    found = _imported(plugin)
+    return isinstance(found, type) and issubclass(found, BaseAuthPlugin)
+
+
+def _with_enums(plugin: str, options: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return the options of a plugin, with text converted by rule 5. Raises ValueError."""
+    if plugin in PLUGIN_NAMES or not options:
+        return options
     try:
-        found = import_string(plugin)
+        kinds = get_type_hints(_imported(plugin).Config)
+    except (AttributeError, NameError, TypeError):
+        return options  # amqtt says what is wrong with the plugin
+    converted = dict(options)
+    for name, value in options.items():
+        kind = kinds.get(name)
+        if isinstance(kind, type) and issubclass(kind, Enum):
+            try:
+                converted[name] = kind(value)
+            except ValueError:
+                choices = ", ".join(str(member.value) for member in kind)
+                msg = f"{plugin}: {name} is {shown(value)}; it must be one of {choices}"
+                raise ValueError(msg) from None
+    return converted
+
+
+def _imported(plugin: str) -> Any:
+    try:
+        return import_string(plugin)
     except ImportError as exc:
         raise CannotServe(f"cannot import plugin '{plugin}': {exc}") from exc
-    return isinstance(found, type) and issubclass(found, BaseAuthPlugin)
