@@ -430,6 +430,9 @@ class Copy:
             return
         self.others.hear(beat)
         self._is_alone = False
+        if 0 < self.owns < beat.owns and beat.store == self.replica.store:
+            # the log would say so too, but only after a write on a dead connection has timed out
+            self._oust(Ousted(f"node {beat.node} has taken over"))
         if beat.owns and beat.owns >= self._owned:  # a former owner may not know that it is none
             self._silence = SILENT_BEATS if beat.leaves and beat.heir in ("", self.node) else 0
             self.predecessor = beat

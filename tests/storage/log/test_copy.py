@@ -14,7 +14,7 @@ from storage.api import Advance, Batch, Claim, Delivery, Entry
 from storage.errors import CopyUnfit, Ousted, StoreFull, StoreUnusable
 from storage.kv import WriteTxn
 from storage.log import records
-from storage.log.beats import Beat, read_beat
+from storage.log.beats import VERSION, Beat, read_beat
 from storage.rows.meta import Applied
 from tests.storage.harness import A, message
 from tests.storage.log.shared import MOMENT_S, SharedLog, Site, equal
@@ -75,6 +75,25 @@ async def test_an_owner_that_was_away_writes_nothing_more(sites: list[Site]) -> 
         await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], 0))
     assert [type(error) for error in one.ousted] == [Ousted]
     assert (await two.copy.log()).head == (await one.copy.log()).head == 0
+
+
+async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites):
+    one, two, _ = sites
+    one.member.is_cut = True
+    await two.take_over()
+    one.member.is_cut = False
+    await one.beat()
+    assert not one.ousted
+    await two.beat()
+    assert [str(error) for error in one.ousted] == [str(Ousted("node two has taken over"))]
+    assert not two.ousted
+
+
+async def test_the_owner_of_an_earlier_log_ousts_nobody(sites):
+    one, two, _ = sites
+    stale = Beat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
+    await two.member.beat(msgspec.msgpack.encode(stale))
+    assert not one.ousted
 
 
 async def test_of_two_that_take_over_one_wins(sites: list[Site]) -> None:
