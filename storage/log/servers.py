@@ -9,9 +9,12 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nats.aio.msg import Msg
+from nats.errors import Error
 
 from storage.errors import StoreUnusable
 from storage.log.links import Connection
@@ -33,12 +36,13 @@ class ServerSettings(NamedTuple):
     is_synced: bool
 
 
-async def ask(client: Connection, expected: set[str]) -> list[ServerSettings]:
+async def ask(clients: Sequence[Connection], expected: set[str]) -> list[ServerSettings]:
     """The settings of all servers that answer; [] = this account may not ask.
 
+    clients: each asks, since the routes between the servers may be down.
     expected: names of the servers to wait for. Those that stay silent are logged.
     """
-    found: list[ServerSettings] = []
+    found: dict[str, ServerSettings] = {}
     missing = set(expected)
 
     async def answered(answer: Msg) -> None:
@@ -48,30 +52,33 @@ async def ask(client: Connection, expected: set[str]) -> list[ServerSettings]:
         told = json.loads(answer.data)
         name, config = told["server"]["name"], told["data"].get("jetstream", {}).get("config", {})
         is_synced = config.get("sync_always", False)
-        found.append(ServerSettings(name, told["data"]["max_payload"], is_synced))
+        found[name] = ServerSettings(name, told["data"]["max_payload"], is_synced)
         missing.discard(name)
 
-    inbox = client.new_inbox()
-    answers = await client.subscribe(inbox, cb=answered)
-    await client.publish(QUESTION, b"{}", reply=inbox)
+    inboxes = []
+    for client in clients:
+        inboxes.append(inbox := await client.subscribe(client.new_inbox(), cb=answered))
+        await client.publish(QUESTION, b"{}", reply=inbox.subject)
     for _ in range(LOOKS_MAX):
         await asyncio.sleep(LOOK_S)
-        if not missing or QUESTION in client.denied_optional:
+        if not missing or any(QUESTION in client.denied_optional for client in clients):
             break
     else:
         names = ", ".join(sorted(missing))
         log.warning("NATS server %s has not told whether it has `sync_interval: always`", names)
-    await answers.unsubscribe()
-    return found
+    for inbox in inboxes:
+        with suppress(Error):  # a silent server has lost its connection meanwhile
+            await inbox.unsubscribe()
+    return list(found.values())
 
 
-async def check(client: Connection, expected: set[str], *, must_sync: bool) -> int:
+async def check(clients: Sequence[Connection], expected: set[str], *, must_sync: bool) -> int:
     """Refuse servers that lose what they acknowledged.
 
     must_sync: not even a power failure may take what is acknowledged. Returns how large a message
     may be. Raises StoreUnusable.
     """
-    found = await ask(client, expected)
+    found = await ask(clients, expected)
     lazy = sorted(one.name for one in found if not one.is_synced)
     if lazy and must_sync:
         raise StoreUnusable(
@@ -81,4 +88,4 @@ async def check(client: Connection, expected: set[str], *, must_sync: bool) -> i
         )
     if not found:
         log.info("the NATS servers do not tell whether they have `sync_interval: always`")
-    return min([client.max_payload, *(one.payload_bytes_max for one in found)])
+    return min([*(one.max_payload for one in clients), *(one.payload_bytes_max for one in found)])

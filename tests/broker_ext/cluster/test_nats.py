@@ -52,6 +52,21 @@ async def test_a_client_without_a_certificate_is_refused(idle):
         await idle[0].connect_to_log(cert_file=None, key_file=None)
 
 
+async def test_a_server_without_routes_is_checked_too(idle, caplog):
+    first, second, _ = idle
+    alone(first)
+    log = await first.connect_to_log()
+    try:
+        second.edit_nats("sync_interval: always", 'sync_interval: "2m"')
+        alone(second)
+        await until(lambda: len(log.links.clients()) == 2)
+        with pytest.raises(StoreUnusable, match=f"{second.name}.*`sync_interval: always`"):
+            await log.prepare(must_sync=True)
+    finally:
+        await log.close()
+    assert "has not told" not in caplog.text
+
+
 async def test_a_connection_dropped_with_unsent_bytes_leaves_no_task(idle):
     alone(idle[0])
     tasks = asyncio.all_tasks()
