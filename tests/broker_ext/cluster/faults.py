@@ -30,7 +30,8 @@ from tests.broker_ext.cluster.fleet import Fleet, Probe, Wire
 from tests.broker_ext.cluster.hosts import generated, start, until
 
 STEADY_S = 2
-ELECTED = re.compile(r"\] (\S+ \S+) \[INF\] JetStream cluster new stream leader")
+ELECTED = re.compile(r"\] (\S+ \S+) \[INF\] JetStream cluster new (?:stream|metadata) leader")
+"""JetStream answers no question about a stream while either leader is missing."""
 FAULTS = (
     ("owner", "killed"),
     ("owner's host", "unplugged"),
