@@ -284,6 +284,10 @@ class StoreOfOtherVersion(StoreUnusable):
         return type(self), (self.path, self.found, self.known)
 
 
+StoreTooNew = StoreOfOtherVersion
+"""Its name in the first release."""
+
+
 class StoreCorrupt(StoreUnusable):
     """The database is damaged, or not one of ours."""
 
