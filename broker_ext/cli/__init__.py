@@ -201,9 +201,9 @@ def demo(
     """Kill a broker in mid-traffic and count what was lost.
 
     A fleet of sensors publishes at QoS 1 and 2 to a gateway that is offline; the broker is
-    killed with SIGKILL and started again on its data; the gateway comes back. Exits with 1 when
-    anything acknowledged was lost or out of order, when a QoS 2 reading came twice, or when a
-    session was gone.
+    killed with SIGKILL and started again on its data; the gateway comes back. Then alerts go to a
+    webhook whose receiver fails. Exits with 1 when anything acknowledged was lost or out of order,
+    when a QoS 2 reading came twice, or when a session was gone.
     """
     from broker_ext.cli.demo import run  # noqa: PLC0415 - paho and rich are for the demo only
 

@@ -10,7 +10,7 @@ from tests.releases import traffic
 LIST = Path(__file__).with_name("surface.txt")
 
 PAGES = ("/", "/updates", "/health/live", "/health/ready", "/metrics", "/openapi.json")
-DEMO = ("demo", "--plain", "--seed", "7", "--seconds", "1", "--sensors", "2", "--rate", "100")
+DEMO = ("demo", "--seed", "7", "--seconds", "1", "--sensors", "2", "--rate", "100")
 COMMANDS = (
     "sessions",
     "session offline",

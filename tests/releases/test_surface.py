@@ -6,6 +6,7 @@ import pytest
 
 import broker_ext
 from storage.committer import Committer
+from storage.errors import StoreOfOtherVersion, StoreTooNew
 from storage.outbox import Failure, Schedule, State
 from storage.roles import Producer, Worker
 from tests.clock import ManualClock
@@ -27,6 +28,10 @@ def test_each_public_name_imports_from_broker_ext():
             assert inside.find(f"{module}:{name}") is getattr(broker_ext, name), (module, name)
 
 
+def test_the_first_name_of_a_newer_store_still_catches_it():
+    assert issubclass(StoreOfOtherVersion, StoreTooNew)
+
+
 async def test_routes_json_keys_and_metrics_stay(tmp_path):
     answered = await surface.answered(Deployment(tmp_path, "sqlite"))
     assert sorted(RELEASED - DECLARED - OF_DEMO - answered) == []
@@ -38,8 +43,14 @@ def test_the_json_keys_of_the_demo_stay(tmp_path, monkeypatch):
     facts = json.loads(Deployment(tmp_path, "sqlite").run(*surface.DEMO, "--json").out)
     assert sorted(OF_DEMO - set(surface.keys("json demo ", facts))) == []
     assert facts["run"]["seed"] == 7
-    assert facts["total"]["lost"] > 0
-    assert (facts["ok"], facts["session_present"]) == (False, False)
+    assert (facts["ok"], facts["session_present"]) == (True, True)
+    webhook = facts["webhook"]
+    assert webhook.pop("back_ms") >= 1000
+    assert {name: count for name, count in webhook.items() if count} == {
+        **dict.fromkeys(("published", "acknowledged", "waited", "delivered"), 21),
+        **dict.fromkeys(("throttled", "dead_letters", "reissued"), 1),
+        "poison_requests": 2,
+    }
 
 
 async def test_a_worker_of_the_first_release_has_its_schedule_and_erases(tmp_path):

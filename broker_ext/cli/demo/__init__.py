@@ -1,8 +1,10 @@
 """`amqtt-durable demo`: a real broker is killed in mid-traffic, and what was lost is counted.
 
 ``broker`` is the process, ``clients`` are the sensors and their gateway, ``facts`` judges what they
-saw. Exit codes: 0 every promise was kept; 1 one was broken; 3 the demo could not be carried out;
-130 and 143 a signal ended it. With 1 and 3 the broker's log and data stay, and are named.
+saw. A single broker with the plugin then sends alerts to a ``receiver`` that fails.
+
+Exit codes: 0 every promise was kept; 1 one was broken; 3 the demo could not be carried out; 130 and
+143 a signal ended it. With 1 and 3 the broker's log and data stay, and are named.
 """
 
 from __future__ import annotations
@@ -23,11 +25,14 @@ from typing import Any, Final, NoReturn
 
 from rich.console import Console
 
+from broker_ext.admin.client import call
+from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.configuration import ANONYMOUS, PLUGIN
 from broker_ext.cli.demo.broker import BrokerProcess, DemoFailed
-from broker_ext.cli.demo.clients import Client, Gateway, Sensor
+from broker_ext.cli.demo.clients import Alarm, Client, Gateway, Sensor
 from broker_ext.cli.demo.cluster import Cluster
 from broker_ext.cli.demo.facts import Run, judge, shown
+from broker_ext.cli.demo.receiver import ALERTS, SINK, UNKNOWN, Receiver, WebhookFacts, judge_alerts
 from broker_ext.cli.demo.report import Timings, report
 
 __all__ = ["run"]
@@ -38,10 +43,13 @@ NOT_CARRIED_OUT: Final = 3
 CONNECT_S: Final = 20.0
 QUIET_S: Final = 5.0
 """A count that has not changed for so long does not change any more."""
+PAUSED_S: Final = 60.0
+"""The same for a webhook, whose pauses double while its receiver fails."""
 AGAIN_S: Final = 1.0
 """A message that is repeated would come right behind the others."""
 BURST: Final = 5
 """Readings that each sensor publishes at once before the broker is killed."""
+ORDINARY_ALERTS: Final = 20
 
 
 def run(
@@ -63,13 +71,17 @@ def run(
     seed = secrets.randbelow(1 << 31) if seed is None else seed
     folder = Path(tempfile.mkdtemp(prefix="amqtt-durable-demo-"))
     plugins: dict[str, Any] = {ANONYMOUS: {"allow_anonymous": True}}
+    data, receiver = folder / "data", None
     if store is not None:
-        plugins[PLUGIN] = {"data": str(folder / "data"), "store": store}
+        plugins[PLUGIN] = {"data": str(data), "store": store}
+        if not is_cluster:
+            receiver = Receiver()
+            plugins[PLUGIN]["sinks"] = receiver.sinks(folder)
     code = 0
     try:
         broker = Cluster(folder, plugins) if is_cluster else BrokerProcess(folder, plugins)
         play = Play(broker, sensors, rate, out, seed)
-        facts = play.play(seconds)
+        facts = play.play(seconds, receiver, data)
         if as_json:
             asked = {"store": store, "seconds": seconds, "sensors": sensors, "rate": rate}
             asked |= {"seed": seed, "as_json": True, "plain": store is None}
@@ -78,7 +90,7 @@ def run(
         title = f"amqtt-durable, store {store}" if store else "amqtt without the plugin"
         out.print("", shown(facts, title), sep="\n")
         code = BROKEN if facts.broken() else 0
-    except DemoFailed as error:
+    except (DemoFailed, CannotOperate) as error:
         err.print(f"The demo could not be carried out: {error}", highlight=False, markup=False)
         code = NOT_CARRIED_OUT
     finally:
@@ -113,8 +125,11 @@ class Play:
         self._out = out
         self._began_s = time.monotonic()
 
-    def play(self, seconds: float) -> Run:
-        """Publish for so long, with all that happens meanwhile. Raises DemoFailed."""
+    def play(self, seconds: float, receiver: Receiver | None, data: Path) -> Run:
+        """Publish for so long, with all that happens meanwhile. Raises DemoFailed, CannotOperate.
+
+        receiver: of the broker's webhook, None = it has none. data: its data directory.
+        """
         clients = (self.gateway, *self.sensors)
         with self.broker:
             try:
@@ -122,10 +137,12 @@ class Play:
             finally:
                 for client in clients:
                     client.stop()
+            webhook = None if receiver is None else self._send_alerts(receiver, data)
+        self.timings.duration_ms = _ms_since(self._began_s)
         published = sum((sensor.published for sensor in self.sensors), Counter())
         returns = [present for client in clients for present in client.present[1:]]
         by_qos = judge(published, self.gateway.got)
-        return Run(by_qos, self._under_way(), sum(returns), len(returns))
+        return Run(by_qos, self._under_way(), sum(returns), len(returns), webhook)
 
     def _act(self, part_s: float) -> None:
         gateway, sensors, broker = self.gateway, self.sensors, self.broker
@@ -169,7 +186,42 @@ class Play:
         self._settle(self._undelivered)
         self.timings.traffic_ms = _ms_since(traffic_s)
         time.sleep(AGAIN_S)
-        self.timings.duration_ms = _ms_since(self._began_s)
+
+    def _send_alerts(self, receiver: Receiver, data: Path) -> WebhookFacts:
+        """The receiver is down, comes back busy, and rejects one alert until it is reissued."""
+        alerts = [b"alert %d" % number for number in range(ORDINARY_ALERTS)] + [UNKNOWN]
+        alarm = Alarm()
+
+        def backlog() -> int:
+            return sum(row["backlog"] for row in call(data, "outbox_backlog"))
+
+        try:
+            self._connect(alarm)
+            for alert in alerts:
+                alarm.publish(ALERTS, alert)
+            self._settle(lambda: len(alerts) - alarm.acknowledged)
+            waited = backlog()
+            self._say(f"a webhook's receiver is down; {waited} alerts are queued for it")
+            receiver.start()
+            returned_s = time.monotonic()
+            self._say("it comes back, and asks the broker to wait (429)")
+            self._settle(backlog, PAUSED_S)
+            dead = call(data, "outbox_dead_letters", queue=SINK)["dead_letters"]
+            self._say(f"it has rejected {len(dead)} of them; an operator reissues the dead letter")
+            for letter in dead:
+                call(data, "outbox_reissue", message_id=letter["id"], actor="demo")
+            self._settle(backlog)
+        finally:
+            alarm.stop()
+            receiver.stop()
+        return judge_alerts(
+            alerts,
+            receiver.requests,
+            acknowledged=alarm.acknowledged,
+            waited=waited,
+            dead_letters=len(dead),
+            returned_s=returned_s,
+        )
 
     def _under_way(self) -> int:
         """Readings that are not acknowledged."""
@@ -209,10 +261,10 @@ class Play:
                 raise DemoFailed(f"waited in vain for {what}")
             time.sleep(0.005)
 
-    def _settle(self, left: Callable[[], int]) -> None:
+    def _settle(self, left: Callable[[], int], quiet_s: float = QUIET_S) -> None:
         """Wait until nothing is left, or the count does not change any more."""
         before, changed_s = left(), time.monotonic()
-        while (now := left()) > 0 and time.monotonic() - changed_s < QUIET_S:
+        while (now := left()) > 0 and time.monotonic() - changed_s < quiet_s:
             if now != before:
                 before, changed_s = now, time.monotonic()
             time.sleep(0.005)

@@ -106,6 +106,21 @@ class Sensor(Client):
         return self.published.total() - self.acknowledged
 
 
+class Alarm(Client):
+    """Publishes alerts at QoS 1."""
+
+    def __init__(self) -> None:
+        super().__init__("demo-alarm")
+        self._sent: list[paho.MQTTMessageInfo] = []
+
+    def publish(self, topic: str, alert: bytes) -> None:
+        self._sent.append(self._paho.publish(topic, alert, 1))
+
+    @property
+    def acknowledged(self) -> int:
+        return sum(one.rc == paho.MQTT_ERR_SUCCESS and one.is_published() for one in self._sent)
+
+
 class Gateway(Client):
     """Subscribes to all readings, unless its session has the subscription. got: in the order of
     arrival. different: without repetitions. redelivered: repetitions of QoS 1 with DUP set.

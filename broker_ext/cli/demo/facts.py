@@ -12,6 +12,8 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from broker_ext.cli.demo.receiver import WebhookFacts
+
 
 class Reading(NamedTuple):
     """number: 1, 2, 3, ... for each topic."""
@@ -34,12 +36,14 @@ class Facts:
 
 class Run(NamedTuple):
     """What was counted in one run. unacknowledged: readings whose sensor saw no PUBACK or PUBCOMP.
-    found: sessions that were there when their clients came back. returns: how often one did."""
+    found: sessions that were there when their clients came back. returns: how often one did.
+    webhook: None = the run had none."""
 
     by_qos: dict[int, Facts]
     unacknowledged: int
     found: int
     returns: int
+    webhook: WebhookFacts | None = None
 
     def broken(self) -> list[str]:
         """The promises that were broken, in words."""
@@ -51,7 +55,8 @@ class Run(NamedTuple):
             "never acknowledged": self.unacknowledged,
             "sessions gone": self.returns - self.found,
         }
-        return [f"{count:,} {what}" for what, count in counts.items() if count]
+        reasons = [f"{count:,} {what}" for what, count in counts.items() if count]
+        return reasons + (self.webhook.broken() if self.webhook else [])
 
 
 def judge(published: Mapping[str, int], got: Iterable[Reading]) -> dict[int, Facts]:
@@ -93,10 +98,15 @@ def shown(run: Run, title: str) -> Group:
         table.add_row(
             label, *(Text(f"{n:,}", "bold red" if n and qos in never else "") for qos, n in counts)
         )
+    lines = [f"{run.found} of {run.returns} clients that came back found their session."]
+    if run.webhook:
+        lines.append(
+            f"{run.webhook.delivered} of {run.webhook.published} alerts reached the webhook."
+        )
     broken = run.broken()
     return Group(
         table,
-        f"{run.found} of {run.returns} clients that came back found their session.",
+        *lines,
         Text.assemble(
             ("BROKEN: ", "bold red") if broken else ("KEPT: ", "bold green"),
             ", ".join(broken) or "nothing was lost or out of order, and QoS 2 came exactly once.",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from broker_ext.cli.demo.clients import Gateway, Sensor
@@ -23,7 +23,7 @@ class Timings:
 
 
 def report(run: Run, sensors: list[Sensor], gateway: Gateway, timings: Timings) -> dict[str, Any]:
-    """Return the JSON object. "webhook" is null: the demo has no webhook."""
+    """Return the JSON object."""
     in_flight = [sensor.in_flight() for sensor in sensors]
     sent_again = min(run.by_qos[1].repeated - gateway.redelivered, timings.resent_max)
     qos1 = _counts(run.by_qos[1], sum(one[1] for one in in_flight), sent_again, gateway.redelivered)
@@ -47,7 +47,7 @@ def report(run: Run, sensors: list[Sensor], gateway: Gateway, timings: Timings) 
         "acknowledged_per_second": total["acknowledged"] * 1000 // timings.traffic_ms,
         "restart_ms": timings.restart_ms,
         "duration_ms": timings.duration_ms,
-        "webhook": None,
+        "webhook": run.webhook and asdict(run.webhook),
     }
 
 

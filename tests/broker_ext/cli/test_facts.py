@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
+
 import pytest
 
 from broker_ext.cli.demo.facts import Facts, Reading, Run, judge, shown
+from broker_ext.cli.demo.receiver import UNKNOWN, Request, judge_alerts
 
 
 def run(published: dict[str, int], got: list[Reading], unacknowledged: int = 0) -> Run:
@@ -55,4 +58,24 @@ def test_the_verdict_is_below_the_table() -> None:
     assert lines[1:] == [
         "1 of 3 clients that came back found their session.",
         "BROKEN: 2 sessions gone",
+    ]
+
+
+def test_a_webhook_that_breaks_its_promises_breaks_the_run():
+    requests = [
+        Request(b"twice", HTTPStatus.TOO_MANY_REQUESTS, 10.0, True),
+        Request(b"twice", HTTPStatus.OK, 10.5, True),
+        Request(b"twice", HTTPStatus.OK, 11.0, False),
+        Request(UNKNOWN, HTTPStatus.BAD_REQUEST, 12.0, True),
+    ]
+    alerts = [b"twice", b"never", UNKNOWN]
+    facts = judge_alerts(alerts, requests, acknowledged=2, waited=3, dead_letters=0, returned_s=9)
+    assert facts.back_ms is None
+    assert run({}, [])._replace(webhook=facts).broken() == [
+        "2 alerts lost",
+        "1 alerts never acknowledged",
+        "1 alerts delivered again",
+        "1 requests before Retry-After was over",
+        "1 requests without a valid signature",
+        "0 dead letters instead of 1",
     ]
