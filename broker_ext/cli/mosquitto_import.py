@@ -101,6 +101,9 @@ class Import:
     def _import(self, database: Path, *, allow_stale: bool) -> None:
         data, translation = self._store.data, self.translation
         must_be_empty(data)
+        if self._is_dry and not database.exists():
+            typer.echo(f"warning: {database} is missing; Mosquitto writes it when it stops")
+            return
         if not database.is_file():
             raise ValueError(f"{database} is missing: name it with --db, or pass --config-only")
         with database.open("rb") as file:

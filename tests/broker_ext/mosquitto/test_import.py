@@ -179,6 +179,14 @@ def test_a_changed_byte_is_read_or_refused_with_an_offset(real):
     assert all("at offset" in error for error in errors)
 
 
+def test_only_a_dry_run_goes_on_before_the_first_save(port, real):
+    dry = imported(port, real, "--dry-run", "--db", "unsaved.db")
+    assert (dry.code, "warning: unsaved.db is missing" in dry.out) == (0, True)
+    assert f"bind: 127.0.0.1:{port}" in dry.out
+    assert "unsaved.db is missing" in imported(port, real, "--db", "unsaved.db").err
+    assert written() == {}
+
+
 def test_a_dry_run_and_a_refusal_write_nothing(port, real):
     dry = imported(port, real, "--dry-run", more="connection up\nremote_password hunter2")
     assert "mosquitto.conf:5: remote_password" in dry.out
