@@ -115,8 +115,6 @@ def test_every_configuration_is_taken(text: str) -> None:
     loaded = yaml.safe_load(textwrap.dedent(text))
     if not loaded.keys() & {"plugins", "listeners", "session_expiry_interval"}:
         loaded = {"plugins": loaded}
-    for listener in loaded.get("listeners", {}).values():
-        listener["bind"] = listener["bind"].replace("0.0.0.0", "127.0.0.1")  # noqa: S104
     plugins = serving_config(loaded)["plugins"]
     read_settings(plugins[our_plugin(plugins)])
 
