@@ -21,6 +21,7 @@ from broker_ext.connections.inbox import Inbox
 from broker_ext.connections.link import Link
 from broker_ext.connections.mqtt5 import valid_payload
 from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
+from broker_ext.connections.undecided import Undecided
 from broker_ext.figures import Drop
 from broker_ext.sessions.peer import DISCONNECTED, End
 from broker_ext.sessions.session import Session
@@ -63,6 +64,7 @@ class Inbound:
         "_link",
         "_reauthenticating",
         "_session",
+        "_undecided",
         "inbox",
     )
 
@@ -75,6 +77,7 @@ class Inbound:
         self._figures = registry.figures
         self._denied: tuple[bytes, ...] = ()
         self._reauthenticating: asyncio.Task[None] | None = None
+        self._undecided: Undecided | None = None
 
     def handle(self, packets: list[Packet]) -> None:
         """Handle packets, then the malformed one behind them, if there is one."""
@@ -125,6 +128,8 @@ class Inbound:
         inbox = self.inbox
         if inbox is None:
             return end
+        if self._undecided is not None:
+            self._undecided.end()
         # those with QoS 1 and 2 were not acknowledged, so the client still has them
         lost = sum(type(packet) is Publish and not packet.qos for packet in inbox.packets)
         if lost:
@@ -179,6 +184,11 @@ class Inbound:
                 self._answer(packet, Reason.TOPIC_NAME_INVALID)
                 return
         is_allowed = await guard.may_publish(packet.topic)
+        if is_allowed is None and link.ended is None:
+            self._undecided = self._undecided or Undecided(link)
+            is_allowed = await self._undecided.ask_again(packet)
+        elif self._undecided is not None:
+            self._undecided.decided(packet.topic)
         if link.ended is not None:
             return
         if not is_allowed:

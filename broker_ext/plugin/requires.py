@@ -7,6 +7,7 @@ Replaced on the objects of the one broker that has the plugin: see ``PATCHES``. 
     ListenerConfig   values that a listener states are restored after inheritance (amqtt_config)
     PluginManager    BrokerSysPlugin's handlers leave ``_event_plugin_callbacks`` (sys_topics)
     FileAuthPlugin   is not asked; a ``PasswordFile`` answers for it (passwords)
+    HTTP plugin      its aiohttp session ``http`` gets a trace that sees each status (access_server)
     SessionDBPlugin  a queue that was taken over is deleted from its database (session_db)
     asyncio          ``_read_ready_cb`` of a closed client transport is cleared, if it has one
                      (listeners)

@@ -8,7 +8,7 @@ are asked like an ACL.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -17,6 +17,7 @@ from amqtt.plugins.base import BaseTopicPlugin
 from amqtt.plugins.topic_checking import TopicAccessControlListPlugin, TopicTabooPlugin
 
 from broker_ext.connections.guard import Acl
+from broker_ext.plugin.access_server import AccessServer, is_http_plugin
 from broker_ext.plugin.views import SessionView
 from storage.rows.names import NameCache
 
@@ -110,9 +111,9 @@ class _AllOf:
 UNRESTRICTED: Final[Acl] = _AllOf(())
 
 
-def _is_http(plugin: BaseTopicPlugin) -> bool:
-    """Whether it is amqtt's HTTP plugin or a subclass, without importing that."""
-    return any(kind.__module__ == "amqtt.contrib.http" for kind in type(plugin).__mro__)
+async def _verdict(plugin: BaseTopicPlugin, **question: Any) -> bool:
+    """A plugin's None is a no, as in amqtt."""
+    return bool(await plugin.topic_filtering(**question))
 
 
 class TopicChecks:
@@ -121,15 +122,17 @@ class TopicChecks:
 
     def __init__(self, plugins: Sequence[BaseTopicPlugin]) -> None:
         self.factories: list[AclFactory] = []
-        self.awaited: list[BaseTopicPlugin] = []
+        self.awaited: list[Callable[..., Awaitable[bool | None]]] = []
         for plugin in plugins:
             if type(plugin) in _STATIC:
                 answers = {action: _StaticAnswers(plugin, action) for action in Action}
                 self.factories.append(partial(_StaticAcl, answers))
             elif hasattr(plugin, "acl_for"):
                 self.factories.append(plugin.acl_for)
+            elif is_http_plugin(plugin):
+                self.awaited.append(AccessServer(plugin).ask)
             else:
-                self.awaited.append(plugin)
+                self.awaited.append(partial(_verdict, plugin))
 
     def acl_of(self, view: SessionView) -> Acl:
         """Return the rights of a client, apart from the awaited plugins."""
@@ -139,10 +142,10 @@ class TopicChecks:
     async def ask(self, view: SessionView, topic: bytes, action: Action) -> bool | None:
         """Whether the awaited plugins allow an action. As in amqtt, each is asked; but there is no
         task for each question. None is "undecided": none refuses, but the server of the HTTP
-        plugin has failed. That is no permission. Any other plugin's None is a no, as in amqtt."""
+        plugin has failed. That is no permission."""
         is_allowed: bool | None = True
-        for plugin in self.awaited:
-            answer = await plugin.topic_filtering(session=view, topic=topic.decode(), action=action)
+        for ask in self.awaited:
+            answer = await ask(session=view, topic=topic.decode(), action=action)
             if not answer and is_allowed is not False:
-                is_allowed = None if answer is None and _is_http(plugin) else False
+                is_allowed = answer
         return is_allowed

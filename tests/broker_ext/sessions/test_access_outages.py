@@ -9,12 +9,16 @@ from aiohttp import test_utils, web
 from amqtt.contrib.http import ResponseMode
 from amqtt.plugins.base import BaseTopicPlugin
 
+from broker_ext.connections import undecided
 from broker_ext.figures import Drop
 from broker_ext.sessions import wills as wills_module
+from broker_ext.wire import Puback, Pubrec
 from tests.broker_ext.mqtt import Guard, running, will
 from tests.broker_ext.plugin import amqtt_broker
 from tests.broker_ext.sessions.test_denials import HOUR_MS, Site, topics
 from tests.broker_ext.sessions.test_wills import wills
+
+MODES = [mode.value for mode in ResponseMode]
 
 
 @pytest.fixture
@@ -24,11 +28,18 @@ def site(broker, monkeypatch):
 
 @pytest.fixture
 async def http(tmp_path, request):
-    """The HTTP plugin in a response mode. ``status`` answers by the number of the action."""
+    """The HTTP plugin in a response mode. ``status`` answers by the number of the action; with
+    None the connection breaks."""
     http = SimpleNamespace(status=lambda _: 200)
 
     async def answer(question):
-        return web.json_response({"ok": True}, status=http.status((await question.json())["acc"]))
+        status = http.status((await question.json())["acc"])
+        if status is None:
+            question.transport.abort()
+            return web.Response()
+        if request.param == "text":
+            return web.Response(text="ok", status=status)
+        return web.json_response({"ok": True}, status=status)
 
     async with test_utils.RawTestServer(answer) as server:
         mode = ResponseMode(request.param)
@@ -52,8 +63,8 @@ async def test_one_of_two_backends_is_down(http):
         assert await client.payloads(1) == [payload]
 
 
-@pytest.mark.parametrize("http", ["status"], indirect=True)
-@pytest.mark.parametrize(("status", "dropped"), [(503, 0), (403, 1)])
+@pytest.mark.parametrize("http", MODES, indirect=True)
+@pytest.mark.parametrize(("status", "dropped"), [(503, 0), (429, 0), (None, 0), (403, 1)])
 async def test_only_a_definite_no_drops_a_message(http, status, dropped):
     hub = http.broker.hub
     await http.broker.subscriber(b"c", b"a")
@@ -62,6 +73,86 @@ async def test_only_a_definite_no_drops_a_message(http, status, dropped):
     while not (hub.figures.forbidden or hub.losses.denied):  # noqa: ASYNC110 - a turn, not a time
         await asyncio.sleep(0)
     assert hub.figures.forbidden == dropped
+
+
+@pytest.fixture
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr(undecided, "RECHECK_MS_MIN", 1)
+    monkeypatch.setattr(undecided, "RECHECK_MS_MAX", 1)
+
+
+@pytest.mark.usefixtures("_short_pauses")
+@pytest.mark.parametrize("http", MODES, indirect=True)
+@pytest.mark.parametrize(("qos", "status"), [(1, 503), (2, 503), (1, None)])
+async def test_publishes_wait_in_order_until_the_server_is_back(http, qos, status, caplog):
+    subscriber = await http.broker.subscriber(b"c", b"a")
+    device = await http.broker.connect(b"device")
+    http.status = in_turn(chain([status] * 5, repeat(200)))
+    await device.deliver(b"a", *topics(b"a", 3), qos=qos)
+    assert http.broker.hub.figures.dropped_publish_denied == 0
+    assert await subscriber.payloads(3) == topics(b"a", 3)
+    assert caplog.text.count("the access server fails") == 1
+
+
+@pytest.mark.parametrize("http", ["json"], indirect=True)
+async def test_a_plugin_that_has_stopped_first_ends_no_connection(http):
+    device = await http.broker.connect(b"device")
+    await http.broker.broker.plugins_manager.get_plugin("TopicAuthHttpPlugin").http.close()
+    device.publish(b"a", b"reading", 1)
+    assert await device.until_ping() + await device.until_ping() == []
+    assert list(http.broker.hub.registry.owners) == [b"device"]
+
+
+@pytest.fixture
+def publishing(broker, monkeypatch):
+    """The plugins say ``answers[topic]`` about a PUBLISH."""
+    plugin = SimpleNamespace(answers={b"bad": None, b"good": True}, questions=0)
+
+    async def may_publish(_, topic):
+        plugin.questions += 1
+        return plugin.answers[topic]
+
+    broker.slow = True
+    monkeypatch.setattr(Guard, "may_publish", may_publish)
+    return plugin
+
+
+@pytest.mark.parametrize(("qos", "answer"), [(1, Puback), (2, Pubrec)])
+async def test_an_undecided_publish_is_not_acknowledged(broker, publishing, qos, answer):
+    subscriber = await broker.subscriber(b"c", b"bad")
+    device = await broker.connect(b"device")
+    device.publish(b"bad", b"reading", qos)
+    assert await device.until_ping() == []
+    device = await broker.connect(b"device")
+    publishing.answers[b"bad"] = True
+    device.publish(b"bad", b"reading", qos)
+    await device.next(answer)
+    assert await subscriber.payloads(1) == [b"reading"]
+    await subscriber.quiet()
+    assert broker.hub.figures.dropped_publish_denied == 0
+
+
+@pytest.mark.usefixtures("_short_pauses")
+async def test_a_topic_that_stays_undecided_holds_its_publisher_up_once(broker, publishing):
+    subscriber = await broker.subscriber(b"c", b"#")
+    device = await broker.connect(b"device")
+    for topic in (b"bad", b"good", b"bad", b"good"):
+        device.publish(topic, topic, 1)
+    while publishing.questions < 5:  # noqa: ASYNC110 - the pauses are real
+        await asyncio.sleep(0.001)
+    assert await device.until_ping() == []
+    broker.clock.advance(ms=HOUR_MS)
+    assert await subscriber.payloads(2) == [b"good"] * 2
+    assert broker.hub.figures.dropped_publish_denied == 2
+
+
+async def test_an_undecided_qos0_message_holds_nothing_up(broker, publishing):
+    subscriber = await broker.subscriber(b"c", b"#")
+    device = await broker.connect(b"device")
+    device.publish(b"bad", b"bad", 0)
+    device.publish(b"good", b"good", 1)
+    assert await subscriber.payloads(1) == [b"good"]
+    assert (publishing.questions, broker.hub.figures.dropped_publish_denied) == (3, 1)
 
 
 class DeniesWithNone(BaseTopicPlugin):
@@ -203,10 +294,10 @@ async def die(broker, client_id=b"c"):
     await broker.hub.wills.settle()
 
 
-@pytest.mark.parametrize(("http", "failures"), [("status", 3), ("json", 1)], indirect=["http"])
-async def test_a_503_does_not_delete_a_will(http, failures):
+@pytest.mark.parametrize("http", MODES, indirect=True)
+async def test_a_503_does_not_delete_a_will(http):
     client = await http.broker.connect(b"c", will=will(b"w"))
-    http.status = in_turn(chain([503] * failures, repeat(200)))
+    http.status = in_turn(chain([503] * 3, repeat(200)))
     client.abort()
     await http.broker.left(b"c")
     await http.broker.hub.wills.settle()

@@ -1,0 +1,71 @@
+"""A PUBLISH that the topic plugins leave undecided, because their server has failed.
+
+MQTT 3.1.1 can refuse a message only by acknowledging it, which destroys it. So the message waits
+unacknowledged, and the plugins are asked again. The connection stays: closing it would publish the
+wills of a whole fleet, and send the fleet to the server that is in trouble.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Final
+
+from broker_ext.connections.link import Link
+from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN
+from broker_ext.wire import Publish
+
+log = logging.getLogger("amqtt_durable.connection")
+
+TOPICS_MAX: Final = 16
+"""Undecided topics whose time one connection remembers."""
+
+
+class Undecided:
+    """The undecided topics of one publisher."""
+
+    __slots__ = ("_ended", "_link", "_since_ms")
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._ended = asyncio.Event()
+        self._since_ms: dict[bytes, int] = {}
+
+    async def ask_again(self, packet: Publish) -> bool:
+        """Return whether the client may publish it; False also if the connection ends first.
+
+        The first repetition is at once, which reaches the other backend of a round robin. QoS 0
+        gets no further one. A topic that stays undecided for ``denial_grace`` counts as denied.
+        """
+        topic, guard = packet.topic, self._link.guard
+        pause_ms = RECHECK_MS_MIN
+        while (answer := await guard.may_publish(topic)) is None:
+            if not (packet.qos and self._may_wait(topic)):
+                return False
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause_ms / 1000):
+                    await self._ended.wait()
+            if self._ended.is_set():
+                return False
+            pause_ms = min(2 * pause_ms, RECHECK_MS_MAX)
+        self.decided(topic)
+        return answer
+
+    def decided(self, topic: bytes) -> None:
+        """Note an answer about a topic: the next outage has a new grace period."""
+        self._since_ms.pop(topic, None)
+
+    def _may_wait(self, topic: bytes) -> bool:
+        registry, since_ms = self._link.reception.registry, self._since_ms
+        now_ms = registry.committer.clock.now_ms()
+        if not since_ms:
+            log.info("client %s: a PUBLISH waits for the access server", self._link.peername)
+        first_ms = since_ms.setdefault(topic, now_ms)
+        if len(since_ms) > TOPICS_MAX:
+            del since_ms[next(iter(since_ms))]
+        return now_ms < first_ms + registry.settings.denial_grace_s * 1000
+
+    def end(self) -> None:
+        """Stop waiting: the connection has ended, and its client still has the message."""
+        self._ended.set()
