@@ -21,6 +21,8 @@ class Drop(StrEnum):
     """QoS 0, and the client reads too slowly or the store is stalled."""
     QUEUE_FULL = "dropped_queue"
     """The in-memory queue of a clean session or shared subscription is full."""
+    RETAINED_FULL = "refused_retained"
+    """It was to be retained, and there is no room for it."""
     EXPIRED = "expired_messages"
     """Its expiry passed while it was queued, retained or in the outbox."""
     FORBIDDEN = "forbidden"
@@ -79,7 +81,6 @@ class Figures:
 
     connects_delayed: CONNECTs of a client id that came too often (max_connects_per_second).
     queued_qos0: QoS 0 messages delivered that were published while their client was away.
-    refused_retained: retained messages not stored, because of the limit.
     refused_topics: messages to a topic that is longer, or has more levels, than is allowed.
     refused_quota: messages of MQTT 5 publishers refused with 0x97.
     feeds, feeds_refused: subscriptions that read the history from the client's own position.

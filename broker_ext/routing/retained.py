@@ -1,7 +1,8 @@
 """Retained messages [MQTT-3.3.1-5..12], in memory and in the store.
 
 They are in memory because each new subscription searches them. The configuration limits their
-number and size; a message beyond that is not retained, which is counted, and logged once. A message
+number and size; a message beyond that is not retained, which is counted, and logged once. It still
+removes the one before it, or subscribers would take an outdated state for the latest. A message
 that has expired is not sent any more, and is deleted within a second [MQTT5-3.3.2-5].
 """
 
@@ -193,7 +194,7 @@ class RetainedStore:
             self._set(message, growth)
         else:
             self._refuse()
-            return False
+            return self.keep(topic, b"", 0)
         self.committer.submit(Retain(message))
         if self.on_change is not None:
             self.on_change(message)
@@ -210,10 +211,10 @@ class RetainedStore:
         if has_place and self.bytes + growth <= self.bytes_max:
             self._full_logged = False
             return True
-        return False
+        return old is not None and growth <= 0  # above a limit that was lowered
 
     def _refuse(self) -> None:
-        self.figures.refused_retained += 1
+        self.figures.drop(Drop.RETAINED_FULL)
         if not self._full_logged:
             self._full_logged = True
             log.warning(

@@ -29,7 +29,7 @@ groups:
         annotations:
           summary: A session on {{ $labels.instance }} is close to a reset. `amqtt-durable history` names it.
       - alert: MessagesDropped
-        expr: increase(amqtt_durable_dropped_total{reason=~"queue_full|session_expired|retention|damaged"}[10m]) > 0
+        expr: increase(amqtt_durable_dropped_total{reason=~"queue_full|retained_full|session_expired|retention|damaged"}[10m]) > 0
         annotations:
           summary: "{{ $labels.instance }} dropped messages: {{ $labels.reason }}."
       - alert: SinkDown

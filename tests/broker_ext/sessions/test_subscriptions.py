@@ -520,6 +520,28 @@ async def test_retained_messages_beyond_the_limit_are_delivered_and_not_retained
         assert caplog.text.count("retained messages are full") == 1
 
 
+async def test_a_state_that_no_longer_fits_leaves_no_stale_one(durable_broker):
+    broker = durable_broker
+    await broker.restart(max_retained_bytes=100)
+    device = await broker.connect(b"device", clean=True)
+    for topic, state in ((b"door", b"closed"), (b"lamp", b"on"), (b"door", b"open" * 30)):
+        device.publish(topic, state, 1, retain=True)
+        await device.next(Puback)
+    await broker.crash_and_restart()
+    backend = await broker.subscriber(b"backend", b"#")
+    assert await backend.payloads(1) == [b"on"]
+    await backend.quiet()
+
+
+async def test_a_state_is_replaced_above_a_limit_that_was_lowered(durable_broker):
+    broker = durable_broker
+    broker.hub.router.publish(b"lamp", b"off", 1, retain=True)
+    await broker.restart(max_retained_bytes=1)
+    broker.hub.router.publish(b"lamp", b"on", 1, retain=True)
+    backend = await broker.subscriber(b"backend", b"#")
+    assert await backend.payloads(1) == [b"on"]
+
+
 # ---------------------------------------------------------- leaving amid retained messages
 
 
