@@ -53,8 +53,10 @@ async def subscribe(connection: Link, session: Session, packet: Subscribe) -> No
     for i, grant in enumerate(grants):
         # for a shared subscription, ask about the filter without its group
         plain = plain_filter(grant.filter)
-        if not (grant.code or await connection.guard.may_subscribe(plain)):
-            grants[i] = grant._replace(code=Reason.NOT_AUTHORIZED)
+        if not (grant.code or (answer := await connection.guard.may_subscribe(plain))):
+            # clients give up after "not authorized", and an outage passes
+            code = Reason.UNSPECIFIED_ERROR if answer is None else Reason.NOT_AUTHORIZED
+            grants[i] = grant._replace(code=code)
     words = NO_WORDS
     try:
         ask = ask_of(packet.properties)

@@ -103,6 +103,16 @@ async def test_a_plugin_that_has_stopped_first_ends_no_connection(http):
     assert list(http.broker.hub.registry.owners) == [b"device"]
 
 
+@pytest.mark.parametrize("http", ["json"], indirect=True)
+@pytest.mark.parametrize(("status", "code"), [(503, 0x80), (403, 0x87)])
+async def test_an_undecided_subscribe_is_0x80_and_keeps_the_stored_one(http, status, code):
+    client = await http.broker.subscriber(b"c", b"a", version=5)
+    http.status = lambda action: status if action == 4 else 200
+    assert await client.subscribe(b"a") == bytes([code])
+    http.broker.hub.router.publish(b"a", b"still subscribed", 1)
+    assert await client.payloads(1) == [b"still subscribed"]
+
+
 @pytest.fixture
 def publishing(broker, monkeypatch):
     """The plugins say ``answers[topic]`` about a PUBLISH."""
