@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import os
 import re
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from typing import Final
 
 from pwdlib.hashers.argon2 import Argon2Hasher
 
 QUICK_ITERATIONS_MAX: Final = 1000
 """Up to here PBKDF2 takes less time than a TLS handshake."""
+MOSQUITTO_ITERATIONS: Final = 101
+MOSQUITTO_SALT_BYTES: Final = 12
+"""What `mosquitto_passwd` 2.0 uses."""
 
 _BASE64: Final = "[A-Za-z0-9+/]"
 _MOSQUITTO: Final = re.compile(
@@ -27,6 +31,13 @@ _MOSQUITTO: Final = re.compile(
 _ARGON2: Final = re.compile(
     rf"\$argon2(?:id|i|d)\$(?:v=\d+\$)?m=\d+,t=\d+,p=\d+\${_BASE64}{{11,}}\${_BASE64}{{6,}}"
 )
+
+
+def quick_hash(password: bytes) -> str:
+    """Return a $7$ hash. It protects only a password that is too random to be guessed."""
+    salt = os.urandom(MOSQUITTO_SALT_BYTES)
+    digest = hashlib.pbkdf2_hmac("sha512", password, salt, MOSQUITTO_ITERATIONS)
+    return f"$7${MOSQUITTO_ITERATIONS}${b64encode(salt).decode()}${b64encode(digest).decode()}"
 
 
 class Hashes:

@@ -339,8 +339,16 @@ def keygen(
 @app.command()
 def passwd(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The password file.")],
-    user: Annotated[str, typer.Argument(metavar="USER")],
+    users: Annotated[list[str], typer.Argument(metavar="USER")],
     delete: Annotated[bool, typer.Option("--delete", help="Delete the user.")] = False,
+    generate: Annotated[
+        bool,
+        typer.Option(
+            "--generate",
+            help="For devices: give each user a random password that is quick to verify, and "
+            "print USER:PASSWORD.",
+        ),
+    ] = False,
 ) -> None:
     """Add a user to a password file, or change the password.
 
@@ -348,7 +356,14 @@ def passwd(
     """
     from broker_ext.cli import passwords  # noqa: PLC0415 - not for `--help`
 
-    (passwords.delete_user if delete else passwords.set_password)(file, user)
+    if generate and delete:
+        raise typer.BadParameter("--generate and --delete do not go together")
+    if generate:
+        passwords.generate_passwords(file, users)
+    elif len(users) > 1:
+        raise typer.BadParameter("only --generate takes several users")
+    else:
+        (passwords.delete_user if delete else passwords.set_password)(file, users[0])
 
 
 @app.command()

@@ -70,6 +70,17 @@ async def test_passwords_and_an_acl():
         await confined(device, backend)
 
 
+async def test_a_fleets_passwords(tmp_path):
+    shell(printed("security", "a fleet's passwords").replace("amqtt-durable", shlex.join(COMMAND)))
+    write("acl", printed("security", "acl"))
+    user, password = (tmp_path / "credentials").read_bytes().split()[-1].split(b":")
+    async with started(yaml.safe_load(at(printed("security", "broker.yaml")))) as broker:
+        device = await dial(broker.port())
+        assert (await device.connect(b"id", user=user, password=password)).reason == 0
+        assert user == b"sensor-5000"
+        await device.disconnect()
+
+
 @pytest.mark.usefixtures("_certificates")
 async def test_mtls():
     write("passwd", users("backend"))

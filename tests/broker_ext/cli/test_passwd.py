@@ -10,6 +10,7 @@ from pwdlib import PasswordHash
 from pwdlib.hashers.argon2 import Argon2Hasher
 from typer.testing import CliRunner, Result
 
+from broker_ext.access.hashes import Hashes
 from broker_ext.cli import app
 
 
@@ -38,6 +39,32 @@ def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> N
     again = passwd(file, "alice", "--delete")
     assert again.exit_code == 1
     assert "has no user 'alice'" in again.output
+
+
+def test_generated_passwords_replace_those_of_their_users_only(file):
+    file.write_text("bob:some hash\na:old hash\n")
+    printed = dict(line.split(":") for line in passwd(file, "--generate", "a", "b").output.split())
+    stored = dict(line.split(":") for line in file.read_text().splitlines())
+    assert (stored.pop("bob"), file.read_text().count("\n")) == ("some hash", 3)
+    assert list(stored) == list(printed) == ["a", "b"]
+    assert all(map(Hashes().is_quick, stored.values()))
+    assert Hashes().verify(printed["a"].encode(), stored["a"])
+    assert not Hashes().verify(printed["a"].encode(), stored["b"])
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("a", "b"),
+        ("a", "b", "--delete"),
+        ("a", "--generate", "--delete"),
+        ("--generate", "a", "b:c"),
+    ],
+)
+def test_several_users_are_taken_all_or_not_at_all(file, arguments):
+    file.write_text("a:hash\n")
+    assert passwd(file, *arguments).exit_code
+    assert file.read_text() == "a:hash\n"
 
 
 def test_the_broker_may_read_the_file_as_before(file: Path) -> None:
