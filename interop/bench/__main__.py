@@ -62,6 +62,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--sealed", action="store_true", help="each of ours once more, with payloads sealed"
     )
+    parser.add_argument(
+        "--acl", action="store_true", help="fleet: each of ours once more, behind an ACL file"
+    )
     parser.add_argument("--json", type=Path, help="write every single figure to this file")
     parser.add_argument("--repeat", type=int, default=_REPEAT, help="medians of so many  [3]")
     parser.add_argument("--quick", action="store_true", help="once; resume with less history")
@@ -119,6 +122,8 @@ def _fleet(arguments: argparse.Namespace) -> tuple[list[str], Any]:
         if kind.name not in ("amqtt", "mosquitto autosave")
         and is_chosen(kind.name, _words(arguments.only))
     ]
+    if arguments.acl:
+        kinds += [brokers.with_acl(kind) for kind in kinds if kind.store]
     devices, seconds = arguments.devices or fleet.DEVICES, arguments.seconds or fleet.SECONDS
     return fleet.run(kinds, _words(arguments.scenarios), devices, seconds, arguments.repeat)
 

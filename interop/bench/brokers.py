@@ -15,17 +15,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 import trustme
 
-from interop.bench.client import HOST, Link, Lost
+from interop.bench.client import HOST, USER, Link, Lost
 from interop.bench.clustering import JOINED
 from storage.sealing.keys import add_key
 
 STORES: Final = ("lmdb", "sqlite")
+ACL_USERS: Final = 10_000
 START_S: Final = 120.0
 STOP_S: Final = 20.0
 _TICKS: Final = os.sysconf("SC_CLK_TCK")
@@ -61,12 +62,15 @@ class Kind:
     sealed: bool = False
     cluster: bool = False
     tls: bool = False
+    acl: bool = False
 
     def command(self, directory: Path, port: int, options: dict[str, Any]) -> Sequence[str]:
         """What starts it. Writes its configuration into the directory."""
         pem = str(directory / _PEM)
         if self.store:
             config = directory / "broker.yaml"
+            if self.acl:
+                options = options | {"access": {"acl_file": str(_write_acl(directory))}}
             plugins = {
                 "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True},
                 "broker_ext.DurableSessionPlugin": options,
@@ -98,6 +102,20 @@ class Kind:
             text += f"certfile {pem}\nkeyfile {pem}\n"
         config.write_text(text)
         return (self.program, "-c", str(config))
+
+
+def _write_acl(directory: Path) -> Path:
+    """Write rules for many users. The fleet's own user is allowed by the last pattern."""
+    rules = [f"user user-{n}\ntopic read d/{n}/#\ntopic write d/{n}/up" for n in range(ACL_USERS)]
+    rules += [f"user {USER.decode()}\ntopic deny f/secret", "pattern d/%u/#", "pattern f/#"]
+    (directory / "acl").write_text("\n".join(rules))
+    return directory / "acl"
+
+
+def with_acl(kind: Kind) -> Kind:
+    """Our broker behind an ACL file."""
+    note = f"{kind.note}; ACL file of {ACL_USERS:,} users"
+    return replace(kind, name=f"{kind.name} acl", note=note, acl=True)
 
 
 def kind_of_store(store: str, *, sealed: bool = False) -> Kind:

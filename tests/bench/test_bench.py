@@ -72,6 +72,11 @@ def test_fleet(tmp_path):
     assert "wake tls" in text
 
 
+def test_fleet_behind_an_acl(tmp_path):
+    _, figures = bench(tmp_path, "fleet", "--only", "sqlite", "--scenarios", "fanin tcp", "--acl")
+    assert figures["fanin tcp"]["durable sqlite acl"][0]["per_s"] > 0
+
+
 def test_soak(tmp_path):
     _, figures = bench(tmp_path, "soak", "--stores", "lmdb")
     last = figures["lmdb"][-1]
