@@ -110,7 +110,7 @@ class Advance:
         passed over.
     received, released: packet ids of inbound QoS 2 to add and to delete.
     next_packet_id: None = unchanged.
-    checkpoint: has no effect: retention sees every Advance.
+    checkpoint: has no effect. It stays because log records of store format 12 have it.
     enqueue, dead: messages for the outbox, and deliveries that become dead letters. So a sink moves
         its cursor and enqueues in one step, and a session settles and leaves a dead letter.
     Outcome: None, Fenced or ClaimNotHeld. Every claim is checked before the first change.
