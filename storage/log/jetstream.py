@@ -191,8 +191,8 @@ class JetStream:
             raise self._unusable(f"nats-server is {version}, and {least} is needed")
         try:
             stream = await self._find_or_create(client)
-            clients, expected = self.links.clients(), self._servers_up(stream)
-            payload_bytes_max = await check(clients, expected, must_sync=must_sync)
+            expected = self._servers_up(stream)
+            payload_bytes_max = await check(self.links, expected, must_sync=must_sync)
         except APIError as error:
             raise self._refused(error, client.greeting) from error
         except (Error, OSError) as error:

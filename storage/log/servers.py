@@ -9,15 +9,15 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nats.aio.msg import Msg
+from nats.aio.subscription import Subscription
 from nats.errors import Error
 
 from storage.errors import StoreUnusable
-from storage.log.links import Connection
+from storage.log.links import Connection, Links
 
 QUESTION: Final = "$SYS.REQ.SERVER.PING.VARZ"
 LOOK_S: Final = 0.02
@@ -36,10 +36,10 @@ class ServerSettings(NamedTuple):
     is_synced: bool
 
 
-async def ask(clients: Sequence[Connection], expected: set[str]) -> list[ServerSettings]:
+async def ask(links: Links, expected: set[str]) -> list[ServerSettings]:
     """The settings of all servers that answer; [] = this account may not ask.
 
-    clients: each asks, since the routes between the servers may be down.
+    It asks on each connection as that comes up, since the routes between the servers may be down.
     expected: names of the servers to wait for. Those that stay silent are logged.
     """
     found: dict[str, ServerSettings] = {}
@@ -55,30 +55,31 @@ async def ask(clients: Sequence[Connection], expected: set[str]) -> list[ServerS
         found[name] = ServerSettings(name, told["data"]["max_payload"], is_synced)
         missing.discard(name)
 
-    inboxes = []
-    for client in clients:
-        inboxes.append(inbox := await client.subscribe(client.new_inbox(), cb=answered))
-        await client.publish(QUESTION, b"{}", reply=inbox.subject)
+    inboxes: dict[Connection, Subscription] = {}
     for _ in range(LOOKS_MAX):
+        for client in links.clients():
+            if client not in inboxes:
+                inboxes[client] = await client.subscribe(client.new_inbox(), cb=answered)
+                await client.publish(QUESTION, b"{}", reply=inboxes[client].subject)
         await asyncio.sleep(LOOK_S)
-        if not missing or any(QUESTION in client.denied_optional for client in clients):
+        if not missing or any(QUESTION in client.denied_optional for client in inboxes):
             break
     else:
         names = ", ".join(sorted(missing))
         log.warning("NATS server %s has not told whether it has `sync_interval: always`", names)
-    for inbox in inboxes:
+    for inbox in inboxes.values():
         with suppress(Error):  # a silent server has lost its connection meanwhile
             await inbox.unsubscribe()
     return list(found.values())
 
 
-async def check(clients: Sequence[Connection], expected: set[str], *, must_sync: bool) -> int:
+async def check(links: Links, expected: set[str], *, must_sync: bool) -> int:
     """Refuse servers that lose what they acknowledged.
 
     must_sync: not even a power failure may take what is acknowledged. Returns how large a message
     may be. Raises StoreUnusable.
     """
-    found = await ask(clients, expected)
+    found = await ask(links, expected)
     lazy = sorted(one.name for one in found if not one.is_synced)
     if lazy and must_sync:
         raise StoreUnusable(
@@ -88,4 +89,5 @@ async def check(clients: Sequence[Connection], expected: set[str], *, must_sync:
         )
     if not found:
         log.info("the NATS servers do not tell whether they have `sync_interval: always`")
-    return min([*(one.max_payload for one in clients), *(one.payload_bytes_max for one in found)])
+    greeted = (client.max_payload for client in links.clients())
+    return min([*greeted, *(one.payload_bytes_max for one in found)])

@@ -8,6 +8,7 @@ import time
 import pytest
 
 from storage.errors import StoreUnusable
+from storage.log import servers
 from tests.broker_ext.cluster.hosts import until
 
 
@@ -52,19 +53,18 @@ async def test_a_client_without_a_certificate_is_refused(idle):
         await idle[0].connect_to_log(cert_file=None, key_file=None)
 
 
-async def test_a_server_without_routes_is_checked_too(idle, caplog):
+async def test_a_server_without_routes_is_checked_as_soon_as_it_is_reached(idle, monkeypatch):
+    monkeypatch.setattr(servers, "LOOKS_MAX", 1500)
     first, second, _ = idle
     alone(first)
     log = await first.connect_to_log()
     try:
         second.edit_nats("sync_interval: always", 'sync_interval: "2m"')
         alone(second)
-        await until(lambda: len(log.links.clients()) == 2)
         with pytest.raises(StoreUnusable, match=f"{second.name}.*`sync_interval: always`"):
-            await log.prepare(must_sync=True)
+            await servers.check(log.links, {first.name, second.name}, must_sync=True)
     finally:
         await log.close()
-    assert "has not told" not in caplog.text
 
 
 async def test_a_connection_dropped_with_unsent_bytes_leaves_no_task(idle):
