@@ -24,10 +24,8 @@ _failure: Final = ContextVar("failure", default="")
 
 def is_http_plugin(plugin: object) -> bool:
     """Whether it is amqtt's HTTP plugin or a subclass, without importing that."""
-    kinds = type(plugin).__mro__
-    return any(kind.__module__ == "amqtt.contrib.http" for kind in kinds) and hasattr(
-        plugin, "http"
-    )
+    modules = {kind.__module__ for kind in type(plugin).__mro__}
+    return "amqtt.contrib.http" in modules and hasattr(plugin, "http")
 
 
 class AccessServer:
@@ -41,9 +39,8 @@ class AccessServer:
 
     async def ask(self, **question: Any) -> bool | None:
         """Return the verdict, None = the server has failed."""
-        if self._plugin.http.closed:  # the plugin stops before the last packets are handled
-            return None
-        _failure.set("")
+        # the plugin stops before the last packets are handled, and then raises without a request
+        _failure.set("its plugin has stopped" if self._plugin.http.closed else "")
         try:
             if await self._plugin.topic_filtering(**question):
                 return True

@@ -95,12 +95,13 @@ async def test_publishes_wait_in_order_until_the_server_is_back(http, qos, statu
 
 
 @pytest.mark.parametrize("http", ["json"], indirect=True)
-async def test_a_plugin_that_has_stopped_first_ends_no_connection(http):
+async def test_a_plugin_that_has_stopped_first_ends_no_connection(http, caplog):
     device = await http.broker.connect(b"device")
     await http.broker.broker.plugins_manager.get_plugin("TopicAuthHttpPlugin").http.close()
     device.publish(b"a", b"reading", 1)
     assert await device.until_ping() + await device.until_ping() == []
     assert list(http.broker.hub.registry.owners) == [b"device"]
+    assert "its plugin has stopped" in caplog.text
 
 
 @pytest.mark.parametrize("http", ["json"], indirect=True)
