@@ -32,7 +32,7 @@ def test_help_is_whole_and_plain(command: list[str], columns: int) -> None:
     assert "\x1b" not in told.output
     assert "…" not in told.output
     if columns == 80:
-        assert "..." not in re.sub(r"[{[](ID|ARGS|HOST)[]}][.]{3}", "", told.output)
+        assert "..." not in re.sub(r"[{[](ID|ARGS|HOST|USER)[]}][.]{3}", "", told.output)
         assert ("--data" in told.output) == ("default: amqtt-durable-data" in told.output)
 
 
