@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from broker_ext.connections.link import Link
-from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN
+from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN, is_in_grace
 from broker_ext.wire import Publish
 
 log = logging.getLogger("amqtt_durable.connection")
@@ -57,14 +57,11 @@ class Undecided:
         self._since_ms.pop(topic, None)
 
     def _may_wait(self, topic: bytes) -> bool:
-        registry, since_ms = self._link.reception.registry, self._since_ms
-        now_ms = registry.committer.clock.now_ms()
-        if not since_ms:
+        if not self._since_ms:
             log.info("client %s: a PUBLISH waits for the access server", self._link.peername)
-        first_ms = since_ms.setdefault(topic, now_ms)
-        if len(since_ms) > TOPICS_MAX:
-            del since_ms[next(iter(since_ms))]
-        return now_ms < first_ms + registry.settings.denial_grace_s * 1000
+        registry = self._link.reception.registry
+        now_ms, grace_s = registry.committer.clock.now_ms(), registry.settings.denial_grace_s
+        return is_in_grace(self._since_ms, topic, now_ms, grace_s=grace_s, topics_max=TOPICS_MAX)
 
     def end(self) -> None:
         """Stop waiting: the connection has ended, and its client still has the message."""

@@ -69,6 +69,19 @@ async def denied_of(peer: Peer, filters: Sequence[bytes], *, timeout_s: float) -
     return denied
 
 
+def is_in_grace(
+    since_ms: dict[bytes, int], topic: bytes, now_ms: int, *, grace_s: float, topics_max: int
+) -> bool:
+    """Note an undecided topic. Returns whether its grace period still lasts.
+
+    since_ms: topic -> since when it is undecided. Beyond ``topics_max`` the oldest is forgotten.
+    """
+    first_ms = since_ms.setdefault(topic, now_ms)
+    if len(since_ms) > topics_max:
+        del since_ms[next(iter(since_ms))]
+    return now_ms < first_ms + grace_s * 1000
+
+
 def _has_backlog(subscription: Subscription) -> bool:
     return subscription.qos > 0 and not is_shared(subscription.filter)
 

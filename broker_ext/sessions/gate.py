@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from broker_ext.delivery.ledger import PAST, Flight
 from broker_ext.sessions.client import ENDED
-from broker_ext.sessions.denials import Denials, denied_of
+from broker_ext.sessions.denials import Denials, denied_of, is_in_grace
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import Reason
@@ -182,13 +182,11 @@ class Gate:
         return verdict
 
     def _may_wait(self, topic: bytes) -> bool:
-        """Note an undecided topic. Returns whether its grace period still lasts."""
         client = self._subscriber.client
-        now_ms = client.committer.clock.now_ms()
-        since_ms = self._undecided_ms.setdefault(topic, now_ms)
-        if len(self._undecided_ms) > UNDECIDED_MAX:
-            del self._undecided_ms[next(iter(self._undecided_ms))]
-        return now_ms < since_ms + client.parts.settings.denial_grace_s * 1000
+        now_ms, grace_s = client.committer.clock.now_ms(), client.parts.settings.denial_grace_s
+        return is_in_grace(
+            self._undecided_ms, topic, now_ms, grace_s=grace_s, topics_max=UNDECIDED_MAX
+        )
 
     def _skip(self, flight: Flight, entry: Entry) -> None:
         if len(self._logged) < TOPICS_LOGGED_MAX and entry.topic not in self._logged:
