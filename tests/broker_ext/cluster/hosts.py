@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import inspect
-import os
 import shutil
 import signal
 import ssl
 import subprocess
 import sys
-from base64 import b64encode
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import SystemRandom
@@ -20,6 +17,7 @@ import aiohttp
 import yaml
 from typer.testing import CliRunner
 
+from broker_ext.access.hashes import quick_hash
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer, NoBroker
 from broker_ext.cli import app
@@ -62,11 +60,7 @@ class Host:
         self.set_users(device="secret")
 
     def set_users(self, **passwords):
-        lines = []
-        for user, password in passwords.items():
-            salt = os.urandom(12)
-            hashed = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, 101)
-            lines.append(f"{user}:$7$101${b64encode(salt).decode()}${b64encode(hashed).decode()}\n")
+        lines = [f"{user}:{quick_hash(word.encode())}\n" for user, word in passwords.items()]
         (self.folder / "passwd").write_text("".join(lines))
 
     @contextmanager
