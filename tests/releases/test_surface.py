@@ -53,6 +53,16 @@ def test_the_json_keys_of_the_demo_stay(tmp_path, monkeypatch):
     }
 
 
+@pytest.mark.campaign
+def test_the_json_of_the_plain_demo_tells_its_loss(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    facts = json.loads(Deployment(tmp_path, "sqlite").run(*surface.DEMO, "--plain", "--json").out)
+    wanted = {line for line in OF_DEMO if not line.startswith("json demo .webhook.")}
+    assert sorted(wanted - set(surface.keys("json demo ", facts))) == []
+    assert facts["total"]["lost"] > 0
+    assert (facts["ok"], facts["session_present"], facts["webhook"]) == (False, False, None)
+
+
 async def test_a_worker_of_the_first_release_has_its_schedule_and_erases(tmp_path):
     store, clock = broker_ext.open_store("sqlite", tmp_path), ManualClock()
     await store.open(now_ms=clock.now_ms())
