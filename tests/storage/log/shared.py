@@ -137,6 +137,12 @@ class Site:
         self.opening = asyncio.ensure_future(self.copy.open())
         return self.opening
 
+    async def listens(self) -> None:
+        """Wait until it hears beats: one that was sent earlier is not repeated."""
+        while self.member not in self.shared.listeners:
+            assert not self.opening.done(), self.opening
+            await asyncio.sleep(MOMENT_S)
+
     async def beat(self) -> None:
         with suppress(StoreUnavailable):
             await self.copy._log.beat(msgspec.msgpack.encode(self.copy._beat()))

@@ -22,12 +22,14 @@ from tests.storage.log.shared import MOMENT_S, SharedLog, Site, equal
 
 @pytest.fixture
 async def sites(tmp_path: Path) -> AsyncIterator[list[Site]]:
-    """Three nodes; the first one owns the log."""
+    """Three nodes that hear each other; the first one owns the log."""
     shared = SharedLog()
     found = [Site(name, tmp_path, shared) for name in ("one", "two", "three")]
     for site in found:
         site.start()
     await found[0].take_over()
+    for site in found:
+        await site.listens()
     yield found
     for site in found:
         await site.stop()
@@ -124,9 +126,13 @@ async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
 
 async def test_an_owner_that_stops_is_followed_at_once(sites: list[Site]) -> None:
     one, two, three = sites
+    sent = await one.database.append(message())
     await one.beat()
     await one.stop()
     await asyncio.wait([two.opening, three.opening], return_when=asyncio.FIRST_COMPLETED)
+    (heir,) = [site for site in (two, three) if site.opening.done()]
+    assert heir.copy.owns
+    assert await heir.database.history() == sent
 
 
 async def test_what_cannot_be_applied_is_never_logged(sites: list[Site]) -> None:
@@ -184,7 +190,6 @@ async def test_a_node_whose_clock_is_an_hour_ahead_takes_the_time_of_the_owner(
     sites: list[Site],
 ) -> None:
     one, two, _ = sites
-    await equal(one, two)  # so it listens
     now_ms = one.clock.now_ms()
     two.clock.go_on_from(now_ms + 3_600_000)
     await one.beat()

@@ -28,6 +28,8 @@ async def sites(tmp_path: Path) -> AsyncIterator[list[Site]]:
         site.keyring = Keyring([OLD])
         site.start()
     await found[0].take_over()
+    for site in found:
+        await site.listens()
     yield found
     for site in found:
         await site.stop()
