@@ -141,6 +141,14 @@ class Device:
         mids = {self.publish(topic, payload, qos(i)) for i, payload in enumerate(payloads)}
         until(lambda: mids <= self.acknowledged, "not everything is acknowledged")
 
+    def settle(self) -> None:
+        """Wait until the broker has read the PUBACK of every message in ``got``.
+
+        paho sends it after the callback, so the first request may overtake it. The second cannot.
+        """
+        for _ in range(2):
+            self.subscribe("settle", 0)
+
     def quiet(self) -> None:
         """Wait until nothing more arrives."""
         before = -1
@@ -241,6 +249,7 @@ def test_the_newer_connection_takes_over(devices: Devices) -> None:
     sensor = devices("sensor").up()
     sensor.publish_all(devices.topic("a"), [b"first"], lambda _: 1)
     until(lambda: older.payloads == [b"first"], "the older one got nothing")
+    older.settle()
     older.paho.reconnect_delay_set(60, 60)  # it would fight
     newer = devices("device").up()
     until(lambda: not older.is_up, "the older one is still connected")
@@ -294,6 +303,7 @@ def test_retained_messages_survive(broker: BrokerProcess, devices: Devices) -> N
     broker.kill()
     broker.start()
     reader = devices("reader", clean=True).up().subscribe(devices.topic("#"), 2)
+    until(lambda: len(reader.got) >= 2, "not everything arrived")
     reader.quiet()
     assert sorted(reader.got) == [
         Got(devices.topic("a"), b"x", 1, dup=False, retain=True),
@@ -431,6 +441,9 @@ def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -
         assert all(all(device.present) for device in everybody), "a session was not there"
     time.sleep(QUIET_S)
     assert owners() == [1] * IDS
+    for fighter in fighters:
+        if fighter.device.is_up:
+            fighter.device.settle()
     # everything is acknowledged: whoever comes next gets nothing
     for i in range(IDS):
         last = devices(str(i)).up()
