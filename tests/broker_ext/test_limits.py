@@ -138,8 +138,14 @@ async def test_a_durable_session_s_queue_is_the_history_and_drops_nothing() -> N
         assert await subscriber.payloads(1000) == payloads
 
 
+def sessions_in_memory():
+    gc.collect()
+    return {one for one in gc.get_objects() if type(one) is Session}
+
+
 @pytest.mark.promise("P12")
 async def test_a_session_at_rest_costs_no_memory() -> None:
+    of_other_tests = sessions_in_memory()
     async with running() as broker:
         for n in range(20):
             await broker.sleeper(b"warm%d" % n, b"a/+")
@@ -149,10 +155,7 @@ async def test_a_session_at_rest_costs_no_memory() -> None:
         assert len(broker.hub.router._places.match(b"a/b")) == before
         assert broker.hub.registry.owners == {}
         assert broker.hub.reception.connections == set()
-        router = broker.hub.router
-        gc.collect()
-        left = [o for o in gc.get_objects() if type(o) is Session and o.router is router]
-        assert len(left) <= 1  # the last one may still be in a frame
+        assert len(sessions_in_memory() - of_other_tests) <= 1  # the last may still be in a frame
 
 
 @pytest.mark.promise("P12")
