@@ -147,11 +147,12 @@ async def test_a_commit_waits_until_the_log_answers(sites: list[Site]) -> None:
     one = sites[0]
     one.member.is_cut = True
     writing = asyncio.ensure_future(one.database.append(message()))
-    await asyncio.sleep(10 * MOMENT_S)
-    assert not writing.done()
+    while not one.copy._is_appending:  # noqa: ASYNC110 - another thread
+        await asyncio.sleep(MOMENT_S)
     one.clock.advance(ms=2000)
     while one.copy.trouble != "the log takes no records":  # noqa: ASYNC110 - another thread
         await asyncio.sleep(MOMENT_S)
+    assert not writing.done()
     one.member.is_cut = False
     assert len(await writing) == 1
     assert not one.copy.trouble
