@@ -94,9 +94,13 @@ async def record(broker: Broker, name: str = "alerts") -> Snapshot | None:
 
 
 async def done(broker: Broker, number: int, name: str = "alerts") -> None:
-    """Wait until so many messages were delivered and settled."""
+    """Wait until so many messages were delivered and settled, as long as the count rises."""
+    reached = 0
 
-    async def enough() -> bool:
-        return (await backlog(broker, name)).done >= number
+    async def has_risen() -> bool:
+        nonlocal reached
+        before, reached = reached, (await backlog(broker, name)).done
+        return reached > before
 
-    await until(enough, f"{number} done")
+    while reached < number:
+        await until(has_risen, f"{number} done")
