@@ -156,13 +156,16 @@ class Broker:
         await self.reception.stop_reading()
         await self._drain()
         await self.sinks.stop()
-        parting = [connection.finished(SHUTDOWN) for connection in list(self.reception.connections)]
-        await self.history.close()
-        self.groups.stop()
-        await self.wills.settle()
-        await self._drain()
-        self.committer.close()
-        await self.store.close()
+        # The next owner of a cluster waits for the store to close. Closing a fleet's sockets first
+        # would delay that, and send the devices back while no node serves.
+        with self.reception.postponed_closing(DRAIN_S):
+            parting = [one.finished(SHUTDOWN) for one in list(self.reception.connections)]
+            await self.history.close()
+            self.groups.stop()
+            await self.wills.settle()
+            await self._drain()
+            self.committer.close()
+            await self.store.close()
         if parting:
             await asyncio.wait(parting, timeout=PART_S)
         for connection in list(self.reception.connections):

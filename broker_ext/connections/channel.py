@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 from typing import Final
 
 from broker_ext.connections.reception import Reception
@@ -52,6 +53,7 @@ class Channel:
 
     __slots__ = (
         "_committer",
+        "_is_lost",
         "_parts",
         "_parts_bytes",
         "_reception",
@@ -76,6 +78,7 @@ class Channel:
         self._timer = timer
         self._transport: Transport | None = transport
         """None once it is closed."""
+        self._is_lost = False
         self._parts: list[bytes] = []
         self._parts_bytes = 0
         self._unread_bytes: int | None = None
@@ -190,7 +193,11 @@ class Channel:
         """
         self.flush()
         transport, self._transport = self._transport, None
-        if transport is None:
+        if transport is not None:
+            self._reception.close_socket(partial(self._close, transport, half=half))
+
+    def _close(self, transport: Transport, *, half: bool) -> None:
+        if self._is_lost:  # while its closing was postponed
             return
         if self._unread_bytes is not None:
             transport.abort()
@@ -207,4 +214,4 @@ class Channel:
 
     def lost(self) -> None:
         """Note that the socket is gone."""
-        self._transport = None
+        self._transport, self._is_lost = None, True

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -81,6 +82,8 @@ class Reception:
         self.traffic: Traffic | None = None
         self.is_for_plugin: Callable[[bytes], bool] = lambda _: False
         self._flushes: list[Callable[[], None]] = []
+        self._closes: list[Callable[[], None]] | None = None
+        """Those that are postponed; None = sockets are closed at once."""
 
     def flush_soon(self, flush: Callable[[], None]) -> None:
         """Flush a connection after this turn of the loop. One callback serves all of them."""
@@ -96,6 +99,33 @@ class Reception:
             except Exception:
                 # the other clients still get their bytes
                 log.exception("a write to a client failed")
+
+    def close_socket(self, close: Callable[[], None]) -> None:
+        """Close the socket of a connection now, or when ``postponed_closing`` ends."""
+        if self._closes is None:
+            close()
+        else:
+            self._closes.append(close)
+
+    @contextmanager
+    def postponed_closing(self, most_s: float) -> Iterator[None]:
+        """Keep the sockets of connections that end open, until the block ends or for ``most_s``."""
+        self._closes = []
+        timer = self.loop.call_later(most_s, self._close_postponed)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._close_postponed()
+
+    def _close_postponed(self) -> None:
+        closes, self._closes = self._closes or [], None
+        for close in closes:
+            try:
+                close()
+            except Exception:
+                # the other sockets are still closed
+                log.exception("a client's socket could not be closed")
 
     def check_deadlines(self, now_s: float) -> None:
         """End the connections that have timed out."""

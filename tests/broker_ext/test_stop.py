@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.wire import Puback, Pubrec
+from broker_ext.wire import Disconnect, Puback, Pubrec, Reason
 from tests.broker_ext.mqtt import Broker
 
 
@@ -66,6 +66,57 @@ async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
     await stopping
     await broker.start()
     assert len(await broker.history()) == acknowledged
+
+
+async def stop_up_to_the_last_commit(broker):
+    """Returns the stop, and the gate at which the commit that ends the sessions hangs."""
+    await broker.hub.committer.drain()
+    gate = broker.store.hang_submit()
+    stopping = asyncio.ensure_future(broker.stop())
+    await gate.reached.wait()
+    assert not broker.hub.registry.owners
+    return stopping, gate
+
+
+async def test_a_stop_closes_sockets_after_the_store_and_tells_mqtt_5_clients_before(broker):
+    old, new = await broker.connect(b"old"), await broker.connect(b"new", version=5)
+    stopping, gate = await stop_up_to_the_last_commit(broker)
+    assert (await new.next(Disconnect)).reason == Reason.SERVER_SHUTTING_DOWN
+    are_closed = [client._reader.at_eof() for client in (old, new)]
+    gate.release()
+    for client in (old, new):
+        await client.closed()
+    await stopping
+    assert are_closed == [False, False]
+    await broker.start()
+
+
+async def test_a_store_that_hangs_at_the_stop_keeps_no_socket_open(broker, monkeypatch):
+    monkeypatch.setattr("broker_ext.broker.DRAIN_S", 0.1)
+    client = await broker.connect(b"c")
+    stopping, gate = await stop_up_to_the_last_commit(broker)
+    await client.closed()
+    assert not stopping.done()
+    gate.release()
+    await stopping
+    await broker.start()
+
+
+async def test_a_socket_that_is_lost_during_the_stop_is_not_closed_again(broker):
+    """Under uvloop that would raise RuntimeError."""
+    clients = [await broker.connect(b"c%d" % n) for n in range(3)]
+    lost = broker.session(b"c1").peer
+    stopping, gate = await stop_up_to_the_last_commit(broker)
+    lost.transport.abort()
+    await broker.turns(lambda: lost not in broker.hub.reception.connections)
+    calls = []
+    lost.transport.write_eof = lambda: calls.append("write_eof")
+    gate.release()
+    for client in clients:
+        await client.closed()
+    await stopping
+    assert not calls
+    await broker.start()
 
 
 async def test_a_stop_refuses_who_comes_now(broker: Broker) -> None:
