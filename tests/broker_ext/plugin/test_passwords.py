@@ -92,11 +92,14 @@ async def test_a_client_that_left_while_it_waited_is_not_verified(
         hasher.gate.clear()
         clients = [await dialled(broker, b"%d" % n, **BOB) for n in range(AT_ONCE_MAX + 5)]
         await until(lambda: len(hasher.verified) == AT_ONCE_MAX)
-        await until(lambda: len(broker.hub.reception.connections) == AT_ONCE_MAX + 5)
+        connections = broker.hub.reception.connections
+        await until(lambda: sum(bool(one.handshake) for one in connections) == len(clients))
+        logins = [one.handshake.task for one in connections]
         for client in clients:
             client._writer.transport.abort()
-        await until(lambda: not broker.hub.reception.connections)
+        await until(lambda: not connections)
         hasher.gate.set()
+        await asyncio.gather(*logins)
         await broker.connect(b"alice", **ALICE)
         assert len(hasher.verified) == AT_ONCE_MAX + 1
 
