@@ -93,12 +93,7 @@ class Reception:
 
     def _flush(self) -> None:
         flushes, self._flushes = self._flushes, []
-        for flush in flushes:
-            try:
-                flush()
-            except Exception:
-                # the other clients still get their bytes
-                log.exception("a write to a client failed")
+        _call_each(flushes, "a write to a client failed")
 
     def close_socket(self, close: Callable[[], None]) -> None:
         """Close the socket of a connection now, or when ``postponed_closing`` ends."""
@@ -120,12 +115,7 @@ class Reception:
 
     def _close_postponed(self) -> None:
         closes, self._closes = self._closes or [], None
-        for close in closes:
-            try:
-                close()
-            except Exception:
-                # the other sockets are still closed
-                log.exception("a client's socket could not be closed")
+        _call_each(closes, "a client's socket could not be closed")
 
     def check_deadlines(self, now_s: float) -> None:
         """End the connections that have timed out."""
@@ -136,3 +126,12 @@ class Reception:
         tasks = [connection.stop_reading() for connection in list(self.connections)]
         if busy := [task for task in tasks if task is not None]:
             await asyncio.wait(busy, timeout=STOP_S)
+
+
+def _call_each(calls: list[Callable[[], None]], failure: str) -> None:
+    """Make a call for each of several clients. One that fails does not stop the others."""
+    for call in calls:
+        try:
+            call()
+        except Exception:
+            log.exception(failure)
