@@ -1,8 +1,9 @@
 """What became of a message, and the evidence.
 
 A recorded loss decides first. Otherwise the position does: what matches at or below it was
-acknowledged, unless it is in flight, is a dead letter, or was dropped before it was sent. Where a
-drop cannot be ruled out, the answer says so. Clean sessions and QoS 0 subscriptions leave no trace.
+delivered, unless it is in flight or a dead letter. Some drops are only counted, without their
+client. The outcome is in doubt if there is a sign of one for this very message; otherwise the
+evidence names the reasons that were counted. Clean sessions and QoS 0 subscriptions leave no trace.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import Refused
 from broker_ext.admin.losses import display_name, group_names
 from broker_ext.broker import Broker
+from broker_ext.connections.connection import Connection
 from broker_ext.events import text_of
+from broker_ext.figures import Drop
 from broker_ext.history.reader import began
 from broker_ext.routing.options import NO_LOCAL
 from broker_ext.sinks.sink import SINK_PREFIX
@@ -44,16 +47,20 @@ DEAD_LETTER: Final = _Fate("dead letter", "see `outbox dead-letters`")
 
 class _Traced(NamedTuple):
     """A message. message: None = the history does not have it any more. given_up: why nobody who is
-    behind gets it, None = they do. is_sure: whoever is past it has had it. letters: consumers that
-    have it as a dead letter. gaps: those that skipped it."""
+    behind gets it, None = they do. counted: reasons of drops without a client that may apply to it.
+    is_counted: it was stored since the start, so its drops are in the counts. letters: consumers
+    that have it as a dead letter. gaps: those that skipped it. denied: connected clients whose ACL
+    denies its topic."""
 
     offset: int
     topic: bytes
     message: Entry | None
     given_up: answers.Outcome | None
-    is_sure: bool
+    counted: tuple[str, ...]
+    is_counted: bool
     letters: frozenset[bytes]
     gaps: dict[bytes, LostBacklog]
+    denied: frozenset[bytes]
 
     def ahead(self, position: str) -> _Fate:
         """Of a consumer that has not come to it."""
@@ -63,12 +70,16 @@ class _Traced(NamedTuple):
             return _Fate(self.given_up, f"{position}, and it is not delivered any more")
         return _Fate("waits", position)
 
-    def passed(self, position: str) -> _Fate:
+    def passed(self, client_id: bytes, position: str) -> _Fate:
         """Of a consumer that is past it."""
-        if self.is_sure:
-            why = f"{position}; it is neither in flight nor a dead letter"
-            return _Fate("delivered", why)
-        return _Fate("delivered or given up", f"{position}, and the message may have been dropped")
+        if client_id in self.denied:
+            return _Fate("delivered or given up", f"{position}, but its ACL denies the topic now")
+        if self.given_up and (self.given_up in self.counted or not self.is_counted):
+            return _Fate("delivered or given up", f"{position}, but the message is {self.given_up}")
+        why = f"{position}, and no drop is recorded for it"
+        if self.counted:
+            why += f" (counted without a client: {', '.join(self.counted)})"
+        return _Fate("delivered", why)
 
 
 async def trace(
@@ -87,14 +98,17 @@ async def trace(
     if message is not None and name not in {b"", message.topic}:
         raise Refused(404, f"message {offset} has a different topic")
     given_up = None if message is None else await _given_up(broker, message)
+    name = name if message is None else message.topic
     traced = _Traced(
         offset,
-        name if message is None else message.topic,
+        name,
         message,
         given_up,
-        message is not None and message.qos > 0 and not (given_up or broker.router.guarded),
+        _counted(broker, name, message, given_up),
+        offset > broker.opened.log.head,
         await _letters(broker, offset),
         _gaps(broker, offset) if message is None else {},
+        await _denied(broker, name),
     )
     counts, rows = await _subscribers(broker, traced, min(max(limit, 1), PAGE_MAX))
     return {
@@ -168,6 +182,38 @@ async def _given_up(broker: Broker, message: Entry) -> answers.Outcome | None:
         if newest.supersedes(message):
             return "superseded"
     return None
+
+
+def _counted(
+    broker: Broker, topic: bytes, message: Entry | None, given_up: answers.Outcome | None
+) -> tuple[str, ...]:
+    """The reasons of drops that were counted without their client, and may apply to a message."""
+    is_deleted = message is None
+    applies = {
+        Drop.EXPIRED: is_deleted or given_up == "expired",
+        Drop.SUPERSEDED: broker.router.rules.keeps_latest(topic) and (is_deleted or bool(given_up)),
+        Drop.SLOW_CLIENT: message is None or not message.qos,
+        Drop.FORBIDDEN: True,
+        Drop.REJECTED: True,
+    }
+    return tuple(
+        reason.name.lower()
+        for reason, may_apply in applies.items()
+        if may_apply and getattr(broker.figures, reason)
+    )
+
+
+async def _denied(broker: Broker, topic: bytes) -> frozenset[bytes]:
+    """The connected clients whose ACL denies a topic. Topic plugins are not asked."""
+    found: set[bytes] = set()
+    if broker.router.guarded:
+        for number, (client_id, session) in enumerate(list(broker.registry.owners.items())):
+            if not number % PAGE:
+                await asyncio.sleep(0)
+            acl = session.peer.acl if isinstance(session.peer, Connection) else None
+            if acl is not None and not acl.may_receive(topic):
+                found.add(client_id)
+    return frozenset(found)
 
 
 async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
@@ -316,7 +362,7 @@ def _by_position(traced: _Traced, client_id: bytes, position: int) -> _Fate:
         return _lost(traced.gaps[client_id])
     if client_id.startswith(SINK_PREFIX):
         return _Fate("handed over", "the outbox has it, or had it: see `outbox backlog`")
-    return traced.passed(f"its position is {position}")
+    return traced.passed(client_id, f"its position is {position}")
 
 
 def _lost(loss: LostBacklog) -> _Fate:

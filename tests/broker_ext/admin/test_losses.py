@@ -134,7 +134,7 @@ async def test_qos0_that_was_sent_live_is_not_traced_as_queued(durable_broker):
     await publish(broker, b"1", topic=b"p", qos=0)
     await client.next(Publish)
     found = outcomes(await traced(broker, "p"))
-    assert found == {"offline": "waits", "online": "delivered or given up"}
+    assert found == {"offline": "waits", "online": "delivered"}
     assert (await session(broker.hub, client_id="online"))["lag"] == 0
 
 
@@ -173,7 +173,7 @@ async def test_a_denied_backlog_is_queued_then_lost(durable_broker, monkeypatch)
     await client.publishes(1)
     await client.quiet()
     assert outcomes(await traced(broker, "a")) == {"c": "waits"}
-    assert outcomes(await traced(broker, "b")) == {"c": "delivered or given up"}
+    assert outcomes(await traced(broker, "b")) == {"c": "delivered"}
     row = await session(broker.hub, client_id="c")
     assert (row["waits"], row["loses_ms"]) == (2, broker.clock.now_ms() + HOUR_MS)
     await acl.wait(HOUR_MS)

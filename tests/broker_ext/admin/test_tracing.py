@@ -86,7 +86,7 @@ async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
         await broker.hub.retention.prune()
         told = await traced(broker, "a", offset=1)
         assert told["message"] == {"offset": 1, "topic": "a"}
-        assert outcomes(told) == {"dev": "lost", "had": "delivered or given up"}
+        assert outcomes(told) == {"dev": "lost", "had": "delivered"}
         with pytest.raises(Refused, match="name its topic"):
             await traced(broker, offset=1)
 
@@ -99,7 +99,7 @@ async def test_what_everybody_has_had_is_told_although_it_is_deleted(broker: Bro
     await client.disconnect()
     broker.clock.advance(ms=1)
     await broker.hub.retention.prune()
-    assert outcomes(await traced(broker, "a")) == {"dev": "delivered or given up"}
+    assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
 
 
 async def test_what_is_given_up_is_not_called_delivered() -> None:

@@ -1,0 +1,57 @@
+"""A message is traced as delivered, unless something speaks against it for that client."""
+
+from broker_ext.access.acl import read_acl
+from broker_ext.wire import Properties
+from broker_ext.wire.properties import Property
+from tests.broker_ext.admin.test_tracing import outcomes, traced
+
+BRIEF = Properties([(Property.MESSAGE_EXPIRY_INTERVAL, 1)])
+
+
+async def test_an_acknowledged_message_is_delivered_after_compaction_and_restart(durable_broker):
+    broker = durable_broker
+    broker.hub.router.guarded = True
+    client = await broker.subscriber(b"dev", b"a")
+    await (await broker.connect(b"p", clean=True)).deliver(b"a", b"1")
+    await client.publishes(1)
+    await client.disconnect()
+    assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
+    broker.clock.advance(ms=60_000)
+    await broker.hub.retention.prune()
+    await broker.restart()
+    told = await traced(broker, "a")
+    assert "stored_ms" not in told["message"]
+    assert outcomes(told) == {"dev": "delivered"}
+
+
+async def test_a_message_that_expires_after_its_delivery_stays_delivered(durable_broker):
+    broker = durable_broker
+    client = await broker.subscriber(b"dev", b"a")
+    (await broker.connect(b"p", clean=True, version=5)).publish(b"a", properties=BRIEF)
+    await client.publishes(1)
+    await client.disconnect()
+    broker.clock.advance(ms=1000)
+    assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
+    await broker.restart()  # which forgets that nothing was dropped
+    assert outcomes(await traced(broker, "a")) == {"dev": "delivered or given up"}
+
+
+async def test_an_acl_casts_doubt_only_on_the_client_that_it_denies(durable_broker, tmp_path):
+    broker = durable_broker
+    file = tmp_path / "acl"
+    file.write_text("user ok\ntopic read #\nuser barred\ntopic read #\ntopic deny a/1\n")
+    broker.hub.router.guarded = True
+    clients = {}
+    for name in (b"ok", b"barred"):
+        clients[name] = await broker.subscriber(name, b"a/#")
+        broker.session(name).peer.acl = read_acl(file).of(name, name)
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"a/1", b"1")
+    await publisher.deliver(b"a/2", b"2")
+    assert await clients[b"ok"].payloads(2) == [b"1", b"2"]
+    assert await clients[b"barred"].payloads(1) == [b"2"]
+    for client in clients.values():
+        await client.quiet()
+    told = await traced(broker, "a/1")
+    assert outcomes(told) == {"ok": "delivered", "barred": "delivered or given up"}
+    assert "counted without a client: forbidden" in told["subscribers"][-1]["why"]
