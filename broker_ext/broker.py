@@ -31,7 +31,7 @@ from broker_ext.wire import Reason
 from storage.api import Cause, Expire, Headroom, Store
 from storage.clock import Clock
 from storage.committer import Committer
-from storage.errors import StoreError
+from storage.errors import RecordDamaged, StoreError
 
 log = logging.getLogger("amqtt_durable")
 
@@ -126,7 +126,7 @@ class Broker:
         """Read what has to be in memory, such as retained messages, and start the timers."""
         await self.losses.load(self.committer, self.history.generation)
         await self.retained.load(self.store)
-        await self.history.load()
+        await self._load_history()
         await self.groups.load()
         await self.sinks.start()
         settings = self.settings
@@ -142,6 +142,15 @@ class Broker:
         self._every(SAMPLE_S, self._sample)
         self._every(1.0, self.reissued.look)
         self.is_loaded = True
+
+    async def _load_history(self) -> None:
+        try:
+            await self.history.load()
+        except RecordDamaged as error:
+            # no traceback: it says nothing about the disk
+            log.error(  # noqa: TRY400
+                "history_filters are not in force: %s; see amqtt-durable check", error
+            )
 
     async def stop(self) -> None:
         """End every session in good order, write everything, close the store."""

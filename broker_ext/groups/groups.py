@@ -54,6 +54,13 @@ log = logging.getLogger("amqtt_durable.shared")
 ID_BYTES: Final = 16
 
 
+def _name_in(snapshot: Snapshot) -> bytes:
+    """Return the name in a group's record, b"" = it has no valid one. The name is stored as a
+    subscription with QoS 0, beside the one that the group follows."""
+    names = (s.filter for s in snapshot.subscriptions if not s.qos and is_shared(s.filter))
+    return next(filter(filter_of, names), b"")
+
+
 class Groups:
     """All groups of a broker."""
 
@@ -78,6 +85,9 @@ class Groups:
 
     async def load(self) -> None:
         """Acquire the records of all groups, and continue from them. Raises StoreError."""
+        for name in [name for name in self.counts if filter_of(name) is None]:
+            log.warning("the stored subscription %r is not valid, and is ignored", name)
+            del self.counts[name]
         records = [one.client_id async for one in records_of(self.committer.store, GROUP)]
         for outcome in await asyncio.gather(*map(self._acquire_if_sound, records)):
             if outcome is not None:
@@ -102,8 +112,8 @@ class Groups:
 
     async def _take_over(self, snapshot: Snapshot, state: LogState) -> None:
         """Check the position of a group as that of a session, and continue."""
-        name = next((s.filter for s in snapshot.subscriptions if is_shared(s.filter)), b"")
-        if not name or name in self.groups:  # a crash interrupted its making
+        name = _name_in(snapshot)
+        if not name or name in self.groups:  # a crash interrupted its making, or it is not valid
             await self._discard(snapshot)
             return
         group = self._group(name)
@@ -195,8 +205,7 @@ class Groups:
     def count(self, name: bytes, change: int) -> None:
         """Count a durable session that has this subscription with QoS >= 1. change: +1 or -1."""
         count = self.counts.get(name, 0) + change
-        assert count >= 0, "a shared filter was released more often than taken"
-        if count:
+        if count > 0:  # below 0: a stored subscription that was not counted at the start
             self.counts[name] = count
             return
         self.counts.pop(name, None)

@@ -11,7 +11,7 @@ from sortedcontainers import SortedList
 
 from broker_ext.wire import valid_filter
 from storage.rows.filters import is_wild
-from storage.rows.names import NameCache, is_shared
+from storage.rows.names import NameCache, is_nested_share, is_shared
 
 T = TypeVar("T")
 FOUND_MAX: Final = 4096
@@ -118,11 +118,14 @@ def _next_place(levels: Sequence[bytes], topic: bytes) -> bytes | None:
 
 def filter_of(name: bytes) -> bytes | None:
     """The topic filter behind ``$share/GROUP/filter``, None if that is malformed: GROUP has a
-    character, and neither '+' nor '#' [MQTT-4.8.2-1, MQTT-4.8.2-2].
+    character, and neither '+' nor '#' [MQTT-4.8.2-1, MQTT-4.8.2-2], and the filter is not shared
+    itself.
 
     >>> filter_of(b"$share/workers/jobs/#")
     b'jobs/#'
     """
+    if is_nested_share(name):
+        return None
     _, group, *rest = name.split(b"/", 2)
     if not group or b"+" in group or b"#" in group or not rest or not valid_filter(rest[0]):
         return None

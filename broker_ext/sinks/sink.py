@@ -44,7 +44,7 @@ from storage.api import (
 )
 from storage.api.outbox import Backlog, Enqueue
 from storage.clock import Clock
-from storage.errors import Fenced, ResumeHistoryUnavailable, StoreError
+from storage.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -57,6 +57,7 @@ AGAIN_S: Final = 1.0
 OUTSTANDING_BYTES_MAX: Final = 16 << 20
 ENQUEUE_MAX: Final = 256
 """Messages in one operation, so that other commits do not wait long."""
+DAMAGED: Final = "its stored position is damaged; see amqtt-durable check"
 
 
 def sender_of(settings: SinkSettings, clock: Clock) -> Sender:
@@ -125,6 +126,7 @@ class Sink:
         self._consumer_id = 0
         self._incarnation = b""
         self._subscriptions: tuple[Subscription, ...] = ()
+        self._is_damaged = False
         self._is_running = False
         self._is_unbound = False
         """Whether its position is of another generation."""
@@ -142,10 +144,13 @@ class Sink:
     # ------------------------------------------------------------------------ life cycle
 
     async def start(self) -> None:
-        """Begin at the stored position. Raises StoreError."""
+        """Begin at the stored position; if that is damaged, stay paused. Raises StoreError."""
         await self.sender.open(self.dispatcher.wake, self._db_id)
         try:
             await self._acquire()
+        except RecordDamaged:
+            await self._stay_paused()
+            return
         except BaseException:
             await self.sender.close()
             raise
@@ -153,6 +158,13 @@ class Sink:
             self.router.follow(subscription.filter, 1)
             self.router.attach(self, subscription)
         self.dispatcher.wake()
+
+    async def _stay_paused(self) -> None:
+        """Take and send nothing, so that the trouble stays in sight until the store is repaired."""
+        self.cursor = Cursor(self, self.committer, self.committer.last)
+        await self.dispatcher.abandon()
+        self._is_damaged = True
+        self._set_trouble(DAMAGED)
 
     async def stop(self) -> None:
         """Take no more messages, and give those that are being sent GRACE_S to end."""
@@ -163,6 +175,8 @@ class Sink:
         await self.sender.close()
 
     def _set_trouble(self, trouble: str) -> None:
+        if self._is_damaged:
+            trouble = DAMAGED
         if trouble == self.trouble:
             return
         where = self.settings.destination

@@ -24,6 +24,7 @@ from broker_ext.sinks.dispatcher import Sender
 from broker_ext.sinks.sink import SINK_PREFIX, Sink, sender_of
 from storage.api import INCARNATION_BYTES, Detach, LogState
 from storage.api.outbox import Backlog, Purge, Purged, Reap, Reaped, Trim, Trimmed
+from storage.errors import RecordDamaged
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -86,7 +87,12 @@ class Sinks:
         """Have the record of a sink that is not configured any more expire."""
         incarnation = os.urandom(INCARNATION_BYTES)
         owner = client_id, incarnation, client_id
-        outcome = await acquire(self.router, *owner, create=False, expiry_s=UNUSED_S)
+        try:
+            outcome = await acquire(self.router, *owner, create=False, expiry_s=UNUSED_S)
+        except RecordDamaged as error:
+            # no traceback: it says nothing about the disk
+            log.error("a sink cannot be read: %s; see amqtt-durable check", error)  # noqa: TRY400
+            return
         if outcome.snapshot is not None:
             now_ms = self.committer.clock.now_ms()
             await self.committer.apply(Detach(outcome.snapshot.consumer.id, incarnation, now_ms))

@@ -147,8 +147,7 @@ def _properties(message: Entry) -> dict[str, Any]:
     found: dict[str, Any] = {}
     users: list[list[str]] = []
     for ident, value in _pairs(message):
-        if ident == Property.USER_PROPERTY:
-            assert isinstance(value, tuple)
+        if ident == Property.USER_PROPERTY and isinstance(value, tuple):
             users.append([part.decode() for part in value])
         elif ident in {Property.CONTENT_TYPE, Property.RESPONSE_TOPIC} and isinstance(value, bytes):
             name = "content_type" if ident == Property.CONTENT_TYPE else "response_topic"

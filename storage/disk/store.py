@@ -39,7 +39,7 @@ from storage.disk.thread import Worker
 from storage.durable import make_directory, sync_directory
 from storage.engine import batch as engine
 from storage.engine import holdings, losses, reading, records
-from storage.engine.check import check
+from storage.engine.check import findings
 from storage.engine.consumers import rest_all
 from storage.engine.history import History
 from storage.engine.journal import Journal
@@ -558,4 +558,4 @@ class DurableStore(ABC):
     consumers = _with_journal(records.page)
     retained = _reading(engine.retained_page)
     will = _reading(engine.will)
-    check = _reading(check)
+    check = _reading(findings)

@@ -40,14 +40,22 @@ from storage.rows.meta import (
     read_headroom,
     read_identity,
 )
-from storage.rows.names import subscription_key, topic_key
-from storage.rows.records import Record, decode_will, indexes
+from storage.rows.names import KEPT_BYTES, is_nested_share, subscription_key, topic_key
+from storage.rows.records import Record, decode_subscription, decode_will, indexes, sound
 from storage.sealing.cipher import OVERHEAD_BYTES, is_sealed
 from storage.sealing.database import key_rows
 
 
+def findings(txn: ReadTxn) -> list[str]:
+    """See storage.api.Store.check: the damage, and sound rows that the broker ignores.
+
+    A copy of the store needs only to pass ``check``: such a row must not stop an upgrade.
+    """
+    return [*check(txn), *_nested_shares(txn)]
+
+
 def check(txn: ReadTxn) -> list[str]:
-    """See storage.api.Store.check."""
+    """Return a sentence for each damage."""
     try:
         read_format(txn)
         read_identity(txn)
@@ -239,6 +247,19 @@ def _consumers(
     if accounts is not None:
         yield from surplus(txn, (Space.POSITION, Space.IN_FLIGHT), rows, "consumers")
         yield from _accounts(txn, ends, filters)
+
+
+def _nested_shares(txn: ReadTxn) -> Iterator[str]:
+    def decode(row: tuple[bytes, bytes]) -> tuple[int, Subscription]:
+        key, raw = row
+        number = int.from_bytes(key[:8], "big")
+        return number, decode_subscription(number, raw)
+
+    rows = (row for row in txn.scan(Space.SUBSCRIPTION) if not is_sealed(row[1]))
+    for number, sub in sound(decode, rows):
+        if is_nested_share(sub.filter):
+            name = sub.filter[:KEPT_BYTES].decode("utf-8", "backslashreplace")
+            yield f"consumer {number}: the shared subscription {name!r} is nested, and is ignored"
 
 
 def _accounts(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str]:

@@ -22,7 +22,7 @@ from storage.engine.journal import Journal, Progress
 from storage.errors import RecordDamaged
 from storage.kv import U64, ReadTxn, Space, get_u64
 from storage.rows.blocks import Damage
-from storage.rows.names import key_of
+from storage.rows.names import is_nested_share, key_of
 from storage.rows.records import (
     Record,
     decode_claim,
@@ -121,8 +121,9 @@ def subscriptions_by_name(txn: ReadTxn, client_id: bytes) -> list[Subscription]:
 def read_snapshot(
     txn: ReadTxn, record: Record, progress: Progress, account_of: Callable[[bytes], Account | None]
 ) -> Snapshot:
-    """Read everything of a consumer. Raises RecordDamaged."""
-    subs = subscriptions_of(txn, record.id)
+    """Read everything of a consumer, but for nested shared subscriptions, which nobody can serve.
+    Raises RecordDamaged."""
+    subs = [sub for sub in subscriptions_of(txn, record.id) if not is_nested_share(sub.filter)]
     claims = sorted(progress.claims.values())
     try:
         held = held_by(txn, record.id) if record.next_held > 1 else {}

@@ -221,8 +221,7 @@ def _body_to_send(txn: ReadTxn, row: Row, now_ms: int) -> Entry | Failure:
         body = body_of(txn, row)
     except MessageDamaged:
         return Failure.UNREADABLE
-    assert body is not None, "a waiting message has its body"
-    return body
+    return Failure.UNREADABLE if body is None else body
 
 
 def _held(txn: ReadTxn, credential: Credential, now_ms: int) -> Row:

@@ -118,8 +118,10 @@ def encode_block(entries: Sequence[Entry], start: int, stored_ms: int) -> Encode
 
 
 def encode_sparse(first: int, last: int, entries: Sequence[Entry], stored_ms: int) -> bytes:
-    """Encode a block that covers the offsets from ``first`` to ``last``, and has these entries."""
-    assert not entries or last - first < BLOCK_ENTRIES_MAX, "the entries are of one block"
+    """Encode a block that covers the offsets from ``first`` to ``last``, and has these entries.
+    Raises Damage if they are too far apart: an upgrade takes them from a stored block."""
+    if entries and last - first >= BLOCK_ENTRIES_MAX:
+        raise Damage(first)
     offsets = _packed_offsets(first, last, [entry.offset for entry in entries])
     return _joined(first, stored_ms, *_columns(entries, sys.maxsize), offsets)
 

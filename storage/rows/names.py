@@ -56,6 +56,14 @@ def unshared(topic_filter: bytes) -> bytes:
     return topic_filter
 
 
+def is_nested_share(topic_filter: bytes) -> bool:
+    """Return whether a shared subscription is to another one, as ``$share/a/$share/b``.
+
+    SUBSCRIBE refuses these. Up to 0.2.0 they were stored, and never delivered a message.
+    """
+    return is_shared(topic_filter) and is_shared(unshared(topic_filter))
+
+
 class NameCache(dict[K, V]):
     """A cache with a limit for names and their bytes (P12).
 

@@ -350,7 +350,7 @@ async def test_topics_stay_with_a_member_where_so_configured() -> None:
         (b"$share/g/t", b"t"),
         (b"$share/g/a/+/#", b"a/+/#"),
         (b"$share/g//", b"/"),
-        (b"$share/g/$share/h/t", b"$share/h/t"),
+        (b"$share/g/$share/h/t", None),
         (b"$share/", None),
         (b"$share/g", None),
         (b"$share/g/", None),
