@@ -216,6 +216,8 @@ class Follower:
         if start is None:
             self._refusal = Refused("the broker named no position: it is not amqtt-durable 0.2+")
             return
+        if warning := getattr(properties, "ReasonString", ""):
+            log.warning("the broker warns: %r", warning)
         self._position = self._position or start
         self._state = _State.FOLLOWING
         self._retry_s = RETRY_MIN_S

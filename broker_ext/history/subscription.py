@@ -11,6 +11,10 @@ A message is in the history if a durable session wants it, or if it matches one 
 ``history_filters`` in the configuration. While you are away, only ``history_filters`` are sure to
 keep it. Therefore ``resume`` takes only filters that they cover. Without ``resume`` any filter will
 do, because matching messages are logged as long as the subscription lasts.
+
+A message that is not logged takes no offset, so a position at the head does not show that nothing
+was missed. For the same reason a start that adds to ``history_filters`` uses up one offset: every
+position from before is then below the start of the new filter.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ from storage.api import (
     Advance,
     Discard,
     Entry,
+    Erase,
     LogState,
     Position,
     Subscription,
@@ -42,6 +47,10 @@ from storage.rows.filters import covers
 log = logging.getLogger("amqtt_durable.history")
 
 _INCARNATION: Final = b"history filters "[:INCARNATION_BYTES]
+_BOUNDARY: Final = b"$\0history_filters"
+"""Topic of the entry that uses up an offset. No filter matches it."""
+WARNED_MAX: Final = 100
+"""Filters that are logged as not covered, once each."""
 
 
 class HistoryMessage(NamedTuple):
@@ -58,6 +67,10 @@ class HistoryMessage(NamedTuple):
         return f"HistoryMessage({self.topic!r}, {len(self.payload)} bytes, {self.position})"
 
 
+def _is_covered(name: bytes, filters: Iterable[bytes]) -> bool:
+    return any(covers(wide, name) for wide in filters)
+
+
 class History:
     """The history of one broker. ``plugin.history``, while the broker runs.
 
@@ -68,7 +81,9 @@ class History:
         self.router = router
         self.committer = router.committer
         self._generation = log_state.generation
+        self._is_first_start = log_state.boot <= 1
         self._always = tuple(always)
+        self._warned: set[int] = set()
         self._kept: tuple[Subscription, ...] = ()
         self._consumer_id = 0
         self._saved = -1
@@ -98,8 +113,8 @@ class History:
         Raises ValueError for filters that are none, for ``previous`` below 0 or beside ``resume``;
         DatabaseGenerationChanged (409; held, current, position, head) when the position is of
         another generation or ahead of the head; ResumeHistoryUnavailable (410; position, floor,
-        topic) when it is older than what ``history_filters`` keep. The iterator raises the latter
-        when messages after the position were pruned or are damaged.
+        topic) when ``history_filters`` have not covered every filter since the position. The
+        iterator raises the latter when messages after the position were pruned or are damaged.
         """
         names = [f.encode() for f in filters]
         if not names or not all(valid_filter(name) for name in names):
@@ -107,10 +122,13 @@ class History:
         if previous is not None and (previous < 0 or resume is not None):
             msg = "previous counts messages from 0, and cannot be combined with a position"
             raise ValueError(msg)
+        uncovered = [name for name in names if self._kept_since(name) is None]
+        self._warn(uncovered)
         if resume is not None:
             self._check(names, resume)
         start = self.committer.last if resume is None else resume.offset
         subscription = HistorySubscription(self, names, start, previous or 0)
+        subscription.is_resumable = not uncovered
         self._open.add(subscription)
         return subscription
 
@@ -119,9 +137,24 @@ class History:
         if resume.generation != self.generation or resume.offset > head:
             raise DatabaseGenerationChanged(resume.generation, self.generation, resume.offset, head)
         for name in names:
-            since = min((s.from_offset for s in self._kept if covers(s.filter, name)), default=head)
-            if resume.offset < since:
-                raise ResumeHistoryUnavailable(resume.offset, since, name)
+            since = self._kept_since(name)
+            if since is None or resume.offset < since:
+                raise ResumeHistoryUnavailable(resume.offset, since or head, name)
+
+    def _kept_since(self, name: bytes) -> int | None:
+        """Return the offset behind which all messages of a filter were logged, None = there is
+        none."""
+        return min((s.from_offset for s in self._kept if covers(s.filter, name)), default=None)
+
+    def _warn(self, uncovered: Iterable[bytes]) -> None:
+        for name in uncovered:
+            if hash(name) not in self._warned and len(self._warned) < WARNED_MAX:
+                self._warned.add(hash(name))
+                log.warning(
+                    "history_filters does not cover %.200r: its messages are not kept for a reader "
+                    "that is offline, and each resume gets 410",
+                    name.decode(),
+                )
 
     def closed(self, subscription: HistorySubscription) -> None:
         """Forget a subscription that has ended."""
@@ -138,14 +171,23 @@ class History:
         acquired = await acquire(self.router, *owner)
         assert acquired.snapshot is not None
         self._consumer_id = acquired.snapshot.consumer.id
+        had = [subscription.filter for subscription in acquired.snapshot.subscriptions]
+        wanted = [name.encode() for name in self._always]
+        if not self._is_first_start and not all(_is_covered(name, had) for name in wanted):
+            await self._use_up_offset()
+        # a filter that was widened stays, so that the positions of its readers hold
+        names = [*self._always, *(name.decode() for name in had if _is_covered(name, wanted))]
         head = committer.last
-        self._kept = await store_filters(
-            self.router, acquired.snapshot, self._always, begin=head, at=head
-        )
+        self._kept = await store_filters(self.router, acquired.snapshot, names, begin=head, at=head)
         for subscription in self._kept:
             self.router.follow(subscription.filter, 1)
         if not self._kept:
             await committer.apply(Discard(self._consumer_id, _INCARNATION))
+
+    async def _use_up_offset(self) -> None:
+        """Move the head past every position that a reader can have. Raises StoreError."""
+        entry = self.committer.append(_BOUNDARY, b"", 0, 0, b"", 0, b"")
+        await self.committer.apply(Erase((entry.offset,)))
 
     async def checkpoint(self) -> None:
         """Move on to the head: ``retain_for`` decides how long messages are kept, not this
@@ -167,6 +209,7 @@ class HistorySubscription:
     """Messages, in the order of the history. Use it with ``async with`` or call ``aclose``.
 
     generation: of the database that the positions belong to.
+    is_resumable: ``history_filters`` cover its filters. If not, each resume gets 410.
     verified: done when all messages up to the first head were read (result: that head), or raises
         the refusal. Messages are read as they are asked for.
     """
@@ -175,6 +218,7 @@ class HistorySubscription:
         self, history: History, filters: Sequence[bytes], start: int, previous: int
     ) -> None:
         self.generation = history.generation
+        self.is_resumable = True
         self.verified: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         self._history = history
         self._router = history.router

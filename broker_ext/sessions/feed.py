@@ -50,6 +50,8 @@ _NAMES: Final = frozenset({GENERATION, POSITION, PREVIOUS})
 
 STORED_SESSION: Final = Words(b"resume: 400 stored-session", ((b"resume", b"400 stored-session"),))
 """A stored session has a position already."""
+NOT_RESUMABLE: Final = b"history_filters does not cover every filter: a resume will get 410"
+"""Reason String of a SUBACK that grants such filters."""
 
 
 class BadAskError(Exception):
@@ -234,7 +236,7 @@ async def open_feed(
     figures.feeds += 1
     start = messages.progress()
     told = (b"position", b"%d" % start.offset), (b"generation", start.generation.encode())
-    return feed, [], Words(b"", told)
+    return feed, [], Words(b"" if messages.is_resumable else NOT_RESUMABLE, told)
 
 
 def _user_property(name: bytes, value: bytes) -> bytes:

@@ -121,7 +121,7 @@ async def test_a_filter_that_is_kept_only_since_later_is_refused_before(broker: 
     history = broker.hub.history
     with pytest.raises(ResumeHistoryUnavailable) as refusal:
         history.subscribe(["kept/a"], resume=early)
-    assert (refusal.value.position, refusal.value.floor) == (0, 1)
+    assert (refusal.value.position, refusal.value.floor) == (0, 2)
     await history.subscribe(["kept/a"], resume=history.position).aclose()
 
 
