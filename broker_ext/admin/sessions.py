@@ -20,14 +20,14 @@ from broker_ext.admin.session_backlog import WAITS_MAX, waiting_for
 from broker_ext.broker import Broker
 from broker_ext.events import text_of
 from broker_ext.history.reader import began
-from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_blank, verdict
+from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_blank, is_untold, verdict
 from broker_ext.sessions.connect import GaveUpError
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
 from storage.api import HELD, RECEIVED, UNCLAIMED, UNSENT, Consumer, Delivery, Snapshot, Store
 from storage.clock import Clock
-from storage.errors import EntryDamaged, EntryGone
+from storage.errors import EntryDamaged, EntryGone, RecordDamaged
 
 LISTED_MAX: Final = 100
 """Topics, and deliveries under way, that are listed for one session."""
@@ -113,7 +113,7 @@ async def _names(
         records = await broker.store.consumers(name_of(last) if last else None, limit)
         known = set(urgent)
         found = [
-            r.client_id for r in records if r.client_id not in known and _is_session(broker, r)
+            r.client_id for r in records if r.client_id not in known and await is_session(broker, r)
         ]
         is_over = len(records) < limit
         return found, TRANSIENT if is_over else STORED + records[-1].client_id.decode()
@@ -213,10 +213,17 @@ async def _count(changes: Iterable[Awaitable[bool]]) -> int:
         raise Refused(409, "a session is busy connecting; try again") from None
 
 
-def _is_session(broker: Broker, record: Consumer) -> bool:
+async def is_session(broker: Broker, record: Consumer) -> bool:
     """Not a group or a sink, nor a record that only says that a session is gone."""
-    is_there = record.next_packet_id or record.client_id in broker.registry.owners
-    return bool(is_there) and record.client_id[:1] != b"\x00"
+    if record.client_id[:1] == b"\x00":
+        return False
+    if record.next_packet_id or record.client_id in broker.registry.owners:
+        return True
+    try:
+        snapshot = await broker.store.snapshot(record.client_id)
+    except RecordDamaged:
+        return True  # it has rows besides its record
+    return snapshot is not None and not is_blank(snapshot)
 
 
 async def _stored(
@@ -287,7 +294,7 @@ def _transient(session: Session) -> answers.SessionRow:
 
 async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     """What a client would be told if it came now, and did not ask for a clean start."""
-    if is_blank(snapshot):  # an earlier session is gone, and its client does not know it yet
+    if is_untold(snapshot):  # an earlier session is gone, and its client does not know it yet
         words = broker.losses.resets_to_report.get(snapshot.consumer.client_id, GONE)
         code, _, reason = dict(words.pairs)[b"resume"].decode().partition(" ")
         is_worded = words in (DELETED, EXPIRED, GONE)

@@ -32,6 +32,7 @@ from broker_ext.connections.transport import Transport, left_in_socket
 from broker_ext.figures import Drop
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
+from broker_ext.sessions.receipt import Receipt
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     PACKET_ID,
@@ -110,7 +111,8 @@ class Connection(asyncio.Protocol):
     ended: End | None = None
     """Why it has ended, from CLOSING on."""
     congested: bool = False
-    confirmed: bool = False
+    receipt: Receipt | None = None
+    """Of the session, until the client has read a CONNACK that reports a loss."""
 
     session: Session | None = None
     handshake: Handshake | None = None
@@ -187,19 +189,11 @@ class Connection(asyncio.Protocol):
         if self.inbound is None:
             self._read_unaccepted(len(data), packets)
             return
-        if not self.confirmed:
-            self._confirm(packets)
+        if self.receipt is not None:
+            self.receipt.observe(packets)
+            if self.receipt.is_read:
+                self.receipt = None
         self.inbound.handle(packets)
-
-    def _confirm(self, packets: list[Packet]) -> None:
-        """Note that the client knows of its session, because it sent something after the CONNACK.
-        A DISCONNECT does not count: a client may send it because no CONNACK came."""
-        if packets:
-            self.confirmed = type(packets[0]) is not Disconnect
-        else:
-            self.confirmed = self.decoder.error is not None
-        if self.confirmed and self.session is not None:
-            self.session.confirm()
 
     def _read_unaccepted(self, size: int, packets: list[Packet]) -> None:
         self.reception.strangers.received(self, size)
@@ -287,6 +281,9 @@ class Connection(asyncio.Protocol):
         packets = self.decoder.accept()
         if self.reception.traffic is not None:
             self.reception.traffic.received(0, packets)
+        self.receipt = self.session.receipt
+        if self.receipt is not None:
+            self.receipt.observe(packets, are_early=True)
         inbound.handle(packets)
         self.channel.resume(Pause.CONNECT)
         if inbound.inbox is None:
@@ -563,4 +560,4 @@ class Connection(asyncio.Protocol):
         if self._gone is not None:
             self._gone.set_result(None)
         # breaks reference cycles, so that the memory is freed without the garbage collector
-        self.session = self.handshake = self.inbound = self.mqtt5 = None
+        self.session = self.handshake = self.inbound = self.mqtt5 = self.receipt = None

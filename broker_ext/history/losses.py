@@ -19,7 +19,7 @@ from broker_ext.history.resume import (
     EXPIRED,
     Finding,
     Verdict,
-    is_blank,
+    is_untold,
     words_of,
 )
 from broker_ext.wire import Words
@@ -60,6 +60,7 @@ class Losses:
         self.recent = self._by_number.values()
         self.resets_to_report: dict[bytes, Words] = {}
         self.doubts_to_report: dict[bytes, Words] = {}
+        self._times_reported: dict[bytes, int] = {}
         self.denied: dict[bytes, int] = {}
         self.on_reset: Callable[[bytes, str, int, int], None] | None = None
 
@@ -74,7 +75,7 @@ class Losses:
         # a damaged record is for its CONNECT to report
         snapshots = await asyncio.gather(*reads, return_exceptions=True)
         for lost, snapshot in zip(told, snapshots, strict=True):
-            if isinstance(snapshot, Snapshot) and is_blank(snapshot):
+            if isinstance(snapshot, Snapshot) and is_untold(snapshot):
                 self.report_reset(lost.client_id, _words(lost, generation))
 
     # ------------------------------------------------------------------------ for clients
@@ -97,6 +98,14 @@ class Losses:
         """The client knows, or has asked for a new session."""
         self.resets_to_report.pop(client_id, None)
         self.doubts_to_report.pop(client_id, None)
+        self._times_reported.pop(client_id, None)
+
+    def count_report(self, client_id: bytes) -> int:
+        """Count a CONNACK that may not have been read. Returns how many this process has sent."""
+        times = self._times_reported[client_id] = self._times_reported.get(client_id, 0) + 1
+        if len(self._times_reported) > REPORTED_MAX:
+            del self._times_reported[next(iter(self._times_reported))]
+        return times
 
     # ---------------------------------------------------------------------- for operators
 

@@ -74,15 +74,20 @@ def words_of(finding: Finding) -> Words:
     return Words(f"resume: {what}".encode(), told)
 
 
-def is_blank(snapshot: Snapshot) -> bool:
-    """Whether a record only says that the client's earlier session was reset or has expired.
+def is_untold(snapshot: Snapshot) -> bool:
+    """Whether the client may not know that its earlier session was reset or has expired.
 
-    Then Session Present is 0, until the client has surely received a CONNACK that said so. As soon
-    as it has sent something after one, ``next_packet_id`` is set, and the new session is present
-    [MQTT-3.1.2-4].
+    Then Session Present is 0, whatever the record has gained since. ``next_packet_id`` is set when
+    the client has read a CONNACK that said so (``sessions.receipt``), and from then on the new
+    session is present [MQTT-3.1.2-4].
     """
-    is_told = snapshot.consumer.next_packet_id != 0
-    return not (is_told or snapshot.subscriptions or snapshot.claims or snapshot.inbound)
+    return snapshot.consumer.next_packet_id == 0
+
+
+def is_blank(snapshot: Snapshot) -> bool:
+    """Whether a record is no session, and only says that the earlier one is gone."""
+    has_state = snapshot.subscriptions or snapshot.claims or snapshot.inbound
+    return is_untold(snapshot) and not has_state
 
 
 def verdict(

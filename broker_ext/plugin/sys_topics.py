@@ -12,6 +12,7 @@ from typing import Any, Final
 from amqtt.events import BrokerEvents, MQTTEvents
 from amqtt.plugins.sys import broker as amqtt_sys
 
+from broker_ext.admin.sessions import is_session
 from broker_ext.broker import Broker
 from broker_ext.connections.reception import Traffic
 from broker_ext.plugin.amqtt_plugins import Plugins
@@ -79,12 +80,8 @@ class _Supplier:
 
     async def _count_stored(self) -> int:
         """Count the persistent sessions: no groups and sinks, and no records of a reset."""
-        owners = self._hub.registry.owners
         count, after = 0, None
         while page := await self._hub.store.consumers(after):
-            count += sum(
-                one.client_id in owners or (one.next_packet_id != 0 and b"\0" not in one.client_id)
-                for one in page
-            )
+            count += sum([await is_session(self._hub, one) for one in page])
             after = page[-1].client_id
         return count

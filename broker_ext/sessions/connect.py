@@ -35,6 +35,7 @@ from broker_ext.history.resume import (
     Finding,
     Verdict,
     is_blank,
+    is_untold,
     verdict,
 )
 from broker_ext.sessions.allowance import Allowance
@@ -303,8 +304,10 @@ class Registry:
     def _accept(self, request: Request, opened: _Opened) -> None:
         """Answer, and start the session."""
         connection, packet = request.connection, request.packet
-        if packet.clean_start:
+        if opened.words == NO_WORDS:
             self.losses.reported(packet.client_id)
+        else:
+            opened.session.await_receipt(packet.keep_alive_s)
         connection.session = self.owners[packet.client_id] = opened.session
         self.figures.connects += 1
         connection.accept(packet, session_present=opened.present, words=opened.words)
@@ -321,7 +324,9 @@ class Registry:
     async def _durable(self, request: Request) -> _Opened:
         """Acquire the stored session, and check its position."""
         connection, packet = request.connection, request.packet
-        outcome = await self._acquire(request, clean=packet.clean_start)
+        # a report may outlive the record that stood for it
+        is_reported = not packet.clean_start and packet.client_id in self.losses.resets_to_report
+        outcome = await self._acquire(request, clean=packet.clean_start, reset=is_reported)
         snapshot = outcome.snapshot
         assert snapshot is not None
         if outcome.dropped_id and not packet.clean_start:
@@ -350,7 +355,7 @@ class Registry:
                 left = Detach(snapshot.consumer.id, request.incarnation, now_ms)
                 self.committer.submit(left)
                 raise
-        was_reset = is_blank(snapshot)
+        was_reset = is_untold(snapshot)
         present = outcome.existed and not was_reset
         self._note(packet.client_id, finding, present=present)
         words = NO_WORDS
@@ -367,7 +372,7 @@ class Registry:
         if finding.verdict is Verdict.RESET:
             self.losses.reset(client_id, finding)
             return
-        if finding.error is not None:
+        if finding.error is not None and present:  # else the report of its reset stands
             self.losses.report_doubt(client_id, finding)
         if finding.verdict is Verdict.REBIND:
             self.figures.rebound += 1
@@ -402,8 +407,6 @@ class Registry:
             return
         if self.owners.get(session.client_id) is session:
             del self.owners[session.client_id]
-        if session.peer.confirmed:
-            self.losses.reported(session.client_id)
         keeps = session.expiry_s != 0 and not end.resets  # [MQTT5-3.1.2.11.2]
         session.end(end, keeps=keeps)
         self.wills.ended(session, end)

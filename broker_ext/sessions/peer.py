@@ -81,8 +81,6 @@ class Peer(Protocol):
     session: Any
     ended: End | None
     congested: bool
-    confirmed: bool
-    """The client has sent something since its CONNECT was answered."""
     version: int
     """Protocol level: 3, 4 or 5."""
     receive_maximum: int

@@ -6,6 +6,7 @@
     sender          the queues in which they wait, and PUBLISH to the client
     subscriptions   SUBSCRIBE and UNSUBSCRIBE
     gate, denials   the ACL check of each delivery, and subscriptions that it has paused
+    receipt         whether the client has read a CONNACK that reports a loss
 
 The object exists while the client is connected. A persistent (*durable*) session has a record in
 the store. A *transient* one has none, and ends with its connection [MQTT-3.1.2-6].
@@ -22,6 +23,7 @@ from broker_ext.sessions.feed import Ask
 from broker_ext.sessions.gate import Gate
 from broker_ext.sessions.peer import End, Grant, Request
 from broker_ext.sessions.publisher import Publisher
+from broker_ext.sessions.receipt import Receipt
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.wire import Words
@@ -55,6 +57,7 @@ class Session:
         "out",
         "peer",
         "publisher",
+        "receipt",
         "record",
         "send_more",
         "subscriber",
@@ -83,6 +86,7 @@ class Session:
         self._gate = Gate(subscriber, self.denials) if parts.router.guarded else None
         subscriber.sender.gate = self._gate
 
+        self.receipt: Receipt | None = None
         self.record = client.record
         self.out = subscriber.out
         self.cursor = subscriber.cursor
@@ -109,12 +113,9 @@ class Session:
         else:
             self.subscriber.sender.send()
 
-    def confirm(self) -> None:
-        """Store that the client knows this session: it has sent something after its CONNACK. From
-        now on the session counts as present (``resume.is_blank``)."""
-        if self.record is not None and not self.record.is_known:
-            self.record.is_known = True
-            self.record.save_position(lazy=True)
+    def await_receipt(self, keep_alive_s: int) -> None:
+        """Watch whether the client reads its CONNACK, which has something to report."""
+        self.receipt = Receipt(self.client, self.publisher, self.out, keep_alive_s)
 
     def deliver(self, entry: Entry, qos: int) -> None:
         """Deliver a message to this client alone, whatever it has subscribed to."""
@@ -154,6 +155,8 @@ class Session:
         connection owns it."""
         client, subscriber, record = self.client, self.subscriber, self.record
         client.state = ENDED
+        if self.receipt is not None:
+            self.receipt.connection_ended(has_subscriptions=bool(self.subscriptions))
         if self._gate is not None:
             self._gate.end()
         unsent_qos0_after = subscriber.sender.end()

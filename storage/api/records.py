@@ -153,7 +153,7 @@ class Consumer:
     generation, cursor: every matching entry up to the cursor is settled or in a claim.
     next_claim, next_held: the number of the next claim, and of the next held message.
     next_packet_id: where the search for a free packet id begins. 0 = the client may not know yet
-        that its earlier session is gone.
+        that its earlier session is gone, even if the record has subscriptions or deliveries.
     expiry_s: how long the record stays without an owner, None = for ever.
     detached_ms: when the last owner left, 0 = an owner is attached.
     qos0_after: messages with QoS 0 up to this offset are not delivered again [MQTT-4.3.1-1].

@@ -593,11 +593,14 @@ class Subscriber(Client):
         self._requests: dict[int, tuple[int, tuple[str, ...]]] = {}
         self._next_id = 1
         self._handshakes: set[int] = set()
+        self._may_be_told_again = False
+        """Of an expiry. The judge could not tell that from a new one, so it starts clean."""
 
     def new_link(self, *, clean: bool) -> Link:
         link = super().new_link(clean=clean)
         if self.expiry_s is None:
             return link
+        clean = clean or self._may_be_told_again
         return Link(self, clean=clean, version=5, expiry_s=self.expiry_s, window=link.window)
 
     def stay_away(self) -> None:
@@ -613,8 +616,9 @@ class Subscriber(Client):
         if not present:
             self._granted.clear()
             self._handshakes.clear()
+        self._may_be_told_again = not (present or clean)
         missing = {f: q for f, q in self.stable.items() if f not in self._granted}
-        if missing and not clean:
+        if missing and link.expiry_s != 0:
             self._subscribe(link, missing)
 
     def arrived(self, link: Link, packet: Packet) -> None:

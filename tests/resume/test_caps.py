@@ -152,6 +152,7 @@ async def test_a_flood_costs_whom_it_is_for_and_nobody_else(
             assert state.bytes <= 60_000 or "max_bytes" not in cap
             hog = await broker.connect(b"hog")
             if not hog.connack.session_present:
+                broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
                 await hog.subscribe(b"flood")
             await hog.disconnect()
         assert broker.hub.figures.resets[next(iter(cap))] >= 1
@@ -343,6 +344,7 @@ async def visit(
     else:
         filters[name] = tuple(rng.sample(FILTERS, rng.randint(1, 3)))
         waiting[name] = []
+        broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
         await client.subscribe(*filters[name])
     await client.until_ping()  # what it has taken is settled
     if rng.random() < 0.5:

@@ -135,6 +135,7 @@ async def test_an_expiry_is_told_until_it_was_heard_over_restarts(
             await broker.clients[-1].cut()
         client = await broker.connect(b"c")
         assert not client.connack.session_present
+        broker.clock.advance(ms=121_000)
         await client.quiet()
         await client.cut()
         assert (await broker.connect(b"c")).connack.session_present

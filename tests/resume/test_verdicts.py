@@ -359,7 +359,9 @@ def test_a_session_that_expired_is_gone(site: Sites) -> None:
         device.down()
         s.counted(expired=1)
         assert device.up().present is False
-        assert device.payloads(0) == []
+        device.subscribe("a")
+        s.publish("a", "new")
+        assert device.payloads(1) == ["new"]  # its PUBACK shows that it has read the CONNACK
         time.sleep(2.1)  # connected, it does not expire
         device.down()
         assert device.up().present is True

@@ -305,6 +305,7 @@ async def test_a_reset_is_told_in_words_and_again_until_it_was_heard() -> None:
             )
             await client.cut()
         client = await broker.connect(b"dev", version=5)
+        broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
         await client.quiet()
         await client.cut()
         client = await broker.connect(b"dev", version=5)

@@ -43,6 +43,7 @@ async def test_an_unchecked_resume_is_told_until_the_client_has_answered(broker)
     for _ in range(2):
         client = await broker.connect(b"c", version=5)
         assert told(client) == (True, b"409 generation-changed")
+    broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
     await client.quiet()
     assert told(await broker.connect(b"c", version=5)) == (True, None)
 
@@ -79,6 +80,7 @@ async def test_a_lost_backlog_is_counted_and_its_reason_outlives_a_crash(
     await broker.crash_and_restart()
     client = await broker.connect(b"c", version=5)
     assert told(client) == (False, b"410 " + reason.encode())
+    broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
     await client.quiet()
     await broker.restart()
     assert not broker.hub.losses.resets_to_report

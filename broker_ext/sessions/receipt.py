@@ -1,0 +1,106 @@
+"""Whether a client has read a CONNACK that reports a reset, a gap or an unchecked resume.
+
+MQTT has no acknowledgement of CONNACK, and a client need not wait for it (section 3.1.4). So its
+SUBSCRIBE, PUBLISH, PINGREQ and DISCONNECT prove nothing, whenever they arrive.
+
+Rule 1. A client that answers a packet has read the CONNACK before it: PUBACK, PUBREC or PUBCOMP for
+        a delivery, PUBREL for a PUBREC.
+Rule 2. A client that still sends after two Keep Alive periods is taken to have read it. One that
+        receives nothing closes its connection before that.
+Rule 3. So is a client without subscriptions after PUBLISHER_REPORTS connections on which it
+        published. It may never have anything to answer.
+Rule 4. A client may discard its state at each Session Present 0 [MQTT5-3.2.2-5], while the record
+        keeps the QoS 2 packet ids of earlier connections. Such an id stands for a repetition only
+        in a PUBLISH with DUP, and only until the client is known to have read the CONNACK.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_ext.delivery.window import Window
+from broker_ext.sessions.client import Client
+from broker_ext.sessions.publisher import Publisher
+from broker_ext.wire import Disconnect, Packet, Puback, Pubcomp, Publish, Pubrec, Pubrel, Subscribe
+
+PUBLISHER_REPORTS: Final = 3
+PATIENCE_MIN_S: Final = 30
+"""Clients with a short Keep Alive may have a longer timeout for their CONNACK."""
+PATIENCE_WITHOUT_KEEP_ALIVE_S: Final = 120
+
+
+class Receipt:
+    """Watches the packets of one connection until ``is_read``.
+
+    keep_alive_s: as the client asked; a Server Keep Alive is in the CONNACK that it may have lost.
+    """
+
+    def __init__(
+        self, client: Client, publisher: Publisher, out: Window, keep_alive_s: int
+    ) -> None:
+        self.is_read = False
+        self._client = client
+        self._inbound = publisher.inbound
+        self._out = out
+        is_reset = client.record is not None and not client.record.is_known
+        self._earlier_ids = set(publisher.inbound) if is_reset else set()
+        self._has_published = False
+        self._has_subscribed = False
+        patience_s = max(2 * keep_alive_s or PATIENCE_WITHOUT_KEEP_ALIVE_S, PATIENCE_MIN_S)
+        self._presumed_at_s = client.committer.clock.monotonic() + patience_s
+
+    def observe(self, packets: list[Packet], *, are_early: bool = False) -> None:
+        """Look at packets before they are handled. are_early: they came before the CONNACK."""
+        is_read = False
+        for packet in packets:
+            if type(packet) is Publish:
+                self._published(packet)
+            elif type(packet) is Subscribe:
+                self._has_subscribed = True
+            is_read = is_read or (not are_early and self._shows_reading(packet))
+        if is_read:
+            self._confirm()
+
+    def connection_ended(self, *, has_subscriptions: bool) -> None:
+        """Apply rule 3. Call it before the session's last write."""
+        if self.is_read or has_subscriptions or self._has_subscribed or not self._has_published:
+            return
+        if self._client.parts.losses.count_report(self._client.id) >= PUBLISHER_REPORTS:
+            self._confirm()
+
+    def _shows_reading(self, packet: Packet) -> bool:
+        match packet:
+            case Puback() | Pubrec() | Pubcomp():
+                flight = self._out.flights.get(packet.packet_id)
+                return flight is not None and (flight.sent or flight.dup)
+            case Pubrel() if packet.packet_id in self._earlier_ids:
+                self._earlier_ids.discard(packet.packet_id)
+                return False  # repetitions of its other messages may follow
+            case Pubrel():
+                return packet.packet_id in self._inbound
+            case Disconnect():
+                return False
+        return self._client.committer.clock.monotonic() >= self._presumed_at_s
+
+    def _published(self, packet: Publish) -> None:
+        self._has_published = True
+        if packet.qos == 2 and packet.packet_id in self._earlier_ids:
+            self._earlier_ids.discard(packet.packet_id)
+            if not packet.dup:
+                self._release(packet.packet_id)
+
+    def _release(self, packet_id: int) -> None:
+        self._inbound.discard(packet_id)
+        if self._client.record is not None:
+            self._client.record.release_inbound(packet_id)
+
+    def _confirm(self) -> None:
+        """Report it no more: from now on the session counts as present (``resume.is_untold``)."""
+        self.is_read = True
+        client = self._client
+        client.parts.losses.reported(client.id)
+        while self._earlier_ids:
+            self._release(self._earlier_ids.pop())
+        if client.record is not None and not client.record.is_known:
+            client.record.is_known = True
+            client.record.save_position(lazy=True)

@@ -1,0 +1,163 @@
+"""A reset is reported until the client has read a CONNACK, and repeating it loses nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker_ext.admin.sessions import sessions
+from broker_ext.sessions.receipt import PUBLISHER_REPORTS
+from broker_ext.wire import (
+    Connack,
+    Puback,
+    Pubcomp,
+    Publish,
+    Pubrec,
+    Pubrel,
+    Suback,
+    Subscribe,
+    SubscribeFilter,
+)
+from broker_ext.wire.properties import Property
+from tests.broker_ext.mqtt import running
+from tests.storage.harness import BACKENDS, scratch
+
+
+@pytest.fixture(params=["memory", "sqlite"])
+async def broker(request):
+    """The session of the client "c" was deleted."""
+    with scratch() as path:
+        async with running(BACKENDS[request.param](path)) as broker:
+            await broker.sleeper(b"c", b"cmd")
+            assert await broker.hub.forget(b"c")
+            yield broker
+
+
+def report(connack):
+    return dict(connack.properties.all(Property.USER_PROPERTY)).get(b"resume")
+
+
+async def publish(broker, *payloads, qos=1):
+    await (await broker.connect(clean=True)).deliver(b"cmd", *payloads, qos=qos)
+
+
+async def is_present(broker):
+    return (await broker.connect(b"c")).connack.session_present
+
+
+@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("qos", [1, 2])
+async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledged(
+    broker, version, qos
+):
+    deaf = await broker.dial()
+    deaf.reads(version)
+    subscribe = Subscribe(1, (SubscribeFilter(b"cmd", qos),))
+    deaf.send(deaf.connect_packet(b"c", version=version), subscribe)
+    await deaf.next(Connack)
+    await deaf.next(Suback)
+    await deaf.cut()
+    await publish(broker, b"1", b"2", qos=qos)
+    assert [row["client_id"] for row in (await sessions(broker.hub))["sessions"]].count("c") == 1
+    for restart in (broker.restart, broker.crash_and_restart):
+        await restart()
+        client = await broker.connect(b"c", version=version)
+        assert not client.connack.session_present
+        assert version == 4 or report(client.connack) == b"410 deleted"
+        await client.publishes(2, ack=False)
+    client = await broker.connect(b"c", version=version)
+    assert not client.connack.session_present
+    assert await client.payloads(2) == [b"1", b"2"]
+    await client.disconnect()
+    await broker.restart()
+    client = await broker.connect(b"c", version=version)
+    assert client.connack.session_present
+    assert version == 4 or report(client.connack) is None
+
+
+async def test_what_can_be_sent_without_reading_proves_nothing(broker):
+    for _ in range(PUBLISHER_REPORTS + 1):
+        client = await broker.connect(b"c", version=5)
+        assert (client.connack.session_present, report(client.connack)) == (False, b"410 deleted")
+        await client.subscribe(b"cmd")
+        await client.deliver(b"state", b"online")
+        client.send(Puback(7), Pubrel(8))  # of the session that is gone
+        await client.next(Pubcomp)
+        await client.quiet()
+        await client.disconnect()
+
+
+@pytest.mark.parametrize(
+    ("keep_alive", "after_s", "is_read"),
+    [(60, 119, False), (60, 120, True), (1, 29, False), (0, 119, False), (0, 120, True)],
+)
+async def test_a_client_that_stays_has_read_its_connack(broker, keep_alive, after_s, is_read):
+    client = await broker.connect(b"c", keep_alive=keep_alive)
+    await client.subscribe((b"cmd", 0))
+    broker.clock.advance(ms=after_s * 1000)
+    await client.quiet()
+    await client.cut()
+    assert await is_present(broker) == is_read
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_a_client_that_only_publishes_is_not_told_for_ever(broker, qos):
+    for _ in range(PUBLISHER_REPORTS):
+        client = await broker.connect(b"c")
+        assert not client.connack.session_present
+        await client.deliver(b"state", b"1", qos=qos)
+        await client.disconnect()
+    await broker.restart()
+    assert await is_present(broker)
+
+
+async def unfinished_qos2(broker):
+    """Leave packet id 1 in the new session. Returns its next connection, and a subscriber."""
+    reader = await broker.subscriber(b"reader", b"state")
+    client = await broker.connect(b"c")
+    client.publish(b"state", b"first", 2, packet_id=1)
+    await client.next(Pubrec)
+    await client.cut()
+    assert await reader.payloads(1) == [b"first"]
+    client = await broker.connect(b"c")
+    assert not client.connack.session_present
+    return client, reader
+
+
+@pytest.mark.promise("P5")
+@pytest.mark.parametrize("is_repetition", [False, True])
+async def test_dup_tells_a_repetition_from_a_message_of_a_client_without_state(
+    broker, is_repetition
+):
+    client, reader = await unfinished_qos2(broker)
+    client.publish(b"state", b"second", 2, packet_id=1, dup=is_repetition)
+    await client.next(Pubrec)
+    client.send(Pubrel(1))
+    await client.next(Pubcomp)
+    await client.deliver(b"state", b"last")
+    expected = [b"last"] if is_repetition else [b"second", b"last"]
+    assert await reader.payloads(len(expected)) == expected
+    await client.cut()
+    assert await is_present(broker)
+
+
+@pytest.mark.promise("P5")
+async def test_packet_ids_that_the_client_discarded_end_with_the_report(broker):
+    client, reader = await unfinished_qos2(broker)
+    await client.subscribe(b"cmd")
+    await publish(broker, b"1")
+    client.send(Puback((await client.next(Publish)).packet_id))
+    await client.disconnect()
+    client = await broker.connect(b"c")
+    assert client.connack.session_present
+    client.publish(b"state", b"second", 2, packet_id=1, dup=True)
+    assert await reader.payloads(1) == [b"second"]
+
+
+async def test_a_report_that_outlives_its_record_is_repeated(broker):
+    broker.clock.advance(ms=366 * 86_400_000)
+    await broker.hub._expire()
+    assert await broker.store.inner.snapshot(b"c") is None
+    for _ in range(2):
+        client = await broker.connect(b"c", version=5)
+        assert (client.connack.session_present, report(client.connack)) == (False, b"410 expired")
+        await client.cut()
