@@ -85,7 +85,9 @@ class RetainedStore:
         self.on_change: Callable[[Entry], None] | None = None
         """Called with each message that is retained, and with an empty one when it is removed."""
         self._topics: TopicTree[Entry] = TopicTree()
-        self.newest = boot << BOOT_BITS
+        self.base = boot << BOOT_BITS
+        """The messages of this run of the broker have higher numbers."""
+        self.newest = self.base
         """Number of the newest message."""
         self._deadlines: list[tuple[int, bytes]] = []  # a heap; some are of replaced messages
         self._full_logged = False

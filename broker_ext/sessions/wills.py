@@ -12,6 +12,11 @@ A will without a deadline that is found at start is an *orphan*: its connection 
 broker. No will that is found at start is published before ``will_recovery_delay_s``, so that
 clients have time to return.
 
+A will that is found at start, or whose node was lost, is *recovered*. It comes late, and its client
+may be back under another id. So if it has RETAIN, and its topic has a retained message from after
+that outage, it is dropped. The numbers of wills begin with the ``boot`` of the database, as those
+of retained messages do, so this holds however many restarts follow.
+
 The wills of one client are published in the order of its connections, and before its next CONNECT
 is answered. So "offline" never follows the "online" of the next connection. If the broker died
 during a CONNECT, a client may have two stored wills. Then the earlier one waits no longer than the
@@ -34,6 +39,7 @@ from typing import Final, NamedTuple
 from sortedcontainers import SortedKeyList
 
 from broker_ext.figures import Drop
+from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
 from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN
 from broker_ext.sessions.peer import NODE_LOST, End
@@ -54,11 +60,16 @@ SESSIONS_KEPT_MAX: Final = 1000
 
 
 class Waiting(NamedTuple):
-    """A will whose connection has ended. orphan: the connection died with the broker."""
+    """A will whose connection has ended. orphan: the connection died with the broker.
+
+    outage: of a recovered will; retained messages with a higher number are newer than it. None =
+    it is not recovered.
+    """
 
     due_ms: int
     will: WillHeader
     orphan: bool = False
+    outage: int | None = None
 
 
 class _Undecided(NamedTuple):
@@ -93,7 +104,9 @@ class Wills:
         self._due = SortedKeyList(key=lambda waiting: (waiting.due_ms, waiting.will.number))
         self._kept: dict[bytes, _OfUser] = {}  # by user
         self._undecided: dict[bytes, _Undecided] = {}  # by incarnation
-        self._last = 0
+        self._last = router.retained.base
+        self._retained: dict[bytes, int] = {}
+        """Topic -> number of the retained message that a recovered will has left there."""
         self._publishing: dict[bytes, asyncio.Task[None]] = {}  # client id -> of its last will
         self._slots = asyncio.Semaphore(PUBLISHING_MAX)
         self._is_unreadable = False
@@ -180,7 +193,8 @@ class Wills:
             delay_s = min(delay_s, session.expiry_s)  # [MQTT-3.1.3-9]: the session ends then
         if end is NODE_LOST:
             wait_ms = int(max(delay_s, self.settings.will_recovery_delay_s) * 1000)
-            self._wait(Waiting(self.committer.clock.now_ms() + wait_ms, will, orphan=True))
+            due_ms = self.committer.clock.now_ms() + wait_ms
+            self._wait(Waiting(due_ms, will, orphan=True, outage=self.router.retained.newest))
         elif end.publish_will and delay_s:
             due_ms = self.committer.clock.now_ms() + delay_s * 1000
             self._wait(Waiting(due_ms, self._remember(will, due_ms)))
@@ -196,19 +210,27 @@ class Wills:
 
     # ------------------------------------------------------------------------- publishing
 
-    def _publish(self, will: WillHeader, session: Session | None = None) -> None:
-        """Publish a will, after the earlier ones of its client."""
+    def _publish(
+        self, will: WillHeader, session: Session | None = None, outage: int | None = None
+    ) -> None:
+        """Publish a will, after the earlier ones of its client. outage: see ``Waiting``."""
         before = self._publishing.get(will.client_id)
-        task = asyncio.ensure_future(self._publish_stored(will, session, before))
+        task = asyncio.ensure_future(self._publish_stored(will, session, outage, before))
         self._publishing[will.client_id] = task
         task.add_done_callback(partial(self._published, will.client_id))
 
     def _published(self, client_id: bytes, task: asyncio.Task[None]) -> None:
         if self._publishing.get(client_id) is task:
             del self._publishing[client_id]
+        if not (self._publishing or self._waiting):
+            self._retained.clear()
 
     async def _publish_stored(
-        self, header: WillHeader, session: Session | None, before: asyncio.Task[None] | None
+        self,
+        header: WillHeader,
+        session: Session | None,
+        outage: int | None,
+        before: asyncio.Task[None] | None,
     ) -> None:
         if before is not None:
             await asyncio.wait([before])
@@ -221,7 +243,7 @@ class Wills:
             try:
                 will = await self.committer.store.will(header.incarnation)
             except StoreError as error:
-                self._unreadable(header, error)
+                self._unreadable(header, outage, error)
                 return
             self._is_unreadable = False
             if will is None:
@@ -229,16 +251,16 @@ class Wills:
                 self.figures.drop(Drop.DAMAGED)
             elif answer := await self._is_permitted(will, session):
                 await self._has_room_to_write()
-                self._send(will)
-            elif answer is None and self._ask_later(header, session):
+                self._send_unless_outdated(will, outage)
+            elif answer is None and self._ask_later(header, session, outage):
                 return
             else:
                 self.figures.drop(Drop.PUBLISH_DENIED)
             self._delete(header)
 
-    def _unreadable(self, will: WillHeader, error: StoreError) -> None:
+    def _unreadable(self, will: WillHeader, outage: int | None, error: StoreError) -> None:
         """Let a will wait until the store can be read. ``publish_due`` tries again."""
-        self._wait(Waiting(self.committer.clock.now_ms(), will))
+        self._wait(Waiting(self.committer.clock.now_ms(), will, outage=outage))
         if not self._is_unreadable:
             self._is_unreadable = True
             log.error("wills wait until the store can be read: %s", error)
@@ -267,7 +289,7 @@ class Wills:
             log.info("the will of %r is not permitted", will.client_id)
         return answer
 
-    def _ask_later(self, will: WillHeader, session: Session | None) -> bool:
+    def _ask_later(self, will: WillHeader, session: Session | None, outage: int | None) -> bool:
         """Let an undecided will wait, with doubling pauses. False: it may not wait any more."""
         now_ms, undecided = self.committer.clock.now_ms(), self._undecided
         first = _Undecided(now_ms, session if len(undecided) < SESSIONS_KEPT_MAX else None)
@@ -277,7 +299,8 @@ class Wills:
             return False
         if not will.due_ms:  # or a restart would take it for an orphan
             will = self._remember(will, now_ms)
-        self._wait(Waiting(now_ms + min(max(waited_ms, RECHECK_MS_MIN), RECHECK_MS_MAX), will))
+        pause_ms = min(max(waited_ms, RECHECK_MS_MIN), RECHECK_MS_MAX)
+        self._wait(Waiting(now_ms + pause_ms, will, outage=outage))
         return True
 
     async def _has_room_to_write(self) -> None:
@@ -287,6 +310,21 @@ class Wills:
             room = asyncio.Event()
             committer.when_room(room.set)
             await room.wait()
+
+    def _send_unless_outdated(self, will: Will, outage: int | None) -> None:
+        """Publish a will, unless it is recovered and would replace a newer retained message."""
+        topic, retained = will.message.topic, self.router.retained
+        if outage is None or not will.message.flags & RETAINED:
+            self._send(will)
+            return
+        current = retained.get(topic)
+        # recovered wills that share a topic are all published
+        if current and current.offset > outage and current.offset != self._retained.get(topic):
+            self.figures.drop(Drop.SUPERSEDED)
+            return
+        self._send(will)
+        if left := retained.get(topic):
+            self._retained[topic] = left.offset
 
     def _send(self, will: Will) -> None:
         message = will.message
@@ -327,11 +365,17 @@ class Wills:
                 due_ms = max(due_ms, now_ms + will.delay_s * 1000)
             due_ms = latest_ms[will.client_id] = min(due_ms, latest_ms.get(will.client_id, due_ms))
             kept = self._remember(will, due_ms) if is_delayed else will
-            found.append(Waiting(due_ms, kept, orphan=not will.due_ms))
+            found.append(Waiting(due_ms, kept, orphan=not will.due_ms, outage=self._outage(will)))
         for waiting in reversed(found):
             self._count(waiting.will, 1)
             self._wait(waiting)
-        self._last = max((will.number for will in wills), default=0)
+        self._last = max([self._last, *(will.number for will in wills)])
+
+    def _outage(self, will: WillHeader) -> int:
+        """Return the number at which the run of the broker ended that stored a will. Up to 0.2.0
+        a will's number had no boot: then it counts as of the last run."""
+        boot = will.number >> BOOT_BITS
+        return (boot + 1) << BOOT_BITS if boot else self.router.retained.base
 
     def _remember(self, will: WillHeader, due_ms: int) -> WillHeader:
         """Store the deadline of a will."""
@@ -375,7 +419,7 @@ class Wills:
             if waiting.orphan or not (clean or waiting.due_ms <= now_ms):
                 unwanted.append(waiting)
             else:
-                self._publish(waiting.will)
+                self._publish(waiting.will, outage=waiting.outage)
         try:
             unwanted += await self._all_published(client_id)
             stored = [await self.committer.store.will(one.will.incarnation) for one in unwanted]
@@ -436,4 +480,4 @@ class Wills:
         if waiting.orphan and not self.settings.publish_wills_after_crash:
             self._delete(waiting.will)
         else:
-            self._publish(waiting.will)
+            self._publish(waiting.will, outage=waiting.outage)

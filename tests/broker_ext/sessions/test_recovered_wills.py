@@ -1,0 +1,91 @@
+"""A recovered will never replaces a newer retained message."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker_ext.sessions.peer import NODE_LOST
+from storage.api import RETAINED, Entry, StoreWill, Will
+from tests.broker_ext.mqtt import will
+from tests.broker_ext.sessions.test_wills import wills
+
+pytestmark = pytest.mark.promise("P9")
+
+
+async def application(broker, client_id, *, retain=True):
+    last_words = will(b"state", b"offline", retain=retain)
+    client = await broker.connect(client_id, clean=True, will=last_words)
+    await set_state(client)
+    return client
+
+
+async def set_state(client):
+    client.publish(b"state", b"online", retain=True)
+    await client.any()
+
+
+async def recover(broker):
+    """Returns what a subscriber gets meanwhile, and the retained message afterwards."""
+    listener = await broker.connect(clean=True)
+    await listener.subscribe((b"state", 0))
+    await listener.until_ping()
+    broker.recover_wills()
+    await wills(broker)
+    heard = [packet.payload for packet in await listener.until_ping()]
+    return heard, broker.hub.retained.get(b"state").payload
+
+
+@pytest.mark.parametrize("restarts", [0, 2])
+@pytest.mark.parametrize("outage", ["restart", "crash_and_restart"])
+async def test_a_newer_retained_message_stays(durable_broker, outage, restarts):
+    broker = durable_broker
+    await application(broker, b"first")
+    await getattr(broker, outage)()
+    await set_state(await broker.connect(b"second", clean=True))
+    for _ in range(restarts):
+        await getattr(broker, outage)()
+    assert await recover(broker) == ([], b"online")
+    assert await wills(broker) == []
+
+
+async def test_the_will_of_the_last_connection_replaces_its_state(durable_broker):
+    broker = durable_broker
+    await application(broker, b"first")
+    await broker.restart()
+    await application(broker, b"second")
+    await broker.restart()
+    assert await recover(broker) == ([b"offline"], b"offline")
+
+
+async def test_recovered_wills_that_share_a_topic_are_all_published(broker):
+    await application(broker, b"a")
+    await application(broker, b"b")
+    await broker.crash_and_restart()
+    assert await recover(broker) == ([b"offline"] * 2, b"offline")
+
+
+async def test_a_will_without_retain_is_published(broker):
+    await application(broker, b"first", retain=False)
+    await broker.restart()
+    await application(broker, b"second")
+    assert await recover(broker) == ([b"offline"], b"online")
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_the_will_of_a_lost_node(broker, returns):
+    await application(broker, b"first")
+    broker.session(b"first").peer.finish(NODE_LOST)
+    if returns:
+        await application(broker, b"second")
+    assert await recover(broker) == (([], b"online") if returns else ([b"offline"], b"offline"))
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_a_will_whose_number_has_no_boot(broker, returns):
+    message = Entry(0, b"state", b"offline", 1, RETAINED)
+    await broker.hub.committer.apply(StoreWill(Will(b"old", bytes(16), b"", message, number=1)))
+    await set_state(await broker.connect(clean=True))
+    await broker.restart()
+    if returns:
+        await application(broker, b"second")
+    assert await recover(broker) == (([], b"online") if returns else ([b"offline"], b"offline"))
