@@ -25,6 +25,8 @@ SETTLED: Final = 0x100
 """Flight.state, in memory only: the delivery has ended."""
 RECEIVING: Final = 0x200
 """Flight.state, in memory only: PUBREC came and is not committed, so PUBREL must wait."""
+COPY: Final = 0x400
+"""Flight.state, in memory only: it is the QoS 0 copy of a delivery that a group still has."""
 PAST: Final = SETTLED | RECEIVED
 """States in which a delivery is not sent any more."""
 _STORED: Final = HELD | RECEIVED | UNSENT

@@ -176,11 +176,12 @@ class Window:
         self.sent += 1
         return packet_id
 
-    def queue(self, entry: Entry, qos: int, options: Options) -> None:
+    def queue(self, entry: Entry, qos: int, options: Options) -> Flight:
         """Add a message of a transient session that has to wait."""
         flight = Flight(None, 0, entry, qos, SENT, options)
         self.add(flight)
         self.ready.append(flight)
+        return flight
 
     def hold(self, message: Entry, qos: int) -> None:
         """Claim a message that is not in the history. The store holds a copy until it is

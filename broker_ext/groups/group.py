@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
+from functools import partial
 from typing import ClassVar, Final, Protocol
 
-from broker_ext.delivery.ledger import PAST, SETTLED, Changes, Flight
+from broker_ext.delivery.ledger import COPY, PAST, SETTLED, Changes, Flight
 from broker_ext.figures import Drop, Figures
 from broker_ext.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.groups.turns import Turns, Unassigned
@@ -190,6 +191,8 @@ class Group:
         if self.durable:
             self.record.checkpoint()
             self.make_use_of_room()
+            for member in [m for m in self.members if m.ready and m.ready[0].dup]:
+                member.sender.send()
 
     # ------------------------------------------------------------------------ its members
 
@@ -331,7 +334,7 @@ class Group:
             return
         member, fits = self.turns.choose(entry)
         if member is not None:
-            self.assign(self._delivery_from_memory(entry), entry, member)
+            self.assign(self._new_delivery(entry), entry, member)
         elif not fits:
             self.too_large(entry)
         elif qos:
@@ -344,6 +347,20 @@ class Group:
         self._last_from_memory += 1
         return GroupDelivery(self, self._last_from_memory, entry)
 
+    def _new_delivery(self, entry: Entry) -> GroupDelivery:
+        """Make a delivery of a message from the router. It may have to wait for a commit (P5),
+        whichever member has it by then."""
+        flight = self._delivery_from_memory(entry)
+        if self.router.awaits_commit(entry):
+            flight.is_due = False
+            self.committer.after(partial(self._committed, flight))
+        return flight
+
+    def _committed(self, flight: GroupDelivery) -> None:
+        flight.is_due = True
+        if flight.member is not None:
+            flight.member.sender.send()
+
     def _queue(self, entry: Entry) -> None:
         """Keep a message in memory until a member has room. The limits are those of a transient
         session."""
@@ -354,7 +371,7 @@ class Group:
         ):
             self.figures.drop(Drop.QUEUE_FULL)
         else:
-            unassigned.put(self._delivery_from_memory(entry))
+            unassigned.put(self._new_delivery(entry))
 
     def too_large(self, entry: Entry, attempts: int = 0) -> None:
         """Give up a message that is too large for all connected members [MQTT5-3.1.2-25]."""
@@ -392,11 +409,12 @@ class Group:
             # due when the commit has moved the cursor behind it, so that it comes at most once
             copy = self._delivery_from_memory(entry)
             copy.options, copy.forbidden, copy.is_due = options, flight.forbidden, False
+            copy.state |= COPY
             member.out.add_qos0(copy, member.ready)
             flight.taker = member, copy
             self.record.qos0.append(flight)
             self.record.join(lazy=False)
-        elif member.ready or not member.sender.send_at_once(entry, 0, options):
+        elif member.ready or not flight.is_due or not member.sender.send_at_once(entry, 0, options):
             flight.qos, flight.options = 0, options
             member.sender.add_live_qos0(flight, member.ready)
 
@@ -485,8 +503,10 @@ class Group:
         self.make_use_of_room()
 
     def drop(self, flight: GroupDelivery) -> None:
-        if flight.member is not None:
-            flight.member.release(flight)
+        member = flight.member
+        if member is not None:
+            member.release(flight)
+            asyncio.get_running_loop().call_soon(member.sender.send)  # others waited behind it
         self.settle(flight)
 
     # --------------------------------------------------------------------------- settling

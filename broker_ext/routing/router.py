@@ -90,6 +90,10 @@ class Router:
         self._allows_name = allows_name
         self.guarded = False
         """Whether topic plugins must be asked about each delivery."""
+        self._unsaved: Entry | None = None
+        """The message that is being routed, if the open batch stores its packet id."""
+        self._last_with_packet_id = 0
+        """Offset of the last such message that was logged."""
         self._places: Filters[Place] = Filters()
         self._filters_added = 0
         self._routes: NameCache[bytes, Route] = NameCache(ROUTES_MAX, ROUTES_BYTES_MAX)
@@ -226,8 +230,10 @@ class Router:
         origin: bytes = b"",
         expires_ms: int = 0,
         properties: bytes = b"",
+        saves_packet_id: bool = False,
     ) -> bool:
-        """Deliver, log and retain one message.
+        """Deliver, log and retain one message. saves_packet_id: it has QoS 2, and the caller stores
+        its packet id with the open batch.
 
         Returns whether it is stored. Then it is acknowledged after the commit of the open batch,
         and not before (P1).
@@ -249,6 +255,8 @@ class Router:
                 topic, payload, qos, flags, origin, expires_ms, properties
             )
             stored = True
+            if saves_packet_id:
+                self._last_with_packet_id = entry.offset
             for place in route.places:
                 place.last_logged = entry.offset
             if route.keeps_latest and self.rules.newest is not None:
@@ -261,9 +269,19 @@ class Router:
                 self._publish_qos0(route, audience, entry)
         else:
             return stored
+        self._unsaved = entry if saves_packet_id else None
         for receiver, granted, options in audience.direct:
             receiver.deliver(entry, min(qos, granted), options)
+        self._unsaved = None
         return stored
+
+    def awaits_commit(self, entry: Entry) -> bool:
+        """Whether a message that a receiver is just given must not be sent before the commit of the
+        open batch: it has QoS 2, and after a crash its repetition would be routed again (P5)."""
+        return entry.qos == 2 and (
+            entry is self._unsaved
+            or self.committer.head < entry.offset <= self._last_with_packet_id
+        )
 
     def has_expired(self, message: Entry) -> bool:
         """Whether the message has expired [MQTT5-3.3.2-5]. Counts it then."""

@@ -62,6 +62,7 @@ class Publisher:
                 origin=self.client_id,
                 expires_ms=expires_ms,
                 properties=properties,
+                saves_packet_id=qos == 2 and self.record is not None,
             )
         if qos == 0:
             return

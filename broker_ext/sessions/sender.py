@@ -8,7 +8,11 @@ Rule 2. QoS 0 takes its place in the same queue, so messages keep their order ac
 Rule 3. QoS 0 overtakes if the queue has not moved for STALL_S, the store cannot write (P11), or
         ``max_queued_bytes`` of it wait. It is dropped if the socket is full. Behind a slow
         plugin it does not overtake, which would starve QoS 1; the excess is dropped instead.
-Rule 4. Shared subscriptions have a queue of their own, which goes first.
+Rule 4. Shared subscriptions have a queue of their own, which goes first. But the retransmissions of
+        both queues go before the new messages of either (P6).
+Rule 5. A message that was published with QoS 2 waits in its place for the commit of its publisher's
+        packet id, whatever QoS it is sent with (``Router.awaits_commit``). It never overtakes
+        before that.
 """
 
 from __future__ import annotations
@@ -17,10 +21,11 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
-from broker_ext.delivery.ledger import PAST, Flight
+from broker_ext.delivery.ledger import COPY, PAST, Flight
 from broker_ext.delivery.window import Window, qos0_bytes
 from broker_ext.figures import Drop
 from broker_ext.history.record import FETCH_MAX
@@ -46,6 +51,12 @@ def publish_bytes(entry: Entry, qos: int, identifiers: bytes) -> int:
     rest = 2 + len(entry.topic) + (2 if qos else 0) + properties + len(entry.payload)
     rest += len(variable_length(properties))
     return 1 + len(variable_length(rest)) + rest
+
+
+def _is_kept(flight: Flight) -> bool:
+    """Whether a QoS 0 delivery is still stored as unsent: a retained message, or one of a group's
+    backlog. Both wait for the commit that calls them sent."""
+    return not flight.is_due and flight.state & (HELD | COPY) != 0
 
 
 class Permission(Protocol):
@@ -108,6 +119,7 @@ class Sender:
             or client.peer.congested
             or client.state is not ACTIVE
             or (qos and (out.sent >= out.size or self.shared is not None))
+            or (self.shared and self.shared[0].dup)
         ):
             return False
         if entry.expires_ms and client.router.has_expired(entry):
@@ -131,15 +143,33 @@ class Sender:
             return
         if self._overtaking:
             self._send(self._overtaking)
-        if self.shared:
-            self._send(self.shared)
-        ready = self._out.ready
-        if ready:
+        shared, ready = self.shared, self._out.ready
+        if shared:
+            if self._retransmit(shared) and self._retransmit(ready):
+                self._send(shared)
+                self._send(ready)
+        elif ready:
             self._send(ready)
         if self._checks_each and self._client.record is not None:
             self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
 
-    def _send(self, queue: deque[Flight]) -> None:
+    def send_after_commit(self, flight: Flight) -> None:
+        """Keep a delivery that has no claim in its queue until the open batch is committed."""
+        flight.is_due = False
+        self._client.committer.after(partial(self._committed, flight))
+
+    def _committed(self, flight: Flight) -> None:
+        flight.is_due = True
+        self.send()
+        if self._out.qos0_bytes and self._stall_timer is None and self._client.state is ACTIVE:
+            self._watch_for_stall()
+
+    def _retransmit(self, queue: deque[Flight]) -> bool:
+        """Send what earlier connections left in a queue. Returns whether none of it is left."""
+        self._send(queue, only_dup=True)
+        return not (queue and queue[0].dup)
+
+    def _send(self, queue: deque[Flight], *, only_dup: bool = False) -> None:
         out, gate, peer, figures = self._out, self.gate, self._client.peer, self._client.figures
         while queue and not peer.congested:
             flight = queue[0]
@@ -147,7 +177,7 @@ class Sender:
                 queue.popleft()
                 continue
             qos, entry = flight.qos, flight.entry
-            if not flight.is_due or (qos and out.sent >= out.size):
+            if not flight.is_due or (qos and out.sent >= out.size) or (only_dup and not flight.dup):
                 return
             if entry is None:
                 self._fetch(queue)
@@ -216,11 +246,14 @@ class Sender:
         return not (is_full or client.peer.congested)
 
     def add_live_qos0(self, flight: Flight, queue: deque[Flight] | None) -> None:
-        """Add a QoS 0 message that was just published. queue: None = defer it."""
+        """Add a QoS 0 message that was just published. If it is not due, it will be with the commit
+        of the open batch. queue: None = defer it."""
         client, out = self._client, self._out
         if not self.takes_qos0:
             client.figures.drop(Drop.SLOW_CLIENT)
             return
+        if not flight.is_due:
+            self.send_after_commit(flight)
         if queue is None:
             if self.deferred is None:
                 self.deferred = deque()
@@ -372,6 +405,6 @@ class Sender:
             return None
         self.release_deferred(self._client.committer.last)
         queued = (*(self._overtaking or ()), *(self.shared or ()), *self._out.ready)
-        offsets = [f.offset for f in queued if f.is_due and not f.qos]
+        offsets = [f.offset for f in queued if not f.qos and not _is_kept(f)]
         self._client.figures.drop(Drop.SLOW_CLIENT, sum(offset <= 0 for offset in offsets))
         return min((offset - 1 for offset in offsets if offset > 0), default=None)

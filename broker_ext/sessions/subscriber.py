@@ -140,17 +140,18 @@ class Subscriber:
         sender = self.sender
         if self.client.state is ENDED:
             return
+        waits = entry.qos == 2 and self.client.router.awaits_commit(entry)
         if qos:
             if self.durable:
                 self._hold(entry, qos, options)
-            elif not sender.send_at_once(entry, qos, options):
-                self._queue(entry, qos, options)
+            elif waits or not sender.send_at_once(entry, qos, options):
+                self._queue(entry, qos, options, waits=waits)
             return
         if self.saving and entry.offset and entry.qos and self.saving.match(entry.topic):
             return  # the subscription that is being saved will read it
         is_lagging = self.durable and not self.cursor.live
-        if is_lagging or not sender.send_at_once(entry, 0, options):
-            flight = Flight(None, 0, entry, 0, SENT, options)
+        if waits or is_lagging or not sender.send_at_once(entry, 0, options):
+            flight = Flight(None, 0, entry, 0, SENT, options, is_due=not waits)
             sender.add_live_qos0(flight, None if is_lagging else self.out.ready)
 
     def _hold(self, entry: Entry, qos: int, options: Options) -> None:
@@ -159,15 +160,20 @@ class Subscriber:
         properties = options.identifiers + entry.properties
         self.out.hold(entry._replace(flags=flags, properties=properties), qos)
 
-    def _queue(self, entry: Entry, qos: int, options: Options) -> None:
-        """Queue a message of a transient session in memory, within the limits."""
+    def _queue(self, entry: Entry, qos: int, options: Options, *, waits: bool) -> None:
+        """Queue a message of a transient session in memory, within the limits. waits: for the
+        commit of the open batch."""
         out, settings = self.out, self.client.parts.settings
+        # those that only a commit keeps out of the window do not count as queued
+        in_window = out.size if waits or (out.ready and not out.ready[0].is_due) else out.sent
         if (
-            len(out.flights) - out.sent >= settings.max_queued_messages
+            len(out.flights) - in_window >= settings.max_queued_messages
             or out.unsent_bytes - out.qos0_bytes >= settings.max_queued_bytes
             or len(out.flights) >= PACKET_IDS
         ):
             self.client.figures.drop(Drop.QUEUE_FULL)
+        elif waits:
+            self.sender.send_after_commit(out.queue(entry, qos, options))
         else:
             out.queue(entry, qos, options)
             self.sender.send()
@@ -241,10 +247,14 @@ class Subscriber:
             sender.send()
         if qos:
             return out.claim(entry, qos, options)
-        if not sender.send_at_once(entry, 0, options):
+        waits = self.client.router.awaits_commit(entry)
+        if waits or not sender.send_at_once(entry, 0, options):
             if not (out.room and sender.takes_qos0):
                 return False
-            out.add_qos0(Flight(None, entry.offset, entry, 0, SENT, options), out.ready)
+            flight = Flight(None, entry.offset, entry, 0, SENT, options)
+            out.add_qos0(flight, out.ready)
+            if waits:
+                sender.send_after_commit(flight)
             sender.send()
         self.cursor.qos0_after = entry.offset
         self.client.figures.queued_qos0 += 1
