@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from storage.api import LogState
 from storage.disk.identity import Sidecar, changed
-from storage.engine.check import check
+from storage.engine.check import findings
 from storage.errors import StoreCorrupt, StoreFull
 from storage.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
 from storage.maintenance.files import (
@@ -91,7 +91,7 @@ def inspect_locked(data: Path, kind: Kind, keyring: Keyring | None) -> Inspectio
 
 def _walk(database: Database, found: Inspection) -> None:
     try:
-        found.violations += database.read(check)
+        found.violations += database.read(findings)
         found.rows, found.unseen = database.read(_count)
         if found.applied and not found.unseen:
             found.content = database.read(_content)

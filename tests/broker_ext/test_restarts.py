@@ -1,5 +1,6 @@
 """The broker starts on whatever clients got stored, and on a store with one bad record."""
 
+import asyncio
 import random
 from shutil import copytree
 
@@ -12,6 +13,7 @@ from broker_ext.wire.properties import Property
 from storage.api import GROUP, Acquire, Subscribe, Subscription
 from storage.engine.check import check
 from storage.kv import Space
+from storage.maintenance.repair import repair
 from storage.rows.names import unshared
 from tests.broker_ext.mqtt import Broker, running, will
 from tests.storage.engine.raw import KINDS, Files
@@ -69,6 +71,20 @@ async def test_a_stored_nested_subscription_is_named_and_costs_nothing(tmp_path,
             await client.disconnect()
         await broker.connect(b"dev", clean=True)
         assert broker.hub.groups.counts == {b"$share/g/jobs": 1}
+
+
+async def test_a_repair_names_and_removes_a_nested_subscription(tmp_path):
+    files = Files("sqlite", tmp_path / "data")
+    async with running(files) as broker:
+        await broker.sleeper(b"dev", b"own")
+        await (await broker.connect(b"p", clean=True)).deliver(b"own", b"1")
+        await store_as_0_2_0(broker, NESTED[0], 1)
+        await broker.stop()
+        found, done, _ = await asyncio.to_thread(repair, files.directory, keep_in=tmp_path / "old")
+        await broker.start()
+        assert NESTED[0].decode() in found.violations[0]
+        assert not done.resets
+        assert await (await broker.connect(b"dev")).payloads(1) == [b"1"]
 
 
 # ------------------------------------------------------------------- whatever can be stored
