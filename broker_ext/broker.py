@@ -100,7 +100,7 @@ class Broker:
         )
         self.groups = router.groups = Groups(router, settings, losses)
         self.history = History(router, settings.history_filters, log_state)
-        self.wills = Wills(router, settings)
+        self.wills = Wills(router, settings, self.events)
         self.registry = Registry(BrokerParts(router, settings, self.history, losses), self.wills)
         self.reception = Reception(self.registry, self.events)
         self.sinks = Sinks(router, settings, losses, log_state)

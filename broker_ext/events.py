@@ -36,6 +36,7 @@ LEVELS: Final = {
     "denied": logging.WARNING,
     "allowed": logging.INFO,
     "assigned": logging.INFO,
+    "will_recovered": logging.INFO,
     "handshake_failed": logging.INFO,
     "reloaded": logging.INFO,
     "reload_failed": logging.ERROR,

@@ -28,7 +28,7 @@ class Drop(StrEnum):
     FORBIDDEN = "forbidden"
     """The ACL denies the subscriber this topic, or its subscription beyond the grace period."""
     SUPERSEDED = "superseded"
-    """The topic has ``keep: latest`` and a newer message."""
+    """The topic has ``keep: latest`` and a newer message, or a recovered will is outdated."""
     TOO_LARGE = "too_large"
     """It exceeds the subscriber's Maximum Packet Size."""
     NEVER_ACKNOWLEDGED = "undeliverable"

@@ -34,10 +34,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from sortedcontainers import SortedKeyList
 
+from broker_ext.events import Events, text_of
 from broker_ext.figures import Drop
 from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
@@ -57,6 +58,8 @@ SETTLE_S: Final = 3.0
 UNDECIDED_MAX: Final = 100_000
 SESSIONS_KEPT_MAX: Final = 1000
 """Undecided wills, and those of them whose ended session stays in memory for the plugins (P12)."""
+EVENT_TOPIC_MAX: Final = 200
+"""Characters of a will's topic that its event keeps."""
 
 
 class Waiting(NamedTuple):
@@ -91,10 +94,11 @@ class _OfUser:
 class Wills:
     """All wills of a broker."""
 
-    def __init__(self, router: Router, settings: Settings) -> None:
+    def __init__(self, router: Router, settings: Settings, events: Events) -> None:
         self.router = router
         self.committer = router.committer
         self.figures = router.figures
+        self.events = events
         self.settings = settings
         self.permits: Callable[[Will, Session | None], Awaitable[bool | None]] | None = None
         """Asks the topic plugins, if there are some."""
@@ -237,6 +241,8 @@ class Wills:
         for earlier in self._take_undecided(header.client_id):  # it must not follow this one
             self.figures.drop(Drop.PUBLISH_DENIED)
             self._delete(earlier.will)
+            if earlier.outage is not None:
+                self._report(earlier.will, "denied")
         if header.incarnation in self._undecided:
             session = self._undecided[header.incarnation].session
         async with self._slots:
@@ -249,14 +255,25 @@ class Wills:
             if will is None:
                 log.error("the will of %r is damaged: it is not published", header.client_id)
                 self.figures.drop(Drop.DAMAGED)
+                outcome = "damaged"
             elif answer := await self._is_permitted(will, session):
                 await self._has_room_to_write()
-                self._send_unless_outdated(will, outage)
+                outcome = self._send_unless_outdated(will, outage)
             elif answer is None and self._ask_later(header, session, outage):
                 return
             else:
                 self.figures.drop(Drop.PUBLISH_DENIED)
+                outcome = "denied"
             self._delete(header)
+            if outage is not None:
+                self._report(header, outcome, b"" if will is None else will.message.topic)
+
+    def _report(self, will: WillHeader, outcome: str, topic: bytes = b"") -> None:
+        """Add the event of a recovered will. topic: b"" = its message was not read."""
+        about: dict[str, Any] = {"outcome": outcome}
+        if topic:
+            about["topic"] = text_of(topic)[:EVENT_TOPIC_MAX]
+        self.events.add("will_recovered", will.client_id, user=will.user, **about)
 
     def _unreadable(self, will: WillHeader, outage: int | None, error: StoreError) -> None:
         """Let a will wait until the store can be read. ``publish_due`` tries again."""
@@ -311,20 +328,22 @@ class Wills:
             committer.when_room(room.set)
             await room.wait()
 
-    def _send_unless_outdated(self, will: Will, outage: int | None) -> None:
-        """Publish a will, unless it is recovered and would replace a newer retained message."""
+    def _send_unless_outdated(self, will: Will, outage: int | None) -> str:
+        """Publish a will, unless it is recovered and would replace a newer retained message.
+        Returns which of the two, for its event."""
         topic, retained = will.message.topic, self.router.retained
         if outage is None or not will.message.flags & RETAINED:
             self._send(will)
-            return
+            return "published"
         current = retained.get(topic)
         # recovered wills that share a topic are all published
         if current and current.offset > outage and current.offset != self._retained.get(topic):
             self.figures.drop(Drop.SUPERSEDED)
-            return
+            return "superseded"
         self._send(will)
         if left := retained.get(topic):
             self._retained[topic] = left.offset
+        return "published"
 
     def _send(self, will: Will) -> None:
         message = will.message
@@ -479,5 +498,6 @@ class Wills:
     def _finish(self, waiting: Waiting) -> None:
         if waiting.orphan and not self.settings.publish_wills_after_crash:
             self._delete(waiting.will)
+            self._report(waiting.will, "discarded")
         else:
             self._publish(waiting.will, outage=waiting.outage)

@@ -1,4 +1,4 @@
-"""A recovered will never replaces a newer retained message."""
+"""A recovered will never replaces a newer retained message, and is an event."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from broker_ext.sessions.peer import NODE_LOST
 from storage.api import RETAINED, Entry, StoreWill, Will
 from tests.broker_ext.mqtt import will
-from tests.broker_ext.sessions.test_wills import wills
+from tests.broker_ext.sessions.test_wills import delayed, pass_time, wills
 
 pytestmark = pytest.mark.promise("P9")
 
@@ -35,6 +35,11 @@ async def recover(broker):
     return heard, broker.hub.retained.get(b"state").payload
 
 
+def outcomes(broker):
+    events = broker.hub.events.after(kind="will_recovered")
+    return [(event.client_id, event.about["outcome"]) for event in events]
+
+
 @pytest.mark.parametrize("restarts", [0, 2])
 @pytest.mark.parametrize("outage", ["restart", "crash_and_restart"])
 async def test_a_newer_retained_message_stays(durable_broker, outage, restarts):
@@ -45,6 +50,7 @@ async def test_a_newer_retained_message_stays(durable_broker, outage, restarts):
     for _ in range(restarts):
         await getattr(broker, outage)()
     assert await recover(broker) == ([], b"online")
+    assert outcomes(broker) == [("first", "superseded")]
     assert await wills(broker) == []
 
 
@@ -55,6 +61,8 @@ async def test_the_will_of_the_last_connection_replaces_its_state(durable_broker
     await application(broker, b"second")
     await broker.restart()
     assert await recover(broker) == ([b"offline"], b"offline")
+    assert ("second", "published") in outcomes(broker)
+    assert len(outcomes(broker)) == 2
 
 
 async def test_recovered_wills_that_share_a_topic_are_all_published(broker):
@@ -62,6 +70,7 @@ async def test_recovered_wills_that_share_a_topic_are_all_published(broker):
     await application(broker, b"b")
     await broker.crash_and_restart()
     assert await recover(broker) == ([b"offline"] * 2, b"offline")
+    assert outcomes(broker) == [("a", "published"), ("b", "published")]
 
 
 async def test_a_will_without_retain_is_published(broker):
@@ -69,6 +78,8 @@ async def test_a_will_without_retain_is_published(broker):
     await broker.restart()
     await application(broker, b"second")
     assert await recover(broker) == ([b"offline"], b"online")
+    (event,) = broker.hub.events.after(kind="will_recovered")
+    assert event.about == {"outcome": "published", "topic": "state"}
 
 
 @pytest.mark.parametrize("returns", [False, True])
@@ -89,3 +100,18 @@ async def test_a_will_whose_number_has_no_boot(broker, returns):
     if returns:
         await application(broker, b"second")
     assert await recover(broker) == (([], b"online") if returns else ([b"offline"], b"offline"))
+
+
+async def test_wills_that_are_not_published_are_events_too(broker):
+    await broker.connect(b"a", will=will(b"w"))
+    await broker.restart(publish_wills_after_crash=False)
+    broker.recover_wills()
+    assert outcomes(broker) == [("a", "discarded")]
+
+
+async def test_a_will_that_is_not_recovered_is_no_event(broker):
+    await broker.sleeper(b"l", b"w")
+    await (await delayed(broker)).cut()
+    pass_time(broker, 30)
+    assert await broker.history() == [b"gone"]
+    assert outcomes(broker) == []
