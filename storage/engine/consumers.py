@@ -407,7 +407,7 @@ def expire(txn: WriteTxn, history: History, op: Expire) -> tuple[Expired, ...]:
             txn.delete(Space.EXPIRY, key)
         else:
             filters, lost = deleted
-            was_notice = not record.next_packet_id
+            was_notice = not (record.next_packet_id or record.subscriptions)
             gone.append(Expired(record.client_id, filters, record.id, was_notice, lost))
             if not was_notice:
                 _leave_notice(txn, history, record, op.now_ms)

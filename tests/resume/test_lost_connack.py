@@ -161,3 +161,14 @@ async def test_a_report_that_outlives_its_record_is_repeated(broker):
         client = await broker.connect(b"c", version=5)
         assert (client.connack.session_present, report(client.connack)) == (False, b"410 expired")
         await client.cut()
+
+
+async def test_a_session_that_expires_while_its_reset_is_reported_leaves_a_notice(broker):
+    await (await broker.subscriber(b"c", b"cmd", version=5, expiry=60)).cut()
+    broker.clock.advance(ms=60_000)
+    await broker.hub._expire()
+    assert broker.hub.figures.expired == 1
+    await broker.restart()
+    client = await broker.connect(b"c", version=5)
+    assert not client.connack.session_present
+    assert report(client.connack).startswith(b"410 ")

@@ -489,7 +489,7 @@ class MemoryStore:
         for _, _, snapshot in over:
             self._delete(snapshot)
             consumer = snapshot.consumer
-            was_notice = not consumer.next_packet_id
+            was_notice = not (consumer.next_packet_id or snapshot.subscriptions)
             filters = _durable_filters(snapshot)
             gone.append(
                 Expired(
