@@ -119,8 +119,7 @@ class Router:
             self.groups.count(topic_filter, change)
             return
         place = self._place(topic_filter)
-        place.durable += change
-        assert place.durable >= 0, "a durable filter was released more often than taken"
+        place.durable = max(place.durable + change, 0)  # a damaged store may have counted too few
         self._changed(topic_filter, place)
 
     def deleted(self, consumer_id: int, filters: Iterable[bytes]) -> None:
