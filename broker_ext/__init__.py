@@ -17,8 +17,7 @@ if TYPE_CHECKING:
     from broker_ext.plugin.plugin import DurableSessionPlugin
     from storage import open_store
     from storage.api import Entry, Position
-    from storage.api.outbox import Claimed, Enqueued, Failure, Message, State
-    from storage.errors import (
+    from storage.api.errors import (
         DatabaseGenerationChanged,
         ResumeHistoryUnavailable,
         ResumeRefused,
@@ -27,8 +26,9 @@ if TYPE_CHECKING:
         StoreUnavailable,
         StoreUnusable,
     )
+    from storage.api.outbox import Claimed, Enqueued, Failure, Message, State
+    from storage.commit.queues import Producer, Worker
     from storage.outbox.schedule import Schedule
-    from storage.queues import Producer, Worker
 
 __all__ = [
     "Accepted",
@@ -66,7 +66,7 @@ _MODULES = {
     "storage": ("open_store",),
     "storage.api": ("Entry", "Position"),
     "storage.api.outbox": ("Claimed", "Enqueued", "Failure", "Message", "State"),
-    "storage.errors": (
+    "storage.api.errors": (
         "DatabaseGenerationChanged",
         "ResumeHistoryUnavailable",
         "ResumeRefused",
@@ -76,7 +76,7 @@ _MODULES = {
         "StoreUnusable",
     ),
     "storage.outbox.schedule": ("Schedule",),
-    "storage.queues": ("Producer", "Worker"),
+    "storage.commit.queues": ("Producer", "Worker"),
 }
 
 

@@ -8,15 +8,16 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from broker_ext.cluster.nodes import Cluster
-from broker_ext.connections.reception import Reception
-from broker_ext.events import Events
-from broker_ext.figures import SAMPLE_S, Figures, Hour
+from broker_ext.config.settings import Settings
+from broker_ext.connections.connection_set import Reception
 from broker_ext.groups import Groups
 from broker_ext.history.losses import Losses
 from broker_ext.history.resume import EXPIRED
 from broker_ext.history.subscription import History
-from broker_ext.retention import Retention
+from broker_ext.metrics.counters import SAMPLE_S, Figures, Hour
+from broker_ext.metrics.events import Events
+from broker_ext.metrics.nodes import Cluster
+from broker_ext.retention.limits import Retention
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Rules
@@ -25,13 +26,12 @@ from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.reissued import Reissued
 from broker_ext.sessions.wills import Wills
-from broker_ext.settings import Settings
 from broker_ext.sinks.sinks import Sinks
 from broker_ext.wire import Reason
 from storage.api import Cause, Expire, Headroom, Store
-from storage.clock import Clock
-from storage.committer import Committer
-from storage.errors import RecordDamaged, StoreError
+from storage.api.errors import RecordDamaged, StoreError
+from storage.commit.committer import Committer
+from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable")
 

@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from broker_ext.sink_settings import BridgeSettings
+from broker_ext.config.sinks import BridgeSettings
 from interop.test_examples import client
 from interop.test_mosquitto import mosquitto, needs_mosquitto, subscribe
 from tests.broker_ext.mqtt import running

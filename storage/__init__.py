@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Literal
 
 from storage.api import Batch, Opened, Position, Store
+from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
 from storage.disk.store import DurableStore
-from storage.errors import StoreError, StoreUnavailable, StoreUnusable
-from storage.sealing.keys import Keyring
+from storage.encryption.keys import Keyring
 
 __all__ = [
     "Batch",
@@ -40,7 +40,7 @@ def open_store(
     data_dir: a directory of its own; not used by "memory".
     durability: "fsync" = on disk when it is reported, "os" = with the operating system.
     map_bytes_max: "lmdb" only: the largest file; None = 64 GiB, or what the disk has.
-    keyring: messages on disk are encrypted (storage.sealing.database); seal_topics: topics too.
+    keyring: messages on disk are encrypted (storage.encryption.database); seal_topics: topics too.
     A store of an earlier release is upgraded when it is opened (storage.upgrade).
     Backends are imported when they are asked for, so that one does not need the others' packages.
     """

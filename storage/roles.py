@@ -1,5 +1,5 @@
 """An import path of the first release. New code imports these names from ``broker_ext``."""
 
-from storage.queues import Producer, Worker
+from storage.commit.queues import Producer, Worker
 
 __all__ = ["Producer", "Worker"]

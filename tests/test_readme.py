@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 
 from broker_ext.cli import app
 from broker_ext.cli.configuration import our_plugin, serving_config
-from broker_ext.settings import OPTIONS, AdminSettings, read_settings
-from broker_ext.sink_settings import BridgeSettings, TlsSettings, WebhookSettings
+from broker_ext.config.settings import OPTIONS, AdminSettings, read_settings
+from broker_ext.config.sinks import BridgeSettings, TlsSettings, WebhookSettings
 
 ROOT: Final = Path(__file__).parent.parent
 DOCS: Final = {

@@ -17,10 +17,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from broker_ext.access.files import read_lines
+from broker_ext.config.text_files import read_lines
 from broker_ext.wire import valid_filter
-from storage.rows.filters import Filters, is_wild, matches
 from storage.rows.names import NameCache
+from storage.topics.filters import Filters, is_wild, matches
 
 log = logging.getLogger("amqtt_durable.access")
 

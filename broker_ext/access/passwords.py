@@ -22,8 +22,8 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
-from broker_ext.access.files import BLANKS, read_lines
 from broker_ext.access.hashes import Hashes
+from broker_ext.config.text_files import BLANKS, read_lines
 
 log = logging.getLogger("amqtt_durable.access")
 

@@ -11,9 +11,9 @@ from typing import Any, Final
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from broker_ext.access.files import read_text
-from broker_ext.access.settings import ListenerAccess
-from storage.clock import SystemClock
+from broker_ext.config.access import ListenerAccess
+from broker_ext.config.text_files import read_text
+from storage.system.clock import SystemClock
 
 log = logging.getLogger("amqtt_durable.access")
 

@@ -8,8 +8,8 @@ from typing import Literal, TypedDict, cast
 
 from broker_ext.admin.errors import Refused
 from broker_ext.broker import Broker
-from broker_ext.cluster.nodes import Cluster, ServerState, owner_of
-from storage.errors import StoreUnavailable
+from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
+from storage.api.errors import StoreUnavailable
 
 
 class NodeRow(TypedDict):

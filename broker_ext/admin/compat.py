@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from typing import TypedDict
 
 from broker_ext.broker import Broker
-from broker_ext.figures import Figures
+from broker_ext.metrics.counters import Figures
 from storage.api import Consumer
 
 

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 from broker_ext.admin import answers
 from broker_ext.admin.overview import history
 from broker_ext.broker import Broker
-from broker_ext.events import text_of
-from broker_ext.figures import Drop
-from broker_ext.history.census import Holding
-from broker_ext.retention import DAY_MS, NEAR
-from broker_ext.settings import Settings
+from broker_ext.config.settings import Settings
+from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.events import text_of
+from broker_ext.retention.backlog_scan import Holding
+from broker_ext.retention.limits import DAY_MS, NEAR
 from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import GROUP, LogState, LostBacklog
 

@@ -18,10 +18,10 @@ from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import session_usage
 from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.broker import Broker
-from broker_ext.cluster.nodes import Cluster, ServerState, owner_of
-from broker_ext.events import text_of
-from broker_ext.figures import Drop
-from broker_ext.history.census import Holding
+from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.events import text_of
+from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
+from broker_ext.retention.backlog_scan import Holding
 from storage.api import LogState
 
 HOLDERS_MAX: Final = 10

@@ -22,8 +22,8 @@ from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
 from broker_ext.admin.errors import Refused
 from broker_ext.admin.trace import trace
 from broker_ext.broker import Broker
-from broker_ext.cluster.nodes import owner_of
-from storage.errors import StoreError, StoreUnavailable
+from broker_ext.metrics.nodes import owner_of
+from storage.api.errors import StoreError, StoreUnavailable
 
 OPERATIONS: Final[dict[str, Operation]] = {
     "sessions": sessions.sessions,

@@ -13,9 +13,10 @@ from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.errors import Refused
 from broker_ext.broker import Broker
-from broker_ext.events import text_of
+from broker_ext.metrics.events import text_of
 from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import Store
+from storage.api.errors import MessageDamaged, ReissueRefused
 from storage.api.outbox import (
     FOREVER_MS,
     Backlog,
@@ -26,8 +27,7 @@ from storage.api.outbox import (
     Reissue,
     Reissued,
 )
-from storage.committer import Committer
-from storage.errors import MessageDamaged, ReissueRefused
+from storage.commit.committer import Committer
 
 PURGE_MAX: Final = 200
 """Messages that one request deletes: other commits wait for no more."""

@@ -11,12 +11,12 @@ from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import Refused
 from broker_ext.broker import Broker
-from broker_ext.events import LEVELS, text_of
-from broker_ext.figures import Sample
+from broker_ext.metrics.counters import Sample
+from broker_ext.metrics.events import LEVELS, text_of
 from broker_ext.routing.retained import RetainedQueue
 from broker_ext.wire import valid_filter
 from storage.api import RetainedDue, Subscription
-from storage.errors import StoreUnavailable
+from storage.api.errors import StoreUnavailable
 
 WAIT_S_MAX: Final = 20
 """How long an operation may wait for news: less than a client waits for an answer."""

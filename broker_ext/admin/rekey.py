@@ -2,7 +2,7 @@
 
 The keys are read again from where the configuration has them, so a new first key in the file counts
 without a restart. A variable of the environment stays what it was at the start. Each step is a
-short transaction between the commits of the broker (storage.sealing.rekey).
+short transaction between the commits of the broker (storage.encryption.rekey).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Final
 from broker_ext.admin.arguments import Operation
 from broker_ext.admin.errors import Refused
 from broker_ext.broker import Broker
+from storage.api.errors import KeysUnusable, SealKeyMissing, SealKeyWrong, StoreUnavailable
 from storage.disk.store import DurableStore
-from storage.errors import KeysUnusable, SealKeyMissing, SealKeyWrong, StoreUnavailable
-from storage.sealing.keys import Keyring
+from storage.encryption.keys import Keyring
 
 log = logging.getLogger("amqtt_durable.rekey")
 

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from broker_ext.broker import Broker
 from broker_ext.history.reader import Reader
 from storage.api import Snapshot
-from storage.engine.accounts import start_of
+from storage.engine.filter_state import start_of
 from storage.rows.names import is_shared
 
 WAITS_MAX: Final = 10_000

@@ -18,16 +18,16 @@ from broker_ext.admin.errors import Refused
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today
 from broker_ext.admin.session_backlog import WAITS_MAX, waiting_for
 from broker_ext.broker import Broker
-from broker_ext.events import text_of
 from broker_ext.history.reader import began
 from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_blank, is_untold, verdict
+from broker_ext.metrics.events import text_of
 from broker_ext.sessions.connect import GaveUpError
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
 from storage.api import HELD, RECEIVED, UNCLAIMED, UNSENT, Consumer, Delivery, Snapshot, Store
-from storage.clock import Clock
-from storage.errors import EntryDamaged, EntryGone, RecordDamaged
+from storage.api.errors import EntryDamaged, EntryGone, RecordDamaged
+from storage.system.clock import Clock
 
 LISTED_MAX: Final = 100
 """Topics, and deliveries under way, that are listed for one session."""

@@ -19,16 +19,16 @@ from broker_ext.admin.errors import Refused
 from broker_ext.admin.losses import display_name, group_names
 from broker_ext.broker import Broker
 from broker_ext.connections.connection import Connection
-from broker_ext.events import text_of
-from broker_ext.figures import Drop
 from broker_ext.history.reader import began
+from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import NO_LOCAL
 from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import HISTORY_CLIENT_ID, Entry, Holder, LostBacklog, Store
+from storage.api.errors import EntryDamaged, EntryGone
 from storage.api.outbox import SESSIONS
-from storage.engine.accounts import needs, start_of
-from storage.errors import EntryDamaged, EntryGone
-from storage.rows.filters import matches
+from storage.engine.filter_state import needs, start_of
+from storage.topics.filters import matches
 
 PAGE: Final = 500
 SPAN: Final = 1000

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any, Final
 
 from broker_ext.admin.operations import Caller, Operations
-from storage.clock import Clock
-from storage.errors import StoreError
+from storage.api.errors import StoreError
+from storage.system.clock import Clock
 
 SHARE: Final = 20
 """The question is asked again after so many times as long as the answer took: so all that ask take

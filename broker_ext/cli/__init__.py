@@ -154,7 +154,7 @@ def serve(  # noqa: PLR0913 - each is an option
     Without --config any user is accepted, therefore on loopback only.
     """
     from broker_ext.cli import configuration, running  # noqa: PLC0415 - not for `--help`
-    from broker_ext.validation import parse_bind  # noqa: PLC0415
+    from broker_ext.config.validation import parse_bind  # noqa: PLC0415
 
     running.set_up_logging(log_level, as_json=log_format == "json")
     try:
@@ -331,9 +331,9 @@ def keygen(
     New data is encrypted with it. Older keys stay in FILE: they are needed until `rekey` is done.
     Only its owner can read the file.
     """
-    from broker_ext.cli import sealing  # noqa: PLC0415 - not for `--help`
+    from broker_ext.cli import encryption  # noqa: PLC0415 - not for `--help`
 
-    typer.echo(f"key {sealing.keygen(file, key_id)} is the first one in {file}")
+    typer.echo(f"key {encryption.keygen(file, key_id)} is the first one in {file}")
 
 
 @app.command()
@@ -378,9 +378,9 @@ def rekey(
     A running broker reads its keys again from where its configuration has them. Without a broker,
     name them with --key-file or --key-env. When it is done, no other key is needed any more.
     """
-    from broker_ext.cli import sealing  # noqa: PLC0415 - not for `--help`
+    from broker_ext.cli import encryption  # noqa: PLC0415 - not for `--help`
 
-    sealing.rekey(store, as_json=as_json, seal_topics=seal_topics)
+    encryption.rekey(store, as_json=as_json, seal_topics=seal_topics)
 
 
 for part in (overview, trace, sessions, cluster, mosquitto, upgrade):

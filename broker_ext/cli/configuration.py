@@ -23,14 +23,21 @@ from amqtt.contexts import BrokerConfig, ListenerConfig, ListenerType
 from amqtt.plugins.base import BaseAuthPlugin
 from amqtt.utils import import_string
 
-from broker_ext.access.settings import LISTENER_OPTIONS, AccessSettings
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.options import DEFAULT_DATA
+from broker_ext.config.access import LISTENER_OPTIONS, AccessSettings
+from broker_ext.config.settings import read_settings
+from broker_ext.config.validation import (
+    Bind,
+    WholeSeconds,
+    check_names,
+    parse_bind,
+    read_values,
+    shown,
+)
+from broker_ext.config.yaml_file import read_config
 from broker_ext.plugin.amqtt_config import ignored_section
-from broker_ext.plugin.config_file import read_config
-from broker_ext.settings import read_settings
-from broker_ext.validation import Bind, WholeSeconds, check_names, parse_bind, read_values, shown
-from storage.errors import StoreError
+from storage.api.errors import StoreError
 
 PLUGIN = "broker_ext.DurableSessionPlugin"
 PLUGIN_NAMES = (PLUGIN, "broker_ext.plugin.DurableSessionPlugin")

@@ -22,7 +22,7 @@ import typer
 
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.options import Store
-from storage.errors import (
+from storage.api.errors import (
     StoreError,
     StoreLocked,
     StoreOfOtherVersion,
@@ -31,7 +31,7 @@ from storage.errors import (
 from storage.maintenance.backup import Manifest, back_up
 from storage.maintenance.backup import restore as restore_backup
 from storage.maintenance.child import run_in_child
-from storage.maintenance.figures import figures
+from storage.maintenance.counts import figures
 from storage.maintenance.files import Kind, database_file, kind_in, locked, open_database
 from storage.maintenance.inspect import Inspection, inspect
 from storage.maintenance.migrate import migrate as migrate_directory

@@ -18,16 +18,16 @@ from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli import configuration, running
 from broker_ext.cli.maintenance import as_one_line, show_step
 from broker_ext.cli.options import Store
+from broker_ext.config.settings import Settings
+from broker_ext.config.validation import parse_bind
 from broker_ext.mosquitto.conf import read_conf
 from broker_ext.mosquitto.database import Database
 from broker_ext.mosquitto.plan import Plan
 from broker_ext.mosquitto.translate import translate
 from broker_ext.mosquitto.writing import must_be_empty, write_store
-from broker_ext.settings import Settings
-from broker_ext.validation import parse_bind
 from storage.api import UNCLAIMED
-from storage.durable import make_directory, write_file
 from storage.maintenance.files import Kind
+from storage.system.files import make_directory, write_file
 
 
 @contextmanager

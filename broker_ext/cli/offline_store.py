@@ -16,11 +16,11 @@ from broker_ext.cli.options import Keys, Store
 from broker_ext.sessions.connect import assign_at_rest, delete_at_rest
 from storage import open_store
 from storage.api import OVERDUE, DelayWill, Opened
-from storage.clock import SystemClock
-from storage.committer import Committer
+from storage.api.errors import StoreUnusable
+from storage.commit.committer import Committer
 from storage.disk.store import DurableStore
-from storage.errors import StoreUnusable
 from storage.maintenance.files import kind_in, must_not_be_a_backup
+from storage.system.clock import SystemClock
 from storage.upgrade.directory import upgrade
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, NamedTuple, Param
 import typer
 
 if TYPE_CHECKING:  # commands load what they need when they run
-    from storage.sealing.keys import Keyring
+    from storage.encryption.keys import Keyring
 
 P = ParamSpec("P")
 
@@ -32,7 +32,7 @@ KeyEnvOption = Annotated[
 
 def duration(text: str) -> int:
     """Read a time such as 90d or 12h, in ms; a number alone could be meant in any unit."""
-    from broker_ext.validation import amount  # noqa: PLC0415 - not for `--help`
+    from broker_ext.config.validation import amount  # noqa: PLC0415 - not for `--help`
 
     seconds = amount(text, "Seconds")
     if seconds is None:
@@ -45,7 +45,7 @@ def moment(text: str) -> int:
     import time  # noqa: PLC0415 - not for `--help`
     from datetime import UTC, datetime  # noqa: PLC0415
 
-    from broker_ext.validation import amount  # noqa: PLC0415
+    from broker_ext.config.validation import amount  # noqa: PLC0415
 
     seconds = amount(text, "Seconds")
     if seconds is not None:
@@ -66,7 +66,7 @@ class Keys(NamedTuple):
 
     def read(self) -> Keyring | None:
         """Raises KeysUnusable."""
-        from storage.sealing.keys import read_keys  # noqa: PLC0415 - not for `--help`
+        from storage.encryption.keys import read_keys  # noqa: PLC0415 - not for `--help`
 
         return read_keys(file=self.file, variable=self.variable or "")
 

@@ -20,10 +20,10 @@ import typer
 from pwdlib import PasswordHash
 from pwdlib.hashers.argon2 import Argon2Hasher
 
-from broker_ext.access.files import BLANKS, read_text
 from broker_ext.access.hashes import quick_hash
 from broker_ext.admin.errors import CannotOperate
-from storage.durable import write_file
+from broker_ext.config.text_files import BLANKS, read_text
+from storage.system.files import write_file
 
 GENERATED_BYTES: Final = 16
 """128 random bits, which no speed of the hash makes guessable."""

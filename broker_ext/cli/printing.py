@@ -98,7 +98,7 @@ def _and_others(loss: dict[str, Any]) -> str:
 
 def event_line(found: dict[str, Any]) -> str:
     """An event of the broker."""
-    from broker_ext.events import Event  # noqa: PLC0415 - the store comes with it
+    from broker_ext.metrics.events import Event  # noqa: PLC0415 - the store comes with it
 
     return f"{date(found['at_ms'])} {Event(**found)}"
 

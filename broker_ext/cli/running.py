@@ -17,11 +17,11 @@ import uvloop
 from amqtt.broker import Broker
 
 from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
-from broker_ext.events import Event
+from broker_ext.config.settings import read_settings
+from broker_ext.metrics.events import Event
 from broker_ext.plugin.amqtt_config import honour_listeners
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.process import calm_collector, claim_process
-from broker_ext.settings import read_settings
 
 OPEN_FILES_MAX = 1 << 20  # some systems have a hard limit of 2**63 and tables sized by the soft one
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from storage.clock import SystemClock
+from storage.system.clock import SystemClock
 
 VALID: Final = timedelta(days=3650)
 CLOCK_SKEW: Final = timedelta(days=1)

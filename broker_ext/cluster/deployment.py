@@ -17,12 +17,12 @@ from typing import Final
 import yaml
 
 from broker_ext.cluster.certificates import Identity, issue
-from broker_ext.cluster.settings import check_log_name
-from broker_ext.validation import Bind
-from storage.durable import make_directory, write_file
+from broker_ext.config.cluster import check_log_name
+from broker_ext.config.validation import Bind
 from storage.log.jetstream import REPLICAS, Subjects
 from storage.log.links import is_address
 from storage.log.servers import QUESTION
+from storage.system.files import make_directory, write_file
 
 NATS_PORT, ROUTE_PORT, PEER_PORT, MQTT_PORT = 4222, 6222, 7222, 8883
 CA_FOLDER: Final = "_ca"

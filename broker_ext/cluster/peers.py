@@ -25,8 +25,8 @@ from tempfile import NamedTemporaryFile
 from typing import Final, TypeAlias
 
 from broker_ext.cluster.certificates import issue
-from broker_ext.entrance import Entrance
-from storage.log.beats import VERSION, Beat
+from broker_ext.listeners.acceptor import Entrance
+from storage.log.heartbeats import VERSION, Beat
 
 GREETING_S: Final = 5.0
 UNAUTHENTICATED_MAX: Final = 100

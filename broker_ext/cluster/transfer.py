@@ -17,11 +17,11 @@ from typing import Final, TypeVar
 import msgspec
 
 from broker_ext.cluster.peers import Purpose, dial
+from storage.api.errors import StoreError, StoreUnavailable
 from storage.disk.ownership import open_own
 from storage.disk.store import DurableStore
-from storage.errors import StoreError, StoreUnavailable
 from storage.log import snapshot
-from storage.log.beats import Beat
+from storage.log.heartbeats import Beat
 from storage.log.tasks import Tasks
 from storage.maintenance.files import Kind, database_file, files_in, kind_in
 

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from broker_ext.connections.reception import Reception
+from broker_ext.connections.connection_set import Reception
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport
 

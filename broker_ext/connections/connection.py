@@ -21,15 +21,15 @@ from typing import Final
 
 from broker_ext.connections.authentication import Authentication, method_of
 from broker_ext.connections.channel import LINGER_S, Channel, Pause
+from broker_ext.connections.connection_set import Reception
 from broker_ext.connections.ends import ANSWER_TOO_LARGE, BY_CLIENT, KEEP_ALIVE, LOST, UNREAD
-from broker_ext.connections.guard import Acl, Guard
 from broker_ext.connections.handshake import Handshake
+from broker_ext.connections.hooks import Acl, Guard
 from broker_ext.connections.inbound import Inbound
 from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, with_words
-from broker_ext.connections.reception import Reception
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
-from broker_ext.figures import Drop
+from broker_ext.metrics.counters import Drop
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.receipt import Receipt

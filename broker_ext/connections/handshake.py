@@ -1,7 +1,7 @@
 """From a client's CONNECT to its answer: who the client is, and what it may send meanwhile.
 
 ``sessions.connect`` finds the session. The bytes behind a CONNECT are not decoded until the client
-is accepted (``connections.strangers``), except those of an enhanced authentication.
+is accepted (``connections.unauthenticated``), except those of an enhanced authentication.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from broker_ext.access.rate_limits import NotVerifiedError
 from broker_ext.connections.channel import Pause
 from broker_ext.connections.ends import FAILED, LOST
 from broker_ext.connections.link import Link
-from broker_ext.sessions.allowance import NotVerifiedError
 from broker_ext.wire import Auth, Connect, Disconnect, MalformedPacket, ProtocolError, Reason
 
 log = logging.getLogger("amqtt_durable.connection")

@@ -22,7 +22,7 @@ from broker_ext.connections.link import Link
 from broker_ext.connections.mqtt5 import valid_payload
 from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
 from broker_ext.connections.undecided import Undecided
-from broker_ext.figures import Drop
+from broker_ext.metrics.counters import Drop
 from broker_ext.sessions.peer import DISCONNECTED, End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Protocol
 
 from broker_ext.connections.channel import Channel
-from broker_ext.connections.guard import Acl, Guard
+from broker_ext.connections.connection_set import Reception
+from broker_ext.connections.hooks import Acl, Guard
 from broker_ext.connections.mqtt5 import Mqtt5
-from broker_ext.connections.reception import Reception
 from broker_ext.sessions.peer import Peer
 from broker_ext.wire import Decoder, MalformedPacket, Packet
 

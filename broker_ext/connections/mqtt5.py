@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from broker_ext.config.settings import Settings
 from broker_ext.connections.aliases import Aliases, AliasesIn
 from broker_ext.connections.authentication import Authentication
 from broker_ext.routing.topics import filter_of
-from broker_ext.settings import Settings
 from broker_ext.wire import (
     NO_WORDS,
     Connack,

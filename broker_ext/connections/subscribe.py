@@ -22,8 +22,8 @@ from broker_ext.wire import (
     Unsubscribe,
     Words,
 )
-from storage.rows.filters import is_wild, pattern_of
 from storage.rows.names import is_shared
+from storage.topics.filters import is_wild, pattern_of
 
 PATTERNS_MAX: Final = 128
 """Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for

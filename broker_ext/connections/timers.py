@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from math import inf
 
-from storage.clock import Clock
+from storage.system.clock import Clock
 
 
 @dataclass(slots=True)

@@ -13,21 +13,21 @@ from collections.abc import Iterable
 from functools import partial
 from typing import ClassVar, Final, Protocol
 
+from broker_ext.config.settings import Settings
 from broker_ext.delivery.ledger import COPY, PAST, SETTLED, Changes, Flight
-from broker_ext.figures import Drop, Figures
 from broker_ext.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.groups.turns import Turns, Unassigned
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.losses import Losses
 from broker_ext.history.reader import Reader
 from broker_ext.history.record import FETCH_MAX
+from broker_ext.metrics.counters import Drop, Figures
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.routing.router import Router
-from broker_ext.settings import Settings
 from storage.api import GROUP, SENT, UNRECORDED, Cause, Entry, Snapshot, Subscription, Unsubscribe
+from storage.api.errors import ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import DeadLetter, Failure
-from storage.committer import Committer
-from storage.errors import ResumeHistoryUnavailable, StoreError
+from storage.commit.committer import Committer
 
 log = logging.getLogger("amqtt_durable.shared")
 

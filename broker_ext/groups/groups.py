@@ -19,19 +19,19 @@ from functools import partial
 from typing import Final
 from weakref import WeakSet
 
-from broker_ext.figures import Drop
+from broker_ext.config.settings import Settings
 from broker_ext.groups.group import QOS, Group
 from broker_ext.groups.member import GroupDelivery, Member
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
 from broker_ext.history.resume import Verdict, verdict
+from broker_ext.metrics.counters import Drop
 from broker_ext.routing.options import options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
 from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.subscriber import Subscriber
-from broker_ext.settings import Settings
 from storage.api import (
     GROUP,
     INCARNATION_BYTES,
@@ -45,9 +45,9 @@ from storage.api import (
     Subscribe,
     Subscription,
 )
-from storage.errors import RecordDamaged, ResumeHistoryUnavailable, StoreError
-from storage.rows.filters import matches
+from storage.api.errors import RecordDamaged, ResumeHistoryUnavailable, StoreError
 from storage.rows.names import is_shared
+from storage.topics.filters import matches
 
 log = logging.getLogger("amqtt_durable.shared")
 

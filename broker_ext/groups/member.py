@@ -12,13 +12,13 @@ from typing import NamedTuple, Protocol
 
 from broker_ext.delivery.ledger import Flight, Owner, Row
 from broker_ext.delivery.window import PACKET_IDS
-from broker_ext.figures import Figures
 from broker_ext.history.record import Record
+from broker_ext.metrics.counters import Figures
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.subscriber import Subscriber
 from storage.api import GROUP, RECEIVED, SENT, UNRECORDED, Entry
-from storage.committer import Committer
+from storage.commit.committer import Committer
 
 
 class MemberOptions(NamedTuple):

@@ -20,8 +20,8 @@ from broker_ext.history.reader import Piece, Reader
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.routing.options import Options
 from storage.api import Entry
-from storage.committer import Committer
-from storage.errors import ResumeHistoryUnavailable
+from storage.api.errors import ResumeHistoryUnavailable
+from storage.commit.committer import Committer
 
 
 class Taker(Protocol):

@@ -12,8 +12,6 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Final
 
-from broker_ext.events import Events
-from broker_ext.figures import Drop, Figures
 from broker_ext.history.resume import (
     DELETED,
     EXPIRED,
@@ -22,10 +20,12 @@ from broker_ext.history.resume import (
     is_untold,
     words_of,
 )
+from broker_ext.metrics.counters import Drop, Figures
+from broker_ext.metrics.events import Events
 from broker_ext.wire import Words
 from storage.api import LOSSES_MAX, LostBacklog, RecordLoss, Snapshot, Subscription
-from storage.committer import Committer
-from storage.errors import DatabaseGenerationChanged, EntryDamaged, ResumeHistoryUnavailable
+from storage.api.errors import DatabaseGenerationChanged, EntryDamaged, ResumeHistoryUnavailable
+from storage.commit.committer import Committer
 
 REPORTED_MAX: Final = 10_000
 """Findings that are to be reported to clients. Beyond it the oldest are forgotten."""

@@ -1,9 +1,9 @@
 """Reading the history: the next messages for a set of subscriptions, or the loss of one.
 
-The newest messages are in memory (``storage.recent``). Older ones are read in pieces. Each piece is
-checked against the marks of deleted messages in the same transaction, because pruning continues
-meanwhile. A message that was deleted or is damaged is reported as a loss (410). All consumers read
-through this module.
+The newest messages are in memory (``storage.commit.recent``). Older ones are read in pieces. Each
+piece is checked against the marks of deleted messages in the same transaction, because pruning
+continues meanwhile. A message that was deleted or is damaged is reported as a loss (410). All
+consumers read through this module.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from broker_ext.figures import Drop
+from broker_ext.metrics.counters import Drop
 from broker_ext.routing.options import NO_LOCAL, PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import FOUND_BYTES_MAX, FOUND_MAX, remembered
 from storage.api import Entry, Subscription
-from storage.committer import Committer
-from storage.errors import EntryDamaged, ResumeHistoryUnavailable
-from storage.rows.filters import Filters
+from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
+from storage.commit.committer import Committer
 from storage.rows.names import NameCache
+from storage.topics.filters import Filters
 
 READ_ENTRIES_MAX: Final = 512
 READ_BYTES_MAX: Final = 256 << 10

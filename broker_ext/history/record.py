@@ -14,9 +14,9 @@ from typing import Any, Final, Protocol
 
 from broker_ext.delivery.ledger import PAST, Changes, Flight, Ledger
 from broker_ext.delivery.window import Window
-from broker_ext.figures import Figures
 from broker_ext.history.cursor import Cursor, Taker
 from broker_ext.history.retained import RetainedBacklog
+from broker_ext.metrics.counters import Figures
 from broker_ext.routing.router import Router
 from storage.api import (
     UNCHANGED,
@@ -32,14 +32,14 @@ from storage.api import (
     Op,
     Outcome,
 )
-from storage.committer import Committer
-from storage.errors import (
+from storage.api.errors import (
     ClaimNotHeld,
     EntryDamaged,
     EntryGone,
     Fenced,
     ResumeHistoryUnavailable,
 )
+from storage.commit.committer import Committer
 
 FETCH_MAX: Final = 128
 """Deliveries whose messages are read at a time."""

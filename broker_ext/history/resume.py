@@ -16,7 +16,7 @@ from typing import Final
 
 from broker_ext.wire import NO_WORDS, Words
 from storage.api import HELD, Cause, LogState, Snapshot
-from storage.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, ResumeRefused
+from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, ResumeRefused
 
 EXPIRED: Final = Words(b"the session has expired", ((b"resume", b"410 expired"),))
 DELETED: Final = Words(b"an operator has deleted the session", ((b"resume", b"410 deleted"),))

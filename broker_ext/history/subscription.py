@@ -41,8 +41,8 @@ from storage.api import (
     Position,
     Subscription,
 )
-from storage.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, StoreError
-from storage.rows.filters import covers
+from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, StoreError
+from storage.topics.filters import covers
 
 log = logging.getLogger("amqtt_durable.history")
 

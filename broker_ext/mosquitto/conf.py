@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from broker_ext.access.files import read_lines
+from broker_ext.config.text_files import read_lines
 
 DIRECTIVES_MAX: Final = 100_000
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from broker_ext.config.validation import MQTT_PORT, Bind
 from broker_ext.mosquitto import directives as known
 from broker_ext.mosquitto.conf import Directive
-from broker_ext.validation import MQTT_PORT, Bind
 
 SYS_PLUGIN: Final = "amqtt.plugins.sys.broker.BrokerSysPlugin"
 _ANY_ADDRESS: Final = {"ipv4": "0.0.0.0", "ipv6": "::"}  # noqa: S104 - as the file says

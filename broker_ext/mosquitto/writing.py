@@ -29,7 +29,8 @@ from storage.api import (
     Subscribe,
     settle,
 )
-from storage.errors import StoreFull, StoreUnusable
+from storage.api.errors import StoreFull, StoreUnusable
+from storage.encryption.keys import Keyring
 from storage.maintenance.files import (
     Kind,
     Step,
@@ -41,7 +42,6 @@ from storage.maintenance.files import (
     replacing,
 )
 from storage.rows.meta import Identity
-from storage.sealing.keys import Keyring
 
 WORKSPACE: Final = "importing"
 SESSIONS_AT_ONCE: Final = 500

@@ -17,8 +17,8 @@ from amqtt.plugins.authentication import AnonymousAuthPlugin
 from broker_ext.access.acl import AclFile, Permissions
 from broker_ext.access.hashes import Hashes
 from broker_ext.access.passwords import PasswordFile
-from broker_ext.access.settings import AccessSettings
 from broker_ext.access.tls import Tls
+from broker_ext.config.access import AccessSettings
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.certificates import check_options, load_tls
 from broker_ext.plugin.file_plugins import AclFilePlugin, PasswordFilePlugin, permissions_of

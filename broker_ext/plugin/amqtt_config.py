@@ -10,7 +10,7 @@ from typing import Any, Final
 from amqtt.broker import DEFAULT_PORTS
 from amqtt.contexts import ListenerType
 
-from broker_ext.validation import check_number
+from broker_ext.config.validation import check_number
 
 _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
 

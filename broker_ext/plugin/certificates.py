@@ -9,9 +9,9 @@ from pathlib import Path
 from amqtt.contexts import ListenerConfig, ListenerType
 from amqtt.errors import BrokerError
 
-from broker_ext.access.files import read_text
-from broker_ext.access.settings import ListenerAccess
 from broker_ext.access.tls import Tls
+from broker_ext.config.access import ListenerAccess
+from broker_ext.config.text_files import read_text
 
 
 def check_options(listener: ListenerConfig, options: ListenerAccess) -> None:

@@ -21,11 +21,11 @@ from amqtt.events import BrokerEvents
 from amqtt.session import Session as AmqttSession
 
 from broker_ext.broker import Broker
-from broker_ext.figures import Drop
+from broker_ext.metrics.counters import Drop
 from broker_ext.plugin.amqtt_plugins import Plugins
-from broker_ext.plugin.subscriptions import STRING_BYTES_MAX, could_subscribe, subscribe
 from broker_ext.plugin.sys_topics import supply_sys_plugins
 from broker_ext.plugin.views import HandlerView, RetainedView, SessionView
+from broker_ext.sessions.on_behalf import STRING_BYTES_MAX, could_subscribe, subscribe
 from broker_ext.sessions.peer import REFUSED, Grant
 from broker_ext.wire import MalformedPacket, check_topic
 from storage.api import Entry

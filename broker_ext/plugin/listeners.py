@@ -16,24 +16,24 @@ from amqtt.broker import Server
 from amqtt.contexts import ListenerType
 from amqtt.errors import BrokerError
 
-from broker_ext.access.proxy import Proxies, read_header
 from broker_ext.access.tls import Tls, handshake_problem, user_of
 from broker_ext.broker import Broker
-from broker_ext.cluster.settings import host_and_port
+from broker_ext.config.cluster import host_and_port
 from broker_ext.connections.channel import WRITE_HIGH_BYTES
 from broker_ext.connections.connection import Connection
-from broker_ext.connections.tls import accept_tls
 from broker_ext.connections.transport import Transport
-from broker_ext.entrance import Entrance, bind
+from broker_ext.listeners.acceptor import Entrance, bind
+from broker_ext.listeners.pacing import Pacer
+from broker_ext.listeners.proxy import Proxies, read_header
+from broker_ext.listeners.tls import accept_tls
+from broker_ext.listeners.websocket import WebSocket
 from broker_ext.plugin.access import Access
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
-from broker_ext.plugin.guard import PluginGuard
-from broker_ext.plugin.pacing import Pacer
+from broker_ext.plugin.hooks import PluginGuard
 from broker_ext.plugin.topic_checks import run_now
 from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
-from broker_ext.plugin.websocket_transport import WebSocket
 from broker_ext.wire import Reason
 
 log = logging.getLogger("amqtt_durable.seam")

@@ -19,9 +19,9 @@ from amqtt.session import Session as AmqttSession
 
 from broker_ext.access.hashes import Hashes
 from broker_ext.access.passwords import PasswordFile
+from broker_ext.access.rate_limits import NotVerifiedError
 from broker_ext.plugin.requires import check
 from broker_ext.plugin.views import SessionView
-from broker_ext.sessions.allowance import NotVerifiedError
 
 _SHA512_CRYPT: Final = re.compile(r"\$6\$(rounds=\d+\$)?[^$]{0,16}\$[./A-Za-z0-9]{86}")
 

@@ -18,15 +18,18 @@ from amqtt.contexts import BaseContext
 from amqtt.plugins.base import BasePlugin
 from yaml import FullLoader
 
-from broker_ext.access.settings import AccessSettings
 from broker_ext.admin.control import Control
 from broker_ext.admin.health import Health
+from broker_ext.admin.listener import Site, check_site
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.admin.rekey import Rekeying, rekeying_operations
-from broker_ext.admin.site import Site, check_site
 from broker_ext.broker import Broker
-from broker_ext.events import Events
+from broker_ext.config.access import AccessSettings
+from broker_ext.config.settings import Settings, read_settings
+from broker_ext.config.yaml_file import read_config
 from broker_ext.history.subscription import History
+from broker_ext.metrics.events import Events
+from broker_ext.metrics.log_limits import guarded_logs
 from broker_ext.plugin.access import Access
 from broker_ext.plugin.amqtt_config import (
     check_amqtt,
@@ -36,11 +39,9 @@ from broker_ext.plugin.amqtt_config import (
     unused_certificates,
 )
 from broker_ext.plugin.amqtt_plugins import Plugins
-from broker_ext.plugin.config_file import read_config
 from broker_ext.plugin.context import Context, refuse_messages
-from broker_ext.plugin.guard import permits_will, recheck
+from broker_ext.plugin.hooks import permits_will, recheck
 from broker_ext.plugin.listeners import Listeners
-from broker_ext.plugin.log_lines import guarded_logs
 from broker_ext.plugin.process import (
     own_process,
     owns_process,
@@ -52,18 +53,17 @@ from broker_ext.plugin.process import (
 )
 from broker_ext.plugin.requires import SeamError, broker_of
 from broker_ext.plugin.session_db import clear_queue
-from broker_ext.settings import Settings, read_settings
 from broker_ext.sinks.dispatcher import Sender
 from broker_ext.sinks.sink import sender_of
 from broker_ext.sinks.sinks import reload_senders
 from storage import open_store
 from storage.api import Store
+from storage.api.errors import StoreError
 from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
-from storage.clock import Clock, SystemClock
-from storage.errors import StoreError
+from storage.commit.queues import LEASE_MS, Producer, Worker
+from storage.encryption.keys import Keyring, read_keys
 from storage.outbox.schedule import Schedule
-from storage.queues import LEASE_MS, Producer, Worker
-from storage.sealing.keys import Keyring, read_keys
+from storage.system.clock import Clock, SystemClock
 
 log = logging.getLogger("amqtt_durable")
 
@@ -90,7 +90,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._control: Control | None = None
         self._is_listening = False
         self._member: Any = None
-        """A ``broker_ext.plugin.member.Member``, which is imported only in a cluster."""
+        """A ``broker_ext.cluster.node.Member``, which is imported only in a cluster."""
         self._rekeying: Rekeying | None = None
         """Only if the store is sealed."""
         self._access: Access | None = None
@@ -153,7 +153,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         schedule: Schedule | None = None,
     ) -> Worker:
         """Claim and settle messages of a queue of your own, while the broker runs. The options are
-        those of ``storage.queues.Worker``. Raises ValueError as ``producer``."""
+        those of ``storage.commit.queues.Worker``. Raises ValueError as ``producer``."""
         committer = self._running().committer
         name = self._own_queue(queue)
         return Worker(
@@ -201,7 +201,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         return {sink.name: sender_of(sink, clock) for sink in self.config.sinks}
 
     def _check_cluster(self) -> None:
-        from broker_ext.plugin.member import check  # noqa: PLC0415 - only in a cluster
+        from broker_ext.cluster.node import check  # noqa: PLC0415 - only in a cluster
 
         check(self.config)
 
@@ -244,7 +244,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 seal_topics=config.seal_topics,
             )
             if config.cluster is not None:
-                from broker_ext.plugin.member import Member  # noqa: PLC0415 - see above
+                from broker_ext.cluster.node import Member  # noqa: PLC0415 - see above
 
                 must_sync = config.durability == "fsync"
                 self._member = Member(config.cluster, self._lifecycle, must_sync=must_sync)

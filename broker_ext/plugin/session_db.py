@@ -12,7 +12,7 @@ import sys
 from typing import Any
 
 from broker_ext.plugin.requires import check
-from storage.committer import Committer
+from storage.commit.committer import Committer
 
 log = logging.getLogger("amqtt_durable.seam")
 

@@ -14,10 +14,10 @@ from amqtt.plugins.sys import broker as amqtt_sys
 
 from broker_ext.admin.sessions import is_session
 from broker_ext.broker import Broker
-from broker_ext.connections.reception import Traffic
+from broker_ext.connections.connection_set import Traffic
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.requires import check
-from storage.errors import StoreError
+from storage.api.errors import StoreError
 
 RECOUNT_S_PER_SESSION: Final = 0.001
 """Counting reads each stored session, so 100,000 of them are counted only every 100 seconds."""

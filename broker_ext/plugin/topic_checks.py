@@ -16,7 +16,7 @@ from amqtt.contexts import Action
 from amqtt.plugins.base import BaseTopicPlugin
 from amqtt.plugins.topic_checking import TopicAccessControlListPlugin, TopicTabooPlugin
 
-from broker_ext.connections.guard import Acl
+from broker_ext.connections.hooks import Acl
 from broker_ext.plugin.access_server import AccessServer, is_http_plugin
 from broker_ext.plugin.views import SessionView
 from storage.rows.names import NameCache

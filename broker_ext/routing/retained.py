@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from broker_ext.figures import Drop, Figures
+from broker_ext.metrics.counters import Drop, Figures
 from broker_ext.routing.options import options_of
 from broker_ext.routing.topics import TopicTree
 from storage.api import Entry, Retain, RetainedDue, Store, Subscription
-from storage.committer import Committer
-from storage.rows.filters import is_wild
+from storage.commit.committer import Committer
+from storage.topics.filters import is_wild
 
 log = logging.getLogger("amqtt_durable.retained")
 PAGE = 1000

@@ -17,15 +17,15 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from broker_ext.figures import Drop, Figures
+from broker_ext.metrics.counters import Drop, Figures
 from broker_ext.routing.audience import Audience, Place, Receiver
 from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.rules import Rules
 from storage.api import RETAINED, Entry, Subscription
-from storage.committer import Committer
-from storage.rows.filters import Filters
+from storage.commit.committer import Committer
 from storage.rows.names import NameCache, is_shared
+from storage.topics.filters import Filters
 
 log = logging.getLogger("amqtt_durable.router")
 

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from broker_ext.config.validation import amount
 from broker_ext.routing.topics import remembered
-from broker_ext.validation import amount
 from broker_ext.wire import valid_filter
 from storage.api import Entry, Store
-from storage.rows.filters import Filters, matches
 from storage.rows.names import NameCache
+from storage.topics.filters import Filters, matches
 
 NEWEST_MAX: Final = 100_000
 NEWEST_BYTES_MAX: Final = 8 << 20

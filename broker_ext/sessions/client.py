@@ -6,14 +6,14 @@ import logging
 from enum import Enum
 from typing import Final, NamedTuple
 
+from broker_ext.config.settings import Settings
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
 from broker_ext.routing.router import Router
 from broker_ext.sessions.peer import FENCED, End, Request, reset_by
-from broker_ext.settings import Settings
-from storage.errors import ResumeHistoryUnavailable
+from storage.api.errors import ResumeHistoryUnavailable
 
 log = logging.getLogger("amqtt_durable.session")
 

@@ -26,6 +26,7 @@ from contextlib import asynccontextmanager
 from itertools import count
 from typing import Final, NamedTuple
 
+from broker_ext.access.rate_limits import Allowance
 from broker_ext.history.record import acquire
 from broker_ext.history.resume import (
     DELETED,
@@ -38,7 +39,6 @@ from broker_ext.history.resume import (
     is_untold,
     verdict,
 )
-from broker_ext.sessions.allowance import Allowance
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
 from broker_ext.sessions.peer import DISCONNECTED, End, Peer, Request
@@ -61,8 +61,8 @@ from storage.api import (
     Will,
     may_own,
 )
-from storage.committer import Committer
-from storage.errors import Fenced, NotOwner, StoreError
+from storage.api.errors import Fenced, NotOwner, StoreError
+from storage.commit.committer import Committer
 
 log = logging.getLogger("amqtt_durable.registry")
 

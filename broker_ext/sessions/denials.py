@@ -24,9 +24,9 @@ from itertools import filterfalse
 from typing import Final
 
 from broker_ext.delivery.ledger import PAST, Flight
-from broker_ext.events import text_of
-from broker_ext.figures import Drop
 from broker_ext.history.reader import Reader, began
+from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import Options
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.client import ACTIVE, ENDED

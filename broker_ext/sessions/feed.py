@@ -33,7 +33,7 @@ from broker_ext.sessions.peer import End, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import NO_WORDS, Properties, Property, Reason, Words
 from storage.api import Entry, Position, Subscription
-from storage.errors import DatabaseGenerationChanged, ResumeRefused, StoreError
+from storage.api.errors import DatabaseGenerationChanged, ResumeRefused, StoreError
 
 log = logging.getLogger("amqtt_durable.feed")
 

@@ -20,10 +20,10 @@ from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber
 from storage.api import GROUP
 from storage.api.outbox import SESSIONS, Failure, Message
-from storage.committer import Committer
-from storage.queues import Worker
-from storage.rows.filters import matches
+from storage.commit.committer import Committer
+from storage.commit.queues import Worker
 from storage.rows.names import unshared
+from storage.topics.filters import matches
 
 AGAIN_MS: Final = (5_000, 15_000, 60_000)
 """Pauses between attempts while the client is away."""

@@ -27,14 +27,14 @@ from typing import Final, Protocol
 
 from broker_ext.delivery.ledger import COPY, PAST, Flight
 from broker_ext.delivery.window import Window, qos0_bytes
-from broker_ext.figures import Drop
 from broker_ext.history.record import FETCH_MAX
+from broker_ext.metrics.counters import Drop
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ACTIVE, Client
 from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
 from storage.api import HELD, RETAINED, Entry
+from storage.api.errors import ResumeHistoryUnavailable
 from storage.api.outbox import DeadLetter, Failure
-from storage.errors import ResumeHistoryUnavailable
 
 log = logging.getLogger("amqtt_durable.session")
 
@@ -60,7 +60,7 @@ def _is_kept(flight: Flight) -> bool:
 
 
 class Permission(Protocol):
-    """The ACL check of each delivery (``sessions.gate``)."""
+    """The ACL check of each delivery (``sessions.authorizer``)."""
 
     @property
     def is_asking(self) -> bool: ...

@@ -16,11 +16,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker_ext.figures import Drop
 from broker_ext.history.record import Record
+from broker_ext.metrics.counters import Drop
+from broker_ext.sessions.authorizer import Gate
 from broker_ext.sessions.client import ACTIVE, ENDED, BrokerParts, Client
 from broker_ext.sessions.feed import Ask
-from broker_ext.sessions.gate import Gate
 from broker_ext.sessions.peer import End, Grant, Request
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.receipt import Receipt

@@ -11,18 +11,18 @@ from typing import Final, Protocol
 
 from broker_ext.delivery.ledger import Changes, Flight
 from broker_ext.delivery.window import PACKET_IDS, Window
-from broker_ext.figures import Drop
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.reader import Reader
 from broker_ext.history.retained import RetainedBacklog
+from broker_ext.metrics.counters import Drop
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.sessions.client import ACTIVE, ENDED, Client
 from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.sender import Sender
 from storage.api import RETAINED, SENT, Entry, Snapshot, Subscription
-from storage.errors import ResumeHistoryUnavailable, StoreError
-from storage.rows.filters import Filters
+from storage.api.errors import ResumeHistoryUnavailable, StoreError
 from storage.rows.names import is_shared
+from storage.topics.filters import Filters
 
 log = logging.getLogger("amqtt_durable.session")
 

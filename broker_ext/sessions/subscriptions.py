@@ -11,8 +11,8 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from broker_ext.figures import Drop
 from broker_ext.history.record import Record
+from broker_ext.metrics.counters import Drop
 from broker_ext.routing.audience import Receiver
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import Denials
@@ -26,9 +26,9 @@ from storage.api import (
     Subscription,
     Unsubscribe,
 )
-from storage.errors import Fenced, StoreError
-from storage.rows.filters import Filters
+from storage.api.errors import Fenced, StoreError
 from storage.rows.names import unshared
+from storage.topics.filters import Filters
 
 log = logging.getLogger("amqtt_durable.session")
 

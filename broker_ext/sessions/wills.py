@@ -38,16 +38,16 @@ from typing import Any, Final, NamedTuple
 
 from sortedcontainers import SortedKeyList
 
-from broker_ext.events import Events, text_of
-from broker_ext.figures import Drop
+from broker_ext.config.settings import Settings
+from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.events import Events, text_of
 from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
 from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN
 from broker_ext.sessions.peer import NODE_LOST, End
 from broker_ext.sessions.session import Session
-from broker_ext.settings import Settings
 from storage.api import OVERDUE, RETAINED, DelayWill, DropWill, Outcome, StoreWill, Will, WillHeader
-from storage.errors import StoreError, StoreUnavailable
+from storage.api.errors import StoreError, StoreUnavailable
 
 log = logging.getLogger("amqtt_durable.wills")
 

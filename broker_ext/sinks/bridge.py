@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from broker_ext.sink_settings import BridgeSettings, read_secret, tls_context
+from broker_ext.config.sinks import BridgeSettings, read_secret, tls_context
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.wire import (
     CONNACK_CODES,
@@ -52,7 +52,7 @@ from broker_ext.wire import (
 )
 from storage.api import RETAINED
 from storage.api.outbox import Failure
-from storage.clock import Clock
+from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.sinks")
 

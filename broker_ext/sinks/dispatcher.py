@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from broker_ext.figures import Drop, SinkFigures
+from broker_ext.metrics.counters import Drop, SinkFigures
 from storage.api import Entry, Outcome
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
@@ -38,8 +38,8 @@ from storage.api.outbox import (
     Settle,
     State,
 )
-from storage.committer import Committer, Done
-from storage.queues import next_attempt_ms
+from storage.commit.committer import Committer, Done
+from storage.commit.queues import next_attempt_ms
 
 log = logging.getLogger("amqtt_durable.sinks")
 

@@ -20,17 +20,17 @@ import os
 from functools import partial
 from typing import Final
 
-from broker_ext.figures import SinkFigures
+from broker_ext.config.settings import Settings
+from broker_ext.config.sinks import BridgeSettings, SinkSettings, WebhookSettings
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.followers import store_filters
 from broker_ext.history.losses import Losses
 from broker_ext.history.reader import Reader
 from broker_ext.history.record import acquire
 from broker_ext.history.resume import Finding, Verdict, verdict
+from broker_ext.metrics.counters import SinkFigures
 from broker_ext.routing.options import Options
 from broker_ext.routing.router import Router
-from broker_ext.settings import Settings
-from broker_ext.sink_settings import BridgeSettings, SinkSettings, WebhookSettings
 from broker_ext.sinks.dispatcher import Dispatcher, Sender
 from storage.api import (
     INCARNATION_BYTES,
@@ -42,9 +42,9 @@ from storage.api import (
     Outcome,
     Subscription,
 )
+from storage.api.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import Backlog, Enqueue
-from storage.clock import Clock
-from storage.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
+from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.sinks")
 

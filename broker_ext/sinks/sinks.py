@@ -14,17 +14,17 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
-from broker_ext.figures import Drop
+from broker_ext.config.settings import Settings
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
+from broker_ext.metrics.counters import Drop
 from broker_ext.routing.router import Router
-from broker_ext.settings import Settings
 from broker_ext.sinks.dispatcher import Sender
 from broker_ext.sinks.sink import SINK_PREFIX, Sink, sender_of
 from storage.api import INCARNATION_BYTES, Detach, LogState
+from storage.api.errors import RecordDamaged
 from storage.api.outbox import Backlog, Purge, Purged, Reap, Reaped, Trim, Trimmed
-from storage.errors import RecordDamaged
 
 log = logging.getLogger("amqtt_durable.sinks")
 

@@ -34,12 +34,12 @@ from urllib.parse import quote, urlsplit
 import aiohttp
 from yarl import URL
 
-from broker_ext.sink_settings import WebhookSettings, read_secret, tls_context
+from broker_ext.config.sinks import WebhookSettings, read_secret, tls_context
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.wire import MalformedPacket, Property, read_forwarded
 from storage.api import RETAINED, Entry
 from storage.api.outbox import SAID_BYTES_MAX, Failure
-from storage.clock import Clock
+from storage.system.clock import Clock
 
 SECRET_BYTES_MIN: Final = 16
 """A shorter secret can be guessed from one signed message."""

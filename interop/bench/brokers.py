@@ -23,7 +23,7 @@ import trustme
 
 from interop.bench.client import HOST, USER, Link, Lost
 from interop.bench.clustering import JOINED
-from storage.sealing.keys import add_key
+from storage.encryption.keys import add_key
 
 STORES: Final = ("lmdb", "sqlite")
 ACL_USERS: Final = 10_000

@@ -18,13 +18,13 @@ from time import perf_counter
 from typing import Any, Final, TypeAlias
 
 from broker_ext.broker import Broker
-from broker_ext.settings import Settings
-from broker_ext.sink_settings import WebhookSettings
+from broker_ext.config.settings import Settings
+from broker_ext.config.sinks import WebhookSettings
 from interop.bench.comparing import tell
 from interop.bench.disk import sync_ms
 from interop.bench.table import median, number, table
 from storage import open_store
-from storage.clock import SystemClock
+from storage.system.clock import SystemClock
 
 FULL: Final = 4000
 TINY: Final = 100

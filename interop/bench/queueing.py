@@ -1,8 +1,8 @@
 """The outbox alone: what enqueuing, claiming and settling cost, with one and with four workers.
 
-Through the handle that plugins have (storage.queues). Three passes over as many messages: claim all
-of them, settle all of them, and then both as a worker does it: claim a batch, settle each of it,
-claim the next.
+Through the handle that plugins have (storage.commit.queues). Three passes over as many messages:
+claim all of them, settle all of them, and then both as a worker does it: claim a batch, settle each
+of it, claim the next.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from interop.bench.filling import opened
 from interop.bench.table import median, number, table
 from storage.api import Batch, Entry, Store
 from storage.api.outbox import Enqueue, Message
-from storage.clock import SystemClock
-from storage.committer import Committer
-from storage.queues import Worker
+from storage.commit.committer import Committer
+from storage.commit.queues import Worker
+from storage.system.clock import SystemClock
 
 FULL: Final = 20_000
 TINY: Final = 300

@@ -377,4 +377,4 @@ Op: TypeAlias = (
 )
 
 Outcome: TypeAlias = object
-"""The value that an operation returned, or a StoreRefusal (storage.errors)."""
+"""The value that an operation returned, or a StoreRefusal (storage.api.errors)."""

@@ -33,11 +33,11 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from storage.api.errors import StoreUnusable
 from storage.disk import live_head
 from storage.disk.ownership import open_own, open_regular
-from storage.durable import write_file
-from storage.errors import StoreUnusable
 from storage.rows.meta import Identity
+from storage.system.files import write_file
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from storage.disk.ownership import open_regular
-from storage.kv import U64
+from storage.rows.kv import U64
 
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - random names, created exclusively
 

@@ -30,14 +30,14 @@ from typing import Any, Final, TypeVar
 import lmdb
 from lmdb.verify import VerifyError, verify
 
+from storage.api.errors import NO_SPACE, StoreFull, StoreUnavailable
 from storage.disk.ownership import own
 from storage.disk.store import Durability, DurableStore
 from storage.disk.thread import Worker
 from storage.disk.trees import ENDS, PREFIXES, trees
-from storage.errors import NO_SPACE, StoreFull, StoreUnavailable
-from storage.kv import ReadTxn, Space, WriteTxn
+from storage.encryption.keys import Keyring
+from storage.rows.kv import ReadTxn, Space, WriteTxn
 from storage.rows.meta import MetaDamaged, check_format
-from storage.sealing.keys import Keyring
 
 T = TypeVar("T")
 
@@ -74,7 +74,7 @@ _DAMAGE: Final = (
 
 
 class _Txn:
-    """storage.kv.WriteTxn over a transaction of LMDB."""
+    """storage.rows.kv.WriteTxn over a transaction of LMDB."""
 
     __slots__ = ("_dbs", "_txn")
 
@@ -120,7 +120,7 @@ class _Txn:
 
 
 class LmdbDatabase:
-    """storage.kv.Database over an environment of LMDB.
+    """storage.rows.kv.Database over an environment of LMDB.
 
     Raises MetaDamaged, StoreOfOtherVersion, StoreUnavailable, OSError.
     """
@@ -353,7 +353,7 @@ class LmdbDatabase:
             raise StoreUnavailable(f"lmdb: {error}") from error
 
     def scrub(self) -> None:
-        """See storage.kv.Database. LMDB cannot do that: free pages keep their content."""
+        """See storage.rows.kv.Database. LMDB cannot do that: free pages keep their content."""
 
     def close(self) -> None:
         self._env.close()

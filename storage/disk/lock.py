@@ -10,8 +10,8 @@ import fcntl
 import os
 from pathlib import Path
 
+from storage.api.errors import StoreLocked, StoreUnavailable
 from storage.disk.ownership import open_own
-from storage.errors import StoreLocked, StoreUnavailable
 
 
 class DirectoryLock:

@@ -39,14 +39,22 @@ from weakref import WeakSet
 
 import aiosqlite
 
+from storage.api.errors import StoreFull, StoreUnavailable, StoreUnusable
 from storage.disk.store import Durability, DurableStore
 from storage.disk.thread import Worker
 from storage.disk.trees import ENDS, PREFIXES, trees
 from storage.disk.wal_index import WalIndex
-from storage.durable import sync_file
-from storage.errors import StoreFull, StoreUnavailable, StoreUnusable
-from storage.kv import MAX_OFFSET, MESSAGE_SPACES, NUMBERED_SPACES, U64, ReadTxn, Space, WriteTxn
+from storage.rows.kv import (
+    MAX_OFFSET,
+    MESSAGE_SPACES,
+    NUMBERED_SPACES,
+    U64,
+    ReadTxn,
+    Space,
+    WriteTxn,
+)
 from storage.rows.meta import MetaDamaged, check_format
+from storage.system.files import sync_file
 
 T = TypeVar("T")
 
@@ -126,7 +134,7 @@ def _place(space: Space, key: bytes) -> bytearray | int:
 
 
 class _Txn:
-    """storage.kv.WriteTxn over a connection with an open transaction."""
+    """storage.rows.kv.WriteTxn over a connection with an open transaction."""
 
     __slots__ = ("_execute", "_scans")
 
@@ -170,7 +178,7 @@ class _Txn:
 
 
 class SqliteDatabase:
-    """storage.kv.Database over a connection, in the connection's thread.
+    """storage.rows.kv.Database over a connection, in the connection's thread.
 
     directory: of the file.
     """

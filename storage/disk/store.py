@@ -1,6 +1,6 @@
 """The store on disk: it opens a database and runs each read and write as a transaction.
 
-A kind of database only starts threads and offers transactions (storage.kv).
+A kind of database only starts threads and offers transactions (storage.rows.kv).
 
 Rule 1. A new database is built under another name and renamed, so it is never there in part.
 Rule 2. A database that is there is opened or refused, never replaced.
@@ -31,22 +31,24 @@ from storage.api import (
     Queued,
     TakeOver,
 )
+from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
 from storage.api.outbox import OutboxReads
 from storage.disk.identity import Witness, mint, new_identity
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.thread import Worker
-from storage.durable import make_directory, sync_directory
+from storage.encryption.database import Seals, guarded, unlock
+from storage.encryption.keys import Keyring
+from storage.encryption.rekey import Resealing, reseal
+from storage.engine import backlogs, losses, reading, records
 from storage.engine import batch as engine
-from storage.engine import holdings, losses, reading, records
+from storage.engine.block_ranges import Tail
 from storage.engine.check import findings
 from storage.engine.consumers import rest_all
 from storage.engine.history import History
 from storage.engine.journal import Journal
-from storage.engine.spans import Tail
-from storage.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
-from storage.kv import Database, ReadTxn, WriteTxn
 from storage.outbox.reads import Reads
+from storage.rows.kv import Database, ReadTxn, WriteTxn
 from storage.rows.meta import (
     Applied,
     Ends,
@@ -56,9 +58,7 @@ from storage.rows.meta import (
     read_applied,
     read_ends,
 )
-from storage.sealing.database import Seals, guarded, unlock
-from storage.sealing.keys import Keyring
-from storage.sealing.rekey import Resealing, reseal
+from storage.system.files import make_directory, sync_directory
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -110,8 +110,8 @@ class DurableStore(ABC):
     directory: has the database, its sidecar and the lock.
     durability: "fsync" = a committed batch is on disk; "os" = the operating system has it, so a
         crash of the machine may lose it.
-    keyring: its current key seals messages (storage.sealing.database); None = a sealed database is
-        refused.
+    keyring: its current key seals messages (storage.encryption.database); None = a sealed database
+        is refused.
     """
 
     name: str
@@ -457,7 +457,7 @@ class DurableStore(ABC):
         return await self._ask(self._writer, job)
 
     async def reseal(self) -> Resealing:
-        """Seal some older rows with the current key, in one transaction (storage.sealing.rekey).
+        """Seal some older rows with the current key, in one transaction (storage.encryption.rekey).
         After the last step no other key is needed. Raises StoreFull, StoreUnavailable.
         """
 
@@ -544,15 +544,15 @@ class DurableStore(ABC):
     async def backlog(self, client_id: bytes) -> Queued:
         """See storage.api.Store."""
         return await self._read(
-            lambda txn: holdings.backlog(txn, self._current_journal(txn), self._tail, client_id)
+            lambda txn: backlogs.backlog(txn, self._current_journal(txn), self._tail, client_id)
         )
 
     losses = _reading(losses.read)
     fetch = _reading(reading.fetch)
     newest = _reading(reading.newest)
     stored_ms = _reading(reading.stored_ms)
-    holders = _with_journal(holdings.holders)
-    sizes = _reading(holdings.sizes)
+    holders = _with_journal(backlogs.holders)
+    sizes = _reading(backlogs.sizes)
     owner = _reading(records.owner)
     snapshot = _with_journal(records.snapshot)
     consumers = _with_journal(records.page)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from storage.kv import KEY_BYTES_MAX, MESSAGE_SPACES, Space
+from storage.rows.kv import KEY_BYTES_MAX, MESSAGE_SPACES, Space
 
 _LARGE: Final = {Space.JOURNAL, *MESSAGE_SPACES}
 _OWN: Final = {Space.META, *_LARGE}

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 from storage.api import Loss, Subscription
 from storage.engine import index, marks
-from storage.engine.accounts import Account, start_of
+from storage.engine.filter_state import Account, start_of
 from storage.engine.history import History
 from storage.engine.journal import Progress
-from storage.kv import U64_U16, U64_U64, Rows, Space, WriteTxn
-from storage.rows.filters import matches
+from storage.rows.kv import U64_U16, U64_U64, Rows, Space, WriteTxn
 from storage.rows.records import encode_claim
-from storage.rows.sieve import Sieve
+from storage.topics.filters import matches
+from storage.topics.prefilter import Sieve
 
 
 def _rows_at_rest(history: History, progress: Progress, subs: Sequence[Subscription]) -> Rows:

@@ -12,16 +12,16 @@ from typing import Final
 
 from storage import api
 from storage.api import Batch, Entry, Opened, Outcome, Will, WillHeader, outbox
+from storage.api.errors import RecordDamaged, StoreRefusal
 from storage.engine import consumers, losses
-from storage.engine.held import keep_lent
+from storage.engine.compaction import prune
 from storage.engine.history import History
 from storage.engine.removal import erase
-from storage.engine.retention import prune
-from storage.errors import RecordDamaged, StoreRefusal
-from storage.kv import ReadTxn, Space, WriteTxn
+from storage.engine.retained_copies import keep_lent
 from storage.outbox import operations as writing
 from storage.outbox.tables import Tables
 from storage.rows.blocks import decode_message, encode_message
+from storage.rows.kv import ReadTxn, Space, WriteTxn
 from storage.rows.meta import Identity, read_headroom
 from storage.rows.names import topic_key
 from storage.rows.records import decode_will, encode_will, sound

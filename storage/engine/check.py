@@ -21,17 +21,19 @@ from itertools import islice
 from typing import Final
 
 from storage.api import GROUP, HELD, UNRECORDED, Claim, Subscription
+from storage.api.errors import RecordDamaged
+from storage.encryption.cipher import OVERHEAD_BYTES, is_sealed
+from storage.encryption.database import key_rows
 from storage.engine import index, losses, marks
-from storage.engine.accounts import Account, Accounts
-from storage.engine.held import lent_faults, whole
+from storage.engine.filter_state import Account, Accounts
 from storage.engine.history import History
 from storage.engine.index import Chore, Share
 from storage.engine.journal import Journal, Progress
 from storage.engine.records import OWN_ROWS, progress_of, rows_of, subscriptions_of
-from storage.errors import RecordDamaged
-from storage.kv import U64, ReadTxn, Space
+from storage.engine.retained_copies import lent_faults, whole
 from storage.outbox.check import check_outbox, missing, surplus
 from storage.rows.blocks import Block, Damage, decode_message
+from storage.rows.kv import U64, ReadTxn, Space
 from storage.rows.meta import (
     Ends,
     MetaDamaged,
@@ -42,8 +44,6 @@ from storage.rows.meta import (
 )
 from storage.rows.names import KEPT_BYTES, is_nested_share, subscription_key, topic_key
 from storage.rows.records import Record, decode_subscription, decode_will, indexes, sound
-from storage.sealing.cipher import OVERHEAD_BYTES, is_sealed
-from storage.sealing.database import key_rows
 
 
 def findings(txn: ReadTxn) -> list[str]:

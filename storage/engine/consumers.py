@@ -38,11 +38,11 @@ from storage.api import (
     may_own,
     notice_s,
 )
+from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
 from storage.engine import index, losses
 from storage.engine.activity import activate, go_back, rest
-from storage.engine.held import hold, unhold
+from storage.engine.backlogs import holder_of, queued
 from storage.engine.history import History
-from storage.engine.holdings import holder_of, queued
 from storage.engine.journal import Progress
 from storage.engine.records import (
     bring_up_to_date,
@@ -54,10 +54,10 @@ from storage.engine.records import (
     rows_of,
     subscriptions_of,
 )
-from storage.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
-from storage.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
+from storage.engine.retained_copies import hold, unhold
 from storage.outbox import operations as outbox
 from storage.outbox.tables import Tables
+from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 from storage.rows.names import subscription_key
 from storage.rows.records import (
     Record,

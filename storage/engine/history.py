@@ -7,13 +7,13 @@ from contextlib import suppress
 from typing import TypeVar
 
 from storage.api import Entry
-from storage.engine.accounts import Account, Accounts
+from storage.api.errors import RecordDamaged
+from storage.engine.block_ranges import Tail
+from storage.engine.filter_state import Account, Accounts
 from storage.engine.journal import Journal
 from storage.engine.records import subscriptions_of
-from storage.engine.spans import Tail
-from storage.errors import RecordDamaged
-from storage.kv import U64, Database, ReadTxn, Space, WriteTxn
 from storage.rows.blocks import Block, encode_block
+from storage.rows.kv import U64, Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, Identity, read_ends, read_identity
 
 T = TypeVar("T")
@@ -22,7 +22,7 @@ T = TypeVar("T")
 class History:
     """What the writer has in memory. All of it follows from the rows.
 
-    lends: held messages may need payloads of retained ones (storage.engine.held).
+    lends: held messages may need payloads of retained ones (storage.engine.retained_copies).
     """
 
     def __init__(self, identity: Identity, ends: Ends) -> None:

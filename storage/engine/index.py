@@ -1,7 +1,7 @@
 """The index by filter: which blocks have entries that a subscriber of a filter still needs.
 
 Most messages are acknowledged within seconds and deleted before they are indexed. Retention indexes
-the others (storage.engine.retention). The blocks above ``Ends.indexed`` are the *tail*.
+the others (storage.engine.compaction). The blocks above ``Ends.indexed`` are the *tail*.
 
     FILTER_INDEX  account id u64, last offset of a block u64 -> ``Share``; checksum
     CHORE         ``Chore`` u8, account id or last offset of a block u64 -> nothing, or size u64
@@ -17,10 +17,10 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple
 
-from storage.engine.accounts import Account
-from storage.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
+from storage.engine.filter_state import Account
 from storage.rows.blocks import Block
 from storage.rows.checksum import checked, with_crc
+from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 
 _SHARE: Final = Struct(">HHQ")
 _CHORE: Final = Struct(">BQ")

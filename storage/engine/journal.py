@@ -23,8 +23,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from storage.api import HELD, Claim
-from storage.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
+from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, MetaDamaged
 from storage.rows.records import Record
 

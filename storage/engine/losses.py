@@ -15,8 +15,8 @@ from typing import Final
 import msgspec
 
 from storage.api import LOSSES_MAX, LostBacklog
-from storage.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
+from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 
 FILTERS_MAX: Final = 100
 FILTERS_BYTES_MAX: Final = 4096

@@ -1,6 +1,6 @@
 """Marks: the last deleted offset of each topic, for readers whose position is not stored.
 
-Subscribers have their accounts (storage.engine.accounts). Marks answer for any other filter and
+Subscribers have their accounts (storage.engine.filter_state). Marks answer for any other filter and
 position. They are written all the time and seldom read, so many share a row:
 
     key    the highest offset in the row u64
@@ -21,10 +21,10 @@ from typing import Final, TypeAlias
 import msgspec
 
 from storage.api import Loss, Missed
-from storage.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
+from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends
-from storage.rows.sieve import Sieve
+from storage.topics.prefilter import Sieve
 
 Marks: TypeAlias = dict[bytes, int]
 

@@ -18,17 +18,17 @@ from itertools import chain, compress
 from typing import Final
 
 from storage.api import HISTORY_CLIENT_ID, Accept, Chunk, Entry, Loss, Missed
+from storage.api.errors import EntryDamaged, EntryGone
 from storage.engine import index, marks
-from storage.engine.accounts import Account, read_account
+from storage.engine.block_ranges import Span, Tail, span_at, spans_after
+from storage.engine.filter_state import Account, read_account
 from storage.engine.records import highest_loss, subscriptions_by_name
-from storage.engine.spans import Span, Tail, span_at, spans_after
-from storage.errors import EntryDamaged, EntryGone
-from storage.kv import ReadTxn
 from storage.rows.blocks import Block, Damage
-from storage.rows.filters import covers
+from storage.rows.kv import ReadTxn
 from storage.rows.meta import Ends, read_ends
 from storage.rows.names import is_shared
-from storage.rows.sieve import Sieve
+from storage.topics.filters import covers
+from storage.topics.prefilter import Sieve
 
 SLICE_BYTES_MAX: Final = 4 << 20
 """Blocks that one transaction reads. A longer search goes on in the next one, so that other reads

@@ -16,12 +16,12 @@ from storage.api import (
     Snapshot,
     Subscription,
 )
-from storage.engine.accounts import Account, needs, read_account, start_of
-from storage.engine.held import held_by
+from storage.api.errors import RecordDamaged
+from storage.engine.filter_state import Account, needs, read_account, start_of
 from storage.engine.journal import Journal, Progress
-from storage.errors import RecordDamaged
-from storage.kv import U64, ReadTxn, Space, get_u64
+from storage.engine.retained_copies import held_by
 from storage.rows.blocks import Damage
+from storage.rows.kv import U64, ReadTxn, Space, get_u64
 from storage.rows.names import is_nested_share, key_of
 from storage.rows.records import (
     Record,

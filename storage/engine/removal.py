@@ -15,13 +15,13 @@ from typing import TypeAlias
 
 from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, Erase, Loss
 from storage.engine import index, marks
-from storage.engine.accounts import BUCKET, Account, in_flight_at_rest
+from storage.engine.block_ranges import Span, span_at
+from storage.engine.filter_state import BUCKET, Account, in_flight_at_rest
 from storage.engine.history import History
 from storage.engine.index import Share
 from storage.engine.records import subscriptions_by_name
-from storage.engine.spans import Span, span_at
-from storage.kv import U64, Space, WriteTxn
 from storage.rows.blocks import Block, encode_sparse
+from storage.rows.kv import U64, Space, WriteTxn
 
 Matches: TypeAlias = dict[Account, list[int]]
 """The positions in a block of the entries of each account."""

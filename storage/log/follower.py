@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Final
 
 from storage.api import Batch, LogState, TakeOver
+from storage.api.errors import CopyUnfit, SealKeyMissing, StoreUnavailable, StoreUnusable
 from storage.disk.store import DurableStore
-from storage.errors import CopyUnfit, SealKeyMissing, StoreUnavailable, StoreUnusable
 from storage.log import snapshot
 from storage.log.api import Log
 from storage.log.records import FORMAT, Head, digest, read_head, unpack

@@ -27,7 +27,7 @@ from nats.errors import Error, NoRespondersError
 from nats.js.api import DiscardPolicy, StorageType, StreamConfig, StreamInfo
 from nats.js.errors import APIError, NotFoundError
 
-from storage.errors import StoreUnavailable, StoreUnusable
+from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.log.api import LogEnds
 from storage.log.links import TICK_S, Connection, Links
 from storage.log.login import Login

@@ -19,7 +19,7 @@ from urllib.parse import urlparse
 from nats.aio.client import Client
 from nats.errors import Error, SecureConnWantedError
 
-from storage.errors import StoreUnavailable, StoreUnusable
+from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.log.login import Login
 from storage.log.tasks import Tasks, abandon
 

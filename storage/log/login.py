@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlparse
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from storage.errors import StoreUnusable
+from storage.api.errors import StoreUnusable
 
 
 @dataclass(frozen=True, slots=True)

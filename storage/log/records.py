@@ -14,7 +14,7 @@ A batch is sealed as a whole, if the store is: then its pieces are those of
 
     u8   length of the id of the key
     ...  id of the key
-    ...  the batch, sealed as a row is (storage.sealing.cipher); the number of the key is 0
+    ...  the batch, sealed as a row is (storage.encryption.cipher); the number of the key is 0
 
 Rule 1. A batch that does not fit in one record goes into several. It counts when the last one is
         there; if another node writes before that, it never happened.
@@ -46,10 +46,10 @@ from cryptography.exceptions import InvalidTag
 
 from storage import api
 from storage.api import Batch, Op, outbox
-from storage.errors import SealKeyMissing, SealKeyWrong
+from storage.api.errors import SealKeyMissing, SealKeyWrong
+from storage.encryption.cipher import Xaes
+from storage.encryption.keys import Key, Keyring
 from storage.rows import meta
-from storage.sealing.cipher import Xaes
-from storage.sealing.keys import Key, Keyring
 
 FORMAT: Final = 2
 """Every format begins with the same fields, up to the record's own digest."""

@@ -16,7 +16,7 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.errors import Error
 
-from storage.errors import StoreUnusable
+from storage.api.errors import StoreUnusable
 from storage.log.links import Connection, Links
 
 QUESTION: Final = "$SYS.REQ.SERVER.PING.VARZ"

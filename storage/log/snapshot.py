@@ -15,8 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from storage.clock import SystemClock
-from storage.errors import StoreError, StoreUnavailable
+from storage.api.errors import StoreError, StoreUnavailable
 from storage.maintenance.backup import Manifest, back_up
 from storage.maintenance.files import (
     Kind,
@@ -28,6 +27,7 @@ from storage.maintenance.files import (
     put_in_place,
     replacing,
 )
+from storage.system.clock import SystemClock
 
 TRANSFER: Final = ".snapshot-transfer"
 """Folder in the data directory, while a snapshot is sent or received."""

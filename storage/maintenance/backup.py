@@ -23,12 +23,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
 from storage.disk.identity import as_record, mint, read_json
 from storage.disk.ownership import open_own, open_regular, own
 from storage.disk.store import FILES
-from storage.durable import make_directory, sync_directory, sync_file
+from storage.encryption.keys import Keyring
 from storage.engine.check import check
-from storage.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
 from storage.maintenance.files import (
     INCOMING,
     MANIFEST,
@@ -45,7 +45,7 @@ from storage.maintenance.files import (
     silent,
 )
 from storage.rows.meta import FORMAT, Identity
-from storage.sealing.keys import Keyring
+from storage.system.files import make_directory, sync_directory, sync_file
 
 MANIFEST_VERSION: Final = 2
 """Version 1 had no field "version", and with store format 12 neither "file" nor "boot"."""

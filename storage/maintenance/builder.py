@@ -14,15 +14,15 @@ from typing import Final
 
 from storage.api import Claim, Consumer, Entry, Headroom, Loss, Prune, Subscription, Will
 from storage.engine import marks
+from storage.engine.compaction import prune
 from storage.engine.consumers import restore
 from storage.engine.history import History
 from storage.engine.journal import Progress
-from storage.engine.retention import prune
-from storage.kv import U64, U64_U64, Database, Space, WriteTxn
 from storage.outbox.reads import backlog
 from storage.outbox.rows import FIGURES_PREFIX, Row
 from storage.outbox.tables import Tables
 from storage.rows.blocks import Block, encode_message, encode_sparse
+from storage.rows.kv import U64, U64_U64, Database, Space, WriteTxn
 from storage.rows.meta import Ends, Identity, write_headroom
 from storage.rows.names import topic_key
 from storage.rows.records import Record, encode_will

@@ -9,7 +9,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import TypeVar
 
-from storage.errors import StoreCorrupt
+from storage.api.errors import StoreCorrupt
 
 T = TypeVar("T")
 

@@ -27,16 +27,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Literal, TypeAlias, TypeVar
 
+from storage.api.errors import StoreCorrupt, StoreUnavailable, StoreUnusable
 from storage.disk.identity import Sidecar
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.store import FILES, SIDECAR
-from storage.durable import make_directory, sync_directory, sync_file
-from storage.errors import StoreCorrupt, StoreUnavailable, StoreUnusable
-from storage.kv import Database, ReadTxn, Space, WriteTxn
+from storage.encryption.database import guarded, unlock
+from storage.encryption.keys import Keyring
+from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, Identity, MetaDamaged, read_ends, read_identity
-from storage.sealing.database import guarded, unlock
-from storage.sealing.keys import Keyring
+from storage.system.files import make_directory, sync_directory, sync_file
 
 T = TypeVar("T")
 

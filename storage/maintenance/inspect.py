@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from storage.api import LogState
+from storage.api.errors import StoreCorrupt, StoreFull
 from storage.disk.identity import Sidecar, changed
+from storage.encryption.cipher import is_sealed
+from storage.encryption.database import key_ids
+from storage.encryption.keys import Keyring
 from storage.engine.check import findings
-from storage.errors import StoreCorrupt, StoreFull
-from storage.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
 from storage.maintenance.files import (
     Kind,
     database_file,
@@ -23,10 +25,8 @@ from storage.maintenance.files import (
     opened_with,
     sidecar_file,
 )
+from storage.rows.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Applied, read_applied, read_ends, read_identity
-from storage.sealing.cipher import is_sealed
-from storage.sealing.database import key_ids
-from storage.sealing.keys import Keyring
 
 T = TypeVar("T")
 

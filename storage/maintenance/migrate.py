@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+from storage.api.errors import StoreCorrupt, StoreUnusable
 from storage.disk.identity import mint
+from storage.encryption.keys import Keyring
 from storage.engine.check import check
-from storage.errors import StoreCorrupt, StoreUnusable
 from storage.maintenance.files import (
     Kind,
     Step,
@@ -24,7 +25,6 @@ from storage.maintenance.files import (
     replacing,
     silent,
 )
-from storage.sealing.keys import Keyring
 
 
 def migrate(

@@ -25,15 +25,16 @@ from pathlib import Path
 from typing import Final
 
 from storage.api import BLOCK_ENTRIES_MAX, Loss, Snapshot
+from storage.api.errors import StoreCorrupt, StoreUnusable
 from storage.disk.identity import Sidecar, mint, new_identity
 from storage.disk.ownership import open_own
+from storage.encryption.database import key_rows
+from storage.encryption.keys import Keyring
 from storage.engine import marks
-from storage.engine.accounts import Account, read_account
 from storage.engine.check import SINGLE, check, consumer_faults, entry_faults
+from storage.engine.filter_state import Account, read_account
 from storage.engine.journal import Journal
 from storage.engine.records import OWN_ROWS, progress_of, read_snapshot, subscriptions_of
-from storage.errors import StoreCorrupt, StoreUnusable
-from storage.kv import U64, Database, ReadTxn, Space
 from storage.maintenance.builder import Builder
 from storage.maintenance.files import (
     Kind,
@@ -52,6 +53,7 @@ from storage.outbox.check import message_faults
 from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Queue, Row, decode_audit
 from storage.rows.blocks import Block, Damage
 from storage.rows.checksum import is_sound
+from storage.rows.kv import U64, Database, ReadTxn, Space
 from storage.rows.meta import (
     Ends,
     Identity,
@@ -63,8 +65,6 @@ from storage.rows.meta import (
 )
 from storage.rows.names import KEPT_BYTES
 from storage.rows.records import Record
-from storage.sealing.database import key_rows
-from storage.sealing.keys import Keyring
 
 REPORT: Final = "repair.json"
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
 
-from storage.kv import Database, ReadTxn, Space
 from storage.maintenance.inspect import try_read
+from storage.rows.kv import Database, ReadTxn, Space
 
 T = TypeVar("T")
 Row: TypeAlias = tuple[bytes, bytes]

@@ -10,9 +10,9 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from storage.api.errors import MessageDamaged
 from storage.api.outbox import LIVE, State
-from storage.errors import MessageDamaged
-from storage.kv import U64, ReadTxn, Rows, Space
+from storage.encryption.cipher import is_sealed
 from storage.outbox.rows import (
     FIGURES_PREFIX,
     NAME_PREFIX,
@@ -23,8 +23,8 @@ from storage.outbox.rows import (
     indexes,
 )
 from storage.outbox.tables import body_of
+from storage.rows.kv import U64, ReadTxn, Rows, Space
 from storage.rows.meta import Ends, MetaDamaged
-from storage.sealing.cipher import is_sealed
 
 _LEAD_TO_MESSAGES: Final = (
     Space.OUTBOX_BODY,

@@ -13,6 +13,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from storage.api.entry import Entry
+from storage.api.errors import ClaimNotHeld, MessageDamaged, ReissueRefused
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
     MOVES,
@@ -43,10 +44,9 @@ from storage.api.outbox import (
     Trim,
     Trimmed,
 )
-from storage.errors import ClaimNotHeld, MessageDamaged, ReissueRefused
-from storage.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.outbox.rows import NO_KEY, Queue, Row, decode_audit, encode_audit
 from storage.outbox.tables import Tables, body_of, row_of
+from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.rows.names import filter_hash
 
 ATTEMPTS_COUNTED_MAX: Final = 0xFFFF

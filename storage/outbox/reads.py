@@ -7,11 +7,11 @@ from itertools import islice
 from typing import Protocol, TypeVar
 
 from storage.api.entry import Entry
+from storage.api.errors import MessageDamaged
 from storage.api.outbox import AuditRecord, Backlog, Message
-from storage.errors import MessageDamaged
-from storage.kv import U64, ReadTxn, Space
 from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Row, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
+from storage.rows.kv import U64, ReadTxn, Space
 
 T = TypeVar("T")
 

@@ -21,10 +21,10 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from storage.api.entry import Entry
+from storage.api.errors import MessageDamaged
 from storage.api.outbox import LIVE, AuditRecord, Backlog, Failure, Message, State
-from storage.errors import MessageDamaged
-from storage.kv import U64, Rows, Space
 from storage.rows.checksum import checked, with_crc
+from storage.rows.kv import U64, Rows, Space
 from storage.rows.meta import MetaDamaged
 
 _ROW: Final = Struct(">BBBHH11Q16s16s")

@@ -11,11 +11,11 @@ from __future__ import annotations
 from contextlib import suppress
 
 from storage.api.entry import Entry
+from storage.api.errors import MessageDamaged
 from storage.api.outbox import QUEUE_BYTES_MAX, State
-from storage.errors import MessageDamaged
-from storage.kv import U64, ReadTxn, Space, WriteTxn, replace_rows
 from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Queue, Row, indexes
 from storage.rows.blocks import Damage, decode_message, decode_note, encode_message
+from storage.rows.kv import U64, ReadTxn, Space, WriteTxn, replace_rows
 from storage.rows.meta import Ends
 
 

@@ -36,7 +36,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from storage.api import BLOCK_BYTES_MAX, BLOCK_ENTRIES_MAX, Entry
-from storage.rows.sieve import text_of
+from storage.topics.prefilter import text_of
 
 _HEAD: Final = Struct(">BHQI")
 _ROW: Final = Struct(">IIBHH")

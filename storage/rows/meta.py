@@ -18,9 +18,9 @@ from struct import Struct
 from typing import Any, Final, Literal, NamedTuple
 
 from storage.api import Headroom, LogState
-from storage.errors import StoreOfOtherVersion
-from storage.kv import ReadTxn, Space, WriteTxn
+from storage.api.errors import StoreOfOtherVersion
 from storage.rows.checksum import checked, with_crc
+from storage.rows.kv import ReadTxn, Space, WriteTxn
 
 FORMAT: Final = 13
 """The version of all layouts. storage.upgrade migrates older ones."""
@@ -85,7 +85,7 @@ class Ends:
     next_...: the next ids of consumers and accounts; in the outbox, those of messages, claims,
         queues and audit records.
     blocks, bytes, messages: of the history. journal_...: see storage.engine.journal.
-    indexed, cleaned: see storage.engine.retention. judged: retention has never touched a later
+    indexed, cleaned: see storage.engine.compaction. judged: retention has never touched a later
         entry. released, revisited: where it continues the chores RELEASE and PINNED.
     """
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final, TypeVar
 
-from storage.kv import U64, ReadTxn, blinded
+from storage.rows.kv import U64, ReadTxn, blinded
 
 KEPT_BYTES: Final = 400
 """Names up to this length are their own key. The key of a longer one begins with so many bytes of

@@ -36,10 +36,10 @@ from storage.api import (
     Subscription,
     Will,
 )
-from storage.errors import RecordDamaged
-from storage.kv import U64, Rows, Space
+from storage.api.errors import RecordDamaged
 from storage.rows.blocks import Damage, decode_message, encode_message
 from storage.rows.checksum import checked, with_crc
+from storage.rows.kv import U64, Rows, Space
 from storage.rows.names import key_of
 
 R = TypeVar("R")

@@ -6,10 +6,10 @@ from pathlib import Path
 from zlib import crc32
 
 from storage.disk.identity import mint
+from storage.encryption.keys import Keyring
 from storage.maintenance.backup import Summary
 from storage.maintenance.files import Kind, Step, database_file, kind_in, locked
 from storage.rows.meta import Identity
-from storage.sealing.keys import Keyring
 from storage.upgrade.convert import convert, open_old
 from storage.upgrade.directory import why_new_generation
 from storage.upgrade.layouts import IDENTITY

@@ -12,18 +12,18 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from storage.api.errors import StoreCorrupt, StoreFull, StoreOfOtherVersion
 from storage.api.outbox import Failure, State
+from storage.encryption.database import guarded, unlock
+from storage.encryption.keys import Keyring
 from storage.engine.check import check
-from storage.errors import StoreCorrupt, StoreFull, StoreOfOtherVersion
-from storage.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.maintenance.builder import Builder
 from storage.maintenance.files import Kind, Step, open_database, opened_with
 from storage.outbox.rows import Row, encode_audit
 from storage.outbox.tables import Tables
 from storage.rows.blocks import encode_message
+from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import FORMAT, Applied, Ends, Identity, read_ends
-from storage.sealing.database import guarded, unlock
-from storage.sealing.keys import Keyring
 from storage.upgrade.format3 import Format3
 from storage.upgrade.format12 import Format12
 from storage.upgrade.layouts import OldStore, format_of

@@ -24,10 +24,10 @@ from pathlib import Path
 from threading import Event
 from typing import Final
 
+from storage.api.errors import StoreUnavailable
 from storage.disk.identity import Sidecar, changed, mint
 from storage.disk.store import DurableStore
-from storage.durable import rename
-from storage.errors import StoreUnavailable
+from storage.encryption.keys import Keyring
 from storage.maintenance.files import (
     Kind,
     Step,
@@ -40,7 +40,7 @@ from storage.maintenance.files import (
 )
 from storage.maintenance.inspect import read_sidecar
 from storage.rows.meta import FORMAT, Identity
-from storage.sealing.keys import Keyring
+from storage.system.files import rename
 from storage.upgrade.convert import convert, open_old
 from storage.upgrade.layouts import OldStore
 

@@ -12,7 +12,7 @@ from typing import Final
 from zlib import crc32
 
 from storage.api import Entry, RetainedDue, Subscription
-from storage.sealing.keys import Keyring
+from storage.encryption.keys import Keyring
 from storage.upgrade.layouts import (
     ENTRY,
     MASK,

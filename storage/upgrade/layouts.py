@@ -24,10 +24,10 @@ from zlib import crc32
 from cryptography.exceptions import InvalidTag
 
 from storage.api import Claim, Consumer, Delivery, Entry, Subscription, Will
+from storage.api.errors import SealKeyMissing, SealKeyWrong
 from storage.api.outbox import AuditRecord
-from storage.errors import SealKeyMissing, SealKeyWrong
-from storage.sealing.cipher import Xaes, is_sealed, number_in
-from storage.sealing.keys import Keyring
+from storage.encryption.cipher import Xaes, is_sealed, number_in
+from storage.encryption.keys import Keyring
 from storage.upgrade.trees import Damaged, Trees
 
 NONE: Final = 0xFFFF_FFFF_FFFF_FFFF
@@ -196,7 +196,8 @@ class OldStore(ABC):
         return None
 
     def lent(self) -> Iterator[tuple[bytes, Entry | None]]:
-        """Return the rows about payloads that held messages share (storage.engine.held)."""
+        """Return the rows about payloads that held messages share
+        (storage.engine.retained_copies)."""
         return iter(())
 
     # -------------------------------------------------------------------------------------- rows

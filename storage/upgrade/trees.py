@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from storage.api.errors import StoreUnavailable
 from storage.disk.ownership import own
-from storage.errors import StoreUnavailable
 from storage.maintenance.files import Kind
 
 if TYPE_CHECKING:

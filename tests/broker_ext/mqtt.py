@@ -16,6 +16,7 @@ from itertools import count
 from typing import Any, Final, TypeVar
 
 from broker_ext.broker import Broker as Core
+from broker_ext.config.settings import Settings
 from broker_ext.connections.authentication import Exchange
 from broker_ext.connections.channel import WRITE_HIGH_BYTES
 from broker_ext.connections.connection import Connection
@@ -23,7 +24,6 @@ from broker_ext.connections.mqtt5 import FOR_EVER
 from broker_ext.history.resume import is_blank
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
-from broker_ext.settings import Settings
 from broker_ext.wire import (
     Connack,
     Connect,

@@ -12,9 +12,9 @@ import pytest
 
 from broker_ext.wire import Connack, Pingreq, Pingresp, Puback, Publish, Suback
 from storage.api import Entry
+from storage.api.errors import EntryDamaged, EntryGone, StoreFull, StoreUnavailable
+from storage.commit.queues import Producer, Worker
 from storage.disk.store import DurableStore
-from storage.errors import EntryDamaged, EntryGone, StoreFull, StoreUnavailable
-from storage.queues import Producer, Worker
 from tests.broker_ext.mqtt import Broker, running
 from tests.storage.harness import Backend, OnDisk, scratch
 

@@ -7,13 +7,13 @@ from shutil import copytree
 import pytest
 
 from broker_ext.admin.losses import losses as report_losses
-from broker_ext.sink_settings import WebhookSettings
+from broker_ext.config.sinks import WebhookSettings
 from broker_ext.wire import ConnectWill, Properties, Puback, Publish, Pubrec
 from broker_ext.wire.properties import Property
 from storage.api import GROUP, Acquire, Subscribe, Subscription
 from storage.engine.check import check
-from storage.kv import Space
 from storage.maintenance.repair import repair
+from storage.rows.kv import Space
 from storage.rows.names import unshared
 from tests.broker_ext.mqtt import Broker, running, will
 from tests.storage.engine.raw import KINDS, Files

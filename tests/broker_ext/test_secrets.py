@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from broker_ext.wire import Publish, Pubrec
-from storage.errors import EntryDamaged, StoreFull, StoreUnavailable
+from storage.api.errors import EntryDamaged, StoreFull, StoreUnavailable
 from tests.broker_ext.mqtt import Broker, running, will
 
 SECRET = b"hunter2-the-secret"

@@ -23,8 +23,8 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.wire import Packet, Publish
 from storage import open_store
-from storage.errors import StoreError
-from storage.sealing.keys import add_key, read_keys
+from storage.api.errors import StoreError
+from storage.encryption.keys import add_key, read_keys
 from tests.crash import facts
 from tests.crash.broker import Broker, Fate
 from tests.crash.clients import (

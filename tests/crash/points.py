@@ -24,15 +24,15 @@ from broker_ext.delivery import window as outbound
 from broker_ext.sessions import subscriber
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.wills import Wills
-from storage import committer
-from storage.committer import Committer
+from storage.commit import committer
+from storage.commit.committer import Committer
 from storage.disk import lmdb as lmdb_store
 from storage.disk import sqlite as sqlite_store
 from storage.disk.lmdb import LmdbDatabase
 from storage.disk.sqlite import SqliteDatabase
 from storage.disk.store import DurableStore
 from storage.engine import batch as engine
-from storage.engine import index, journal, marks, retention
+from storage.engine import compaction, index, journal, marks
 from storage.engine.history import History
 from storage.engine.removal import Removal
 from storage.rows.blocks import Block
@@ -186,7 +186,7 @@ def make_small(window: int) -> None:
     subscriber.AHEAD_MIN = 2 * window  # type: ignore[misc]
     journal.ROOM_BYTES_MIN = 4 << 10
     journal.ROW_CONSUMERS = 2
-    retention.YOUNG_BLOCKS_MAX = 2
+    compaction.YOUNG_BLOCKS_MAX = 2
     marks.ROW_MARKS = marks.MERGE_MARKS = marks.OPEN_BYTES = 2
     original = Core.__init__
 

@@ -17,15 +17,15 @@ from threading import Event
 from typing import Any, Final, TypeVar
 
 from storage.api import Batch, Entry, LogState, Op, Outcome, Retain
+from storage.api.errors import CopyUnfit, Ousted, StoreUnavailable
 from storage.disk.identity import Witness, new_identity
 from storage.disk.store import DurableStore
 from storage.disk.thread import Worker
 from storage.engine.reading import fetch
-from storage.errors import CopyUnfit, Ousted, StoreUnavailable
-from storage.kv import ReadTxn, Space, WriteTxn
 from storage.log.api import LogEnds
-from storage.log.copy import Copy
 from storage.log.records import digest, read_head
+from storage.log.replica import Copy
+from storage.rows.kv import ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, read_ends
 from tests.exploration.choices import Chooser, Option, Usual
 from tests.exploration.loop import ControlledLoop, LoopClock
@@ -45,7 +45,7 @@ class Dead(BaseException):
 
 
 class Rows:
-    """storage.kv.Database and WriteTxn, in memory."""
+    """storage.rows.kv.Database and WriteTxn, in memory."""
 
     def __init__(self) -> None:
         self.spaces: list[dict[bytes, bytes]] = [{} for _ in Space]

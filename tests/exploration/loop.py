@@ -140,7 +140,7 @@ class ControlledLoop(asyncio.AbstractEventLoop):
 
 
 class LoopClock:
-    """The clock of a broker on a controlled loop (storage.clock.Clock)."""
+    """The clock of a broker on a controlled loop (storage.system.clock.Clock)."""
 
     def __init__(self, loop: ControlledLoop) -> None:
         self._loop = loop

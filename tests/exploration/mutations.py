@@ -27,18 +27,18 @@ from broker_ext.history.retained import RetainedBacklog
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Newest
+from broker_ext.sessions.authorizer import Gate
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.denials import Denials
-from broker_ext.sessions.gate import Gate
 from broker_ext.sessions.sender import Sender
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.sessions.wills import Wills
 from storage.api import Acquire, Advance, Detach, Discard, DropWill, Subscribe, Unsubscribe
-from storage.committer import Committer
-from storage.log.copy import Copy
+from storage.commit.committer import Committer
 from storage.log.follower import Follower
+from storage.log.replica import Copy
 from tests.exploration.cluster import Cluster
 from tests.exploration.explore import explore
 from tests.exploration.scenarios import SCENARIOS

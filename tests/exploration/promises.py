@@ -43,8 +43,8 @@ from storage.api import (
     Subscription,
 )
 from storage.api import Subscribe as SubscribeOp
-from storage.rows.filters import matches
 from storage.rows.names import is_shared
+from storage.topics.filters import matches
 from tests.exploration.retained import RetainedLedger
 from tests.exploration.store import OwnerOp
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from storage.rows.filters import matches
+from storage.topics.filters import matches
 
 if TYPE_CHECKING:
     from collections.abc import Callable

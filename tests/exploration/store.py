@@ -31,7 +31,7 @@ from storage.api import (
     Unsubscribe,
     Will,
 )
-from storage.errors import StoreUnavailable
+from storage.api.errors import StoreUnavailable
 from tests.exploration.loop import result_of
 from tests.storage.model.memory import MemoryStore
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from broker_ext.sessions.allowance import BURST_S, Allowance
-from broker_ext.settings import Settings
+from broker_ext.access.rate_limits import BURST_S, Allowance
+from broker_ext.config.settings import Settings
 from tests.exploration.choices import Usual
 from tests.exploration.world import World
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from broker_ext.broker import Broker as Core
-from broker_ext.plugin.subscriptions import subscribe
+from broker_ext.config.settings import Settings
+from broker_ext.sessions.on_behalf import subscribe
 from broker_ext.sessions.peer import End, Grant
-from broker_ext.settings import Settings
 from broker_ext.wire import ConnectWill, Properties
 from broker_ext.wire.properties import Property
 from storage.api import Acquire, Advance, Batch, Entry, Prune, StoreWill, Will
-from storage.errors import StoreError
+from storage.api.errors import StoreError
 from tests.exploration.choices import Chooser, Option, Usual
 from tests.exploration.clients import Identity, Link
 from tests.exploration.loop import ControlledLoop, LoopClock

@@ -6,11 +6,11 @@ from dataclasses import fields
 import pytest
 
 from broker_ext.broker import Broker
-from broker_ext.settings import OPTIONS, Settings, read_settings
+from broker_ext.config.settings import OPTIONS, Settings, read_settings
 from storage import open_store
-from storage.errors import StoreCorrupt
-from storage.kv import Space
+from storage.api.errors import StoreCorrupt
 from storage.maintenance.files import open_database
+from storage.rows.kv import Space
 from tests.clock import ManualClock
 from tests.releases.test_stores import Fixture
 

@@ -17,7 +17,7 @@ from itertools import count
 import pytest
 
 from storage import open_store
-from storage.errors import (
+from storage.api.errors import (
     SealKeyMissing,
     SealKeyWrong,
     StoreCorrupt,
@@ -25,10 +25,10 @@ from storage.errors import (
     StoreOfOtherVersion,
     StoreUnavailable,
 )
+from storage.encryption.keys import add_key
 from storage.maintenance.files import KINDS, database_file, sidecar_file, silent
 from storage.rows.checksum import with_crc
 from storage.rows.meta import FORMAT, Applied
-from storage.sealing.keys import add_key
 from storage.upgrade import convert
 from storage.upgrade.directory import upgrade
 from storage.upgrade.layouts import format_of
@@ -301,7 +301,7 @@ def test_a_command_that_upgrades_says_where_the_old_database_is(tmp_path):
 
 
 def test_the_broker_does_not_import_old_layouts():
-    modules = "broker_ext.cli.running, broker_ext.plugin.plugin, broker_ext.plugin.member"
+    modules = "broker_ext.cli.running, broker_ext.plugin.plugin, broker_ext.cluster.node"
     program = f"import sys, {modules}; sys.exit('storage.upgrade' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
 

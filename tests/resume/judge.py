@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-from storage.rows.filters import matches
+from storage.topics.filters import matches
 
 
 class Published(NamedTuple):

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from broker_ext import retention
+from broker_ext.retention import limits
 from broker_ext.wire import Puback
-from storage.errors import EntryDamaged
+from storage.api.errors import EntryDamaged
 from tests.broker_ext.mqtt import running
 from tests.resume.test_caps import backend, prune, publish, resumes  # noqa: F401
 from tests.storage.engine.raw import KINDS, Files
@@ -106,7 +106,7 @@ async def test_deliveries_of_an_ended_subscription_reset_no_other(backend, ackno
 
 @pytest.mark.parametrize("replies", ["never", "before the grace", "in the grace"])
 async def test_a_subscriber_may_catch_up_at_a_limit(backend, replies, monkeypatch):
-    monkeypatch.setattr(retention, "GRACE_S", 1)
+    monkeypatch.setattr(limits, "GRACE_S", 1)
     async with running(backend, max_messages=20) as broker:
         await broker.sleeper(b"device", b"cmd")
         service = await broker.subscriber(b"service", b"a")

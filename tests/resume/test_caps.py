@@ -9,7 +9,7 @@ import pytest
 
 from broker_ext.wire import Disconnect
 from broker_ext.wire.properties import Properties, Property
-from storage.rows.filters import matches
+from storage.topics.filters import matches
 from tests.broker_ext.mqtt import Broker, running
 from tests.storage.harness import Backend, OnDisk, scratch
 

@@ -23,7 +23,7 @@ from broker_ext.history.reader import READ_ENTRIES_MAX
 from broker_ext.sessions import subscriber
 from broker_ext.wire import Puback, Publish
 from storage.api import Acquire, Acquired, Prune
-from storage.errors import EntryDamaged, StoreUnavailable
+from storage.api.errors import EntryDamaged, StoreUnavailable
 from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage.harness import BACKENDS, Backend, scratch
 

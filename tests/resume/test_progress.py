@@ -38,7 +38,7 @@ from broker_ext.wire import (
     Unsubscribe,
 )
 from storage.api import Entry, Snapshot
-from storage.rows.filters import matches
+from storage.topics.filters import matches
 from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage.harness import BACKENDS, Backend, Memory, scratch
 

@@ -17,7 +17,7 @@ from broker_ext.history import reader as replay
 from broker_ext.history import subscription as history_module
 from broker_ext.history.subscription import HistorySubscription
 from storage.api import Prune
-from storage.errors import (
+from storage.api.errors import (
     DatabaseGenerationChanged,
     EntryDamaged,
     ResumeHistoryUnavailable,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 import pytest
 
-from storage.kv import U64, Space
+from storage.rows.kv import U64, Space
 from storage.rows.meta import read_ends
 from tests.resume.site import until
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractContextManager
 
-    from storage.kv import WriteTxn
+    from storage.rows.kv import WriteTxn
     from tests.resume.site import Site
     from tests.storage.engine.raw import Files
 

@@ -33,9 +33,9 @@ from storage.api import (
     TopicSizes,
     Will,
 )
+from storage.api.errors import StoreFull
 from storage.api.outbox import OutboxReads, Purged
 from storage.engine.batch import frees
-from storage.errors import StoreFull
 from tests.storage.model.memory import MemoryStore
 
 T = TypeVar("T")

@@ -39,7 +39,7 @@ from storage.api import (
     Will,
 )
 from storage.api.outbox import AuditRecord, Backlog, Message
-from storage.sealing.keys import Key, Keyring
+from storage.encryption.keys import Key, Keyring
 from tests.storage.faults import restore
 from tests.storage.model.memory import MemoryStore
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from storage.api import Batch, Outcome, Store
-from storage.errors import StoreFull, StoreUnavailable
+from storage.api.errors import StoreFull, StoreUnavailable
 from tests.storage.faults import FaultyStore, crash, lose_tail, restore
 from tests.storage.harness import NOW_MS, A, Database, Memory, message
 from tests.storage.model.memory import MemoryStore

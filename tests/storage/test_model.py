@@ -609,10 +609,10 @@ def _told(outcome: Outcome) -> object:
 SMALL: Final = {
     "storage.rows.blocks.BLOCK_ENTRIES_MAX": 2,
     "storage.engine.reading.SLICE_BYTES_MAX": 200,
-    "storage.engine.spans.TAIL_BLOCKS_MAX": 3,
+    "storage.engine.block_ranges.TAIL_BLOCKS_MAX": 3,
     "storage.engine.journal.ROOM_BYTES_MIN": 1000,
     "storage.engine.journal.ROW_CONSUMERS": 1,
-    "storage.engine.retention.RELEASE_MAX": 2,
+    "storage.engine.compaction.RELEASE_MAX": 2,
     "storage.engine.marks.ROW_MARKS": 1,
     "storage.engine.marks.MERGE_MARKS": 1,
     "storage.engine.marks.OPEN_BYTES": 10,

@@ -8,7 +8,7 @@ from amqtt.errors import BrokerError
 
 from broker_ext.cli import running
 from broker_ext.cli.configuration import ANONYMOUS, CannotServe, read_yaml, serving_config
-from broker_ext.settings import read_settings
+from broker_ext.config.settings import read_settings
 from tests.broker_ext.access.deployment import (
     TLS,
     Authority,

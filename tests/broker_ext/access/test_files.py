@@ -9,10 +9,10 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 from pwdlib.hashers.argon2 import Argon2Hasher
 
-from broker_ext.access import files
 from broker_ext.access.acl import CACHED_MAX, read_acl
 from broker_ext.access.hashes import Hashes
 from broker_ext.access.passwords import PasswordFile, read_users
+from broker_ext.config import text_files
 from tests.broker_ext.access.deployment import users, write
 
 SAVED_AS = {
@@ -83,7 +83,7 @@ def test_an_empty_acl_file_is_refused():
 
 
 def test_a_file_beyond_the_limit_is_refused(monkeypatch):
-    monkeypatch.setattr(files, "FILE_BYTES_MAX", 10)
+    monkeypatch.setattr(text_files, "FILE_BYTES_MAX", 10)
     with pytest.raises(ValueError, match="acl: the file is larger"):
         read_acl(write("acl", "topic a/b/c"))
 

@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 import yaml
 
-from broker_ext.access.settings import LISTENER_OPTIONS
+from broker_ext.config.access import LISTENER_OPTIONS
 from tests.broker_ext.access.deployment import (
     client_context,
     dial,

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.broker_ext.admin.test_control import command, controlled
-from tests.broker_ext.admin.test_site import site_of
+from tests.broker_ext.admin.test_listener import site_of
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.steps import publish
 from tests.storage.harness import BACKENDS

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from broker_ext.cluster.nodes import BEHIND_MAX, NodeState, ServerState, changes
-from tests.broker_ext.admin.test_site import site_of
+from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, ServerState, changes
+from tests.broker_ext.admin.test_listener import site_of
 from tests.broker_ext.mqtt import Broker
 
 OWNER = NodeState("site-1", "owner", 0, "10.0.0.1:7000", "")
@@ -15,7 +15,7 @@ STANDBY = NodeState("site-2", "standby", 7, "10.0.0.2:7000", "")
 
 
 class FakeCluster:
-    """broker_ext.cluster.nodes.Cluster: the owner, as long as nobody changes it."""
+    """broker_ext.metrics.nodes.Cluster: the owner, as long as nobody changes it."""
 
     def __init__(self, *nodes: NodeState) -> None:
         self.name = "site-1"

@@ -29,8 +29,8 @@ from broker_ext.admin.health import Health
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.broker import Broker as Core
 from broker_ext.cli import app
-from broker_ext.figures import Drop, Figures, SinkFigures
-from storage.errors import NotOwner, StoreUnavailable
+from broker_ext.metrics.counters import Drop, Figures, SinkFigures
+from storage.api.errors import NotOwner, StoreUnavailable
 from tests.broker_ext.mqtt import Broker, running
 
 SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told

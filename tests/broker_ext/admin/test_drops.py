@@ -4,8 +4,8 @@ import re
 from pathlib import Path
 
 import broker_ext
-from broker_ext.events import LEVELS
-from broker_ext.figures import Drop
+from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.events import LEVELS
 
 PACKAGE = Path(broker_ext.__file__).parent
 

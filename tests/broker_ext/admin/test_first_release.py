@@ -5,8 +5,8 @@ import json
 import aiohttp
 
 from tests.broker_ext.admin.test_control import ask, command, controlled
+from tests.broker_ext.admin.test_listener import site_of
 from tests.broker_ext.admin.test_page import dead_letter
-from tests.broker_ext.admin.test_site import site_of
 
 
 async def test_the_control_socket_answers_without_the_api_prefix(broker, tmp_path):

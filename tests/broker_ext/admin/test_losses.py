@@ -10,7 +10,7 @@ from broker_ext.admin.losses import losses
 from broker_ext.admin.metrics import exposition
 from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.admin.sessions import session, sessions
-from broker_ext.sink_settings import WebhookSettings
+from broker_ext.config.sinks import WebhookSettings
 from broker_ext.wire import Publish
 from broker_ext.wire.properties import Property
 from tests.broker_ext.admin.test_control import command, controlled

@@ -10,10 +10,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from broker_ext.admin.metrics import COUNTERS, LABELLED, SINKS, exposition
-from broker_ext.figures import Figures, SinkFigures
+from broker_ext.metrics.counters import Figures, SinkFigures
 from storage.api import Holder
 from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_site import site_of
+from tests.broker_ext.admin.test_listener import site_of
 from tests.broker_ext.mqtt import Broker
 
 

@@ -17,9 +17,9 @@ from selenium.webdriver.support.wait import WebDriverWait
 
 from storage.api import Entry, Prune
 from storage.api.outbox import Failure
-from storage.queues import Producer, Worker
+from storage.commit.queues import Producer, Worker
 from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_site import Operator, site_of
+from tests.broker_ext.admin.test_listener import Operator, site_of
 from tests.broker_ext.mqtt import Broker, running
 
 PATIENCE_S: Final = 30

@@ -27,8 +27,8 @@ from selenium.webdriver.remote.webdriver import WebDriver
 from storage import open_store
 from storage.api import Acquire, Acquired, Advance, Detach, Entry, Subscribe, Subscription
 from storage.api.outbox import DeadLetter, Failure
-from storage.clock import SystemClock
-from storage.committer import Committer
+from storage.commit.committer import Committer
+from storage.system.clock import SystemClock
 from tests.broker_ext.admin.test_page import Page
 from tests.broker_ext.cli.processes import START_S, run, serving
 

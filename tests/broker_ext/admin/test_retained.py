@@ -9,7 +9,7 @@ import pytest
 from broker_ext.admin.errors import Refused
 from broker_ext.admin.overview import retained, retained_delete
 from broker_ext.routing import topics
-from storage.errors import StoreUnavailable
+from storage.api.errors import StoreUnavailable
 from tests.broker_ext.mqtt import Broker
 
 

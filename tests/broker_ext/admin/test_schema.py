@@ -5,8 +5,8 @@ import jsonschema
 from broker_ext.admin.operations import OPERATIONS
 from tests.broker_ext.admin.test_cluster import FakeCluster
 from tests.broker_ext.admin.test_control import controlled, post
+from tests.broker_ext.admin.test_listener import site_of
 from tests.broker_ext.admin.test_page import dead_letter
-from tests.broker_ext.admin.test_site import site_of
 
 ARGUMENTS = {
     "session": {"client_id": "online"},

@@ -20,7 +20,7 @@ from broker_ext.cli.configuration import (
     serving_config,
 )
 from broker_ext.cli.running import LogWriter
-from broker_ext.validation import Bind, parse_bind
+from broker_ext.config.validation import Bind, parse_bind
 
 FILE_AUTH = "amqtt.plugins.authentication.FileAuthPlugin"
 

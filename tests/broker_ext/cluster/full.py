@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from storage.api import Batch, Entry
-from storage.errors import StoreFull
+from storage.api.errors import StoreFull
 from storage.log.jetstream import JetStream, connect
 from tests.storage.log.shared import SharedLog, Site
 

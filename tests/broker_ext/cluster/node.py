@@ -17,9 +17,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from broker_ext.cli import app
-from storage import clock
 from storage.disk.store import DurableStore
 from storage.log.jetstream import JetStream
+from storage.system import clock
 from tests.crash import points
 from tests.programs import HOST
 

@@ -13,11 +13,11 @@ from typing import Final, Literal
 
 from broker_ext.cli.demo.cluster import NatsServers
 from storage import open_store
-from storage.clock import SystemClock
-from storage.kv import ReadTxn, Space
-from storage.log.beats import Beat, read_beat
-from storage.log.copy import Copy
+from storage.log.heartbeats import Beat, read_beat
 from storage.log.jetstream import JetStream, connect
+from storage.log.replica import Copy
+from storage.rows.kv import ReadTxn, Space
+from storage.system.clock import SystemClock
 from tests.broker_ext.cluster.node import STEPS
 from tests.crash.broker import HOST, Fate
 from tests.programs import free_port

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from broker_ext.cli.demo.cluster import NatsServers
-from storage.errors import CopyUnfit, StoreUnavailable
+from storage.api.errors import CopyUnfit, StoreUnavailable
 from storage.log import jetstream
 from storage.log.jetstream import JetStream, connect
 from tests.programs import free_port

@@ -19,7 +19,7 @@ from nats.js.errors import APIError
 from nats.js.manager import JetStreamManager
 
 from broker_ext.cli.demo.cluster import NatsServers
-from storage.errors import StoreUnusable
+from storage.api.errors import StoreUnusable
 from storage.log import jetstream, servers
 from storage.log.jetstream import JetStream, connect
 from tests.broker_ext.plugin.conftest import make_certificate

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from storage.errors import StoreUnusable
+from storage.api.errors import StoreUnusable
 from storage.log import servers
 from tests.broker_ext.cluster.hosts import until
 

@@ -18,7 +18,7 @@ import pytest
 
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer, NoBroker, Refused
-from storage.sealing.keys import add_key
+from storage.encryption.keys import add_key
 from tests.broker_ext.cluster.hosts import until
 from tests.broker_ext.cluster.nodes import NAMES, Nodes
 from tests.broker_ext.mqtt import Broker, Client, open_connection

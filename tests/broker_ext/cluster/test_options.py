@@ -11,10 +11,10 @@ from typer.testing import CliRunner
 import broker_ext
 from broker_ext.cli import app
 from broker_ext.cluster import address
-from broker_ext.cluster.settings import ClusterSettings
-from broker_ext.plugin.member import check
-from broker_ext.plugin.node_options import LIMITS, inherit, options_of
-from broker_ext.settings import read_settings
+from broker_ext.cluster.node import check
+from broker_ext.cluster.node_options import LIMITS, inherit, options_of
+from broker_ext.config.cluster import ClusterSettings
+from broker_ext.config.settings import read_settings
 from storage.log.jetstream import Subjects
 from tests.broker_ext.cluster.hosts import until
 

@@ -18,8 +18,8 @@ from typing import Final
 import pytest
 
 from broker_ext.cli.demo.cluster import CONFIG, NatsServers
-from storage.errors import StoreUnavailable
-from storage.log.beats import Beat, read_beat
+from storage.api.errors import StoreUnavailable
+from storage.log.heartbeats import Beat, read_beat
 from storage.log.jetstream import JetStream, connect
 from tests.programs import free_port
 

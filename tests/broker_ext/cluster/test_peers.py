@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from broker_ext.cluster import tunnel
-from broker_ext.cluster.front import Front
+from broker_ext.cluster.forwarder import Front
 from broker_ext.cluster.peers import PeerListener, Purpose, dial
-from storage.log.beats import VERSION, Beat, Profile
+from storage.log.heartbeats import VERSION, Beat, Profile
 from tests.broker_ext.cluster.hosts import until
 from tests.programs import HOST, free_port
 

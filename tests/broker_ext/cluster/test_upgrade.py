@@ -10,8 +10,8 @@ from signal import SIGKILL
 import pytest
 
 from broker_ext.cli.demo.cluster import NatsServers
+from storage.encryption.keys import add_key
 from storage.maintenance.inspect import inspect
-from storage.sealing.keys import add_key
 from tests.broker_ext.cluster.fleet import Wire
 from tests.broker_ext.cluster.hosts import SERVE, start, until
 from tests.broker_ext.cluster.nodes import ROOT

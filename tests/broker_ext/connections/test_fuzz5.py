@@ -12,12 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker_ext.broker import Broker as Core
+from broker_ext.config.settings import Settings
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange, method_of
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.mqtt5 import Terms
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
-from broker_ext.settings import Settings
 from broker_ext.wire import (
     Auth,
     Connack,

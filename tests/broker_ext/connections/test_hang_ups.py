@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker_ext.connections import strangers
+from broker_ext.connections import unauthenticated
 from broker_ext.connections.connection import DRAIN_S, State
 from broker_ext.wire import Connack, Disconnect, Publish, Subscribe, SubscribeFilter, Unsubscribe
 from tests.broker_ext.mqtt import running, will
@@ -158,7 +158,7 @@ async def test_a_plugin_that_never_answers_is_a_counted_loss_and_no_will(broker)
 
 @pytest.mark.promise("P12")
 async def test_clients_that_have_hung_up_are_bounded_together(broker, monkeypatch):
-    monkeypatch.setattr(strangers, "BYTES_MAX", 30_000)
+    monkeypatch.setattr(unauthenticated, "BYTES_MAX", 30_000)
     for n in range(10):
         await hang_up(broker, SLOW_SUBSCRIBE, VALUE, Disconnect(), client_id=b"%d" % n)
     assert set(broker.hub.registry.owners) == {b"reader", b"7", b"8", b"9"}

@@ -19,7 +19,7 @@ from broker_ext.wire import (
     Pubrel,
 )
 from broker_ext.wire.properties import Property
-from storage.errors import EntryDamaged
+from storage.api.errors import EntryDamaged
 from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage import faults
 from tests.storage.harness import Backend

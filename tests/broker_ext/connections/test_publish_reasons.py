@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel
-from storage.errors import StoreFull, StoreUnavailable
+from storage.api.errors import StoreFull, StoreUnavailable
 from tests.broker_ext.mqtt import Broker, Client, running
 
 NO_MATCHING, QUOTA = 0x10, 0x97

@@ -19,7 +19,7 @@ from broker_ext.wire import (
     SubscribeFilter,
 )
 from broker_ext.wire.properties import Property
-from storage.errors import StoreFull, StoreUnavailable
+from storage.api.errors import StoreFull, StoreUnavailable
 from tests.broker_ext.mqtt import Broker, Client, running, will
 
 

@@ -18,7 +18,7 @@ from broker_ext.routing.topics import filter_of
 from broker_ext.wire import Disconnect, Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback
 from broker_ext.wire.properties import Property
 from storage.api import GROUP, RECEIVED, UNRECORDED, Acquire, Acquired, Claim, Snapshot
-from storage.errors import RecordDamaged, StoreFull
+from storage.api.errors import RecordDamaged, StoreFull
 from tests.broker_ext.mqtt import PATIENCE_S, Broker, Client, running
 from tests.storage.faults import lose_tail, restore
 from tests.storage.harness import Backend

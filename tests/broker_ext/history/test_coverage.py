@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.history.subscription import WARNED_MAX
 from broker_ext.wire.properties import Property
-from storage.errors import ResumeHistoryUnavailable
+from storage.api.errors import ResumeHistoryUnavailable
 from tests.broker_ext.history.test_history import publish, take
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.sessions.test_feed import REFUSED, after, ask, last, place, reader, verdict

@@ -9,7 +9,7 @@ import pytest
 
 from broker_ext.history.subscription import HistoryMessage, HistorySubscription
 from storage.api import Position
-from storage.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable
+from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable
 from tests.broker_ext.mqtt import Broker, running
 
 KEPT = ("kept/#",)

@@ -20,7 +20,7 @@ from storage.api import (
     Snapshot,
     Subscription,
 )
-from storage.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable
+from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable
 
 NOW = "g" * 32
 BEFORE = "f" * 32

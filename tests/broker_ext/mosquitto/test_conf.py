@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from broker_ext.config.settings import read_settings
 from broker_ext.mosquitto import conf, directives
 from broker_ext.mosquitto.translate import translate
-from broker_ext.settings import read_settings
 
 SECURE = """\
 per_listener_settings true

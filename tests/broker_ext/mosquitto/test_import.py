@@ -15,7 +15,7 @@ from broker_ext.mosquitto.database import HEADER_BYTES, MAGIC, QUEUED, Database
 from broker_ext.mosquitto.plan import NEVER, Plan
 from storage.api import UNCLAIMED
 from storage.maintenance.files import silent
-from storage.rows.filters import matches
+from storage.topics.filters import matches
 from tests.broker_ext.cli.processes import run, serving
 from tests.broker_ext.mosquitto import traffic
 from tests.programs import free_port

@@ -23,7 +23,7 @@ from amqtt.adapters import (
 )
 from amqtt.client import MQTTClient
 
-from broker_ext.connections import strangers
+from broker_ext.connections import unauthenticated
 from broker_ext.plugin import transports
 from broker_ext.plugin.transports import READ_BYTES
 from broker_ext.wire import (
@@ -373,7 +373,7 @@ async def test_a_port_scanner_on_a_websocket_listener_is_worth_a_line(
 async def test_websockets_that_are_not_accepted_are_bounded_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(strangers, "BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(unauthenticated, "BYTES_MAX", 1 << 20)
     async with running(tmp_path, listeners=WEB) as broker:
         held = broker.hub.reception.strangers
         url = f"ws://127.0.0.1:{broker.port('web')}"

@@ -15,10 +15,10 @@ import websockets
 from paho.mqtt.enums import CallbackAPIVersion
 
 from broker_ext.cluster import peers
-from broker_ext.cluster.front import Front
-from broker_ext.plugin.forwarded import serve_tunnel
+from broker_ext.cluster.forwarded import serve_tunnel
+from broker_ext.cluster.forwarder import Front
 from broker_ext.wire import Connack, Connect, encode
-from storage.log.beats import VERSION, Beat, Profile
+from storage.log.heartbeats import VERSION, Beat, Profile
 from tests.broker_ext.mqtt import Client, open_connection
 from tests.broker_ext.plugin.amqtt_broker import Running, running
 from tests.broker_ext.plugin.conftest import Certificate

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from broker_ext.wire import Connect, Pingreq, Pingresp, encode
-from storage.sealing.keys import add_key
+from storage.encryption.keys import add_key
 from tests.broker_ext.cli.processes import serving
 from tests.broker_ext.cli.test_serve import CONNACK
 from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, Running, running

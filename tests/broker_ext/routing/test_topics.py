@@ -19,8 +19,8 @@ from broker_ext.routing.topics import (
     remembered,
 )
 from storage.api import Subscription
-from storage.rows.filters import Filters, matches, pattern_of
 from storage.rows.names import NameCache
+from storage.topics.filters import Filters, matches, pattern_of
 
 NO_STORE: Final[Any] = None
 

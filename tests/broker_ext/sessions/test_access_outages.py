@@ -10,7 +10,7 @@ from amqtt.contrib.http import ResponseMode
 from amqtt.plugins.base import BaseTopicPlugin
 
 from broker_ext.connections import undecided
-from broker_ext.figures import Drop
+from broker_ext.metrics.counters import Drop
 from broker_ext.sessions import wills as wills_module
 from broker_ext.wire import Puback, Pubrec
 from tests.broker_ext.mqtt import Guard, running, will

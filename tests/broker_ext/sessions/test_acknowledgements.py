@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker_ext.wire import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
-from storage.errors import StoreFull
+from storage.api.errors import StoreFull
 from tests.broker_ext.mqtt import Broker
 
 # ------------------------------------------------------------------------------------ P1

@@ -11,7 +11,7 @@ from broker_ext.sessions.feed import FEEDS_MAX
 from broker_ext.wire import Disconnect, Properties, Puback, Publish, Suback
 from broker_ext.wire.properties import Property
 from storage.api import Position
-from storage.errors import StoreUnavailable
+from storage.api.errors import StoreUnavailable
 from tests.broker_ext.mqtt import Broker, Client, running
 
 REFUSED = 0x83

@@ -7,7 +7,7 @@ import pytest
 from broker_ext.history.resume import Finding, Verdict
 from broker_ext.sessions.peer import NODE_LOST, reset_by
 from broker_ext.wire import Property, Pubrec
-from storage.errors import ResumeHistoryUnavailable
+from storage.api.errors import ResumeHistoryUnavailable
 from tests.broker_ext.mqtt import will
 from tests.storage import faults
 

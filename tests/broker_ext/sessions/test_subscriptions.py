@@ -18,7 +18,7 @@ from broker_ext.wire import (
     Unsubscribe,
     encode,
 )
-from storage.errors import ResumeHistoryUnavailable, StoreFull
+from storage.api.errors import ResumeHistoryUnavailable, StoreFull
 from tests.broker_ext.mqtt import Broker, running
 
 

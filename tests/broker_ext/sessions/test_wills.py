@@ -15,8 +15,8 @@ from broker_ext.sessions.session import Session
 from broker_ext.wire import Connack, Properties, Puback
 from broker_ext.wire.properties import Property
 from storage.api import Will
+from storage.api.errors import StoreFull, StoreUnavailable
 from storage.engine import batch as engine
-from storage.errors import StoreFull, StoreUnavailable
 from tests.broker_ext.mqtt import Broker, Client, running, will
 from tests.storage.model.memory import MemoryStore
 

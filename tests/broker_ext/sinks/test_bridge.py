@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.sink_settings import BridgeSettings, TlsSettings
+from broker_ext.config.sinks import BridgeSettings, TlsSettings
 from broker_ext.sinks import bridge as bridge_module
 from broker_ext.sinks.bridge import failure_of
 from broker_ext.wire import Properties, Publish

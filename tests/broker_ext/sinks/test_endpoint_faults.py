@@ -5,7 +5,7 @@ import base64
 
 import pytest
 
-from broker_ext.sink_settings import read_secret, sinks_settings
+from broker_ext.config.sinks import read_secret, sinks_settings
 from broker_ext.sinks.dispatcher import REJECTIONS_MAX
 from broker_ext.sinks.webhook import sign
 from storage.api.outbox import Failure

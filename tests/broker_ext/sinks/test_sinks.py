@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from broker_ext.sink_settings import WebhookSettings
+from broker_ext.config.sinks import WebhookSettings
 from broker_ext.sinks import sink as sink_module
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.sinks.sink import SINK_PREFIX
 from broker_ext.sinks.sinks import UNUSED_S
 from broker_ext.sinks.webhook import Webhook
 from storage.api import Entry
+from storage.api.errors import StoreFull
 from storage.api.outbox import Failure, State
-from storage.errors import StoreFull
-from storage.queues import Producer, Worker
+from storage.commit.queues import Producer, Worker
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import Answer, Receiver, Request, answering
 from tests.broker_ext.sinks.steps import (

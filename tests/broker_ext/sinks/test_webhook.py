@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.sink_settings import WebhookSettings
+from broker_ext.config.sinks import WebhookSettings
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.sinks.webhook import (
     Webhook,
@@ -384,7 +384,7 @@ async def test_tls_is_verified_with_the_given_certificates(tmp_path: Path) -> No
         writer.close()
 
     server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=context)
-    from broker_ext.sink_settings import TlsSettings  # noqa: PLC0415
+    from broker_ext.config.sinks import TlsSettings  # noqa: PLC0415
 
     async with server:
         url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/"

@@ -28,7 +28,7 @@ from storage.api import (
     Unsubscribe,
     Will,
 )
-from storage.errors import ClaimNotHeld, Fenced
+from storage.api.errors import ClaimNotHeld, Fenced
 from tests.storage.harness import NOW_MS, A, B, Database, message
 
 POISON = Retain(cast("Entry", None))

@@ -24,7 +24,7 @@ from storage.api import (
     Subscription,
     Will,
 )
-from storage.errors import Fenced, NotOwner
+from storage.api.errors import Fenced, NotOwner
 from tests.storage.harness import NOW_MS, A, B, C, Database, counts, in_order, message
 
 

@@ -18,7 +18,7 @@ from storage.api import (
     Discard,
     Retain,
 )
-from storage.errors import ClaimNotHeld
+from storage.api.errors import ClaimNotHeld
 from tests.storage.harness import A, Database, message
 
 ONE = Claim(1, (Delivery(1, 11, 1), Delivery(2, 12, 2), Delivery(3, 13, 1)))

@@ -23,7 +23,7 @@ from storage.api import (
     Unsubscribe,
     Will,
 )
-from storage.errors import Fenced
+from storage.api.errors import Fenced
 from tests.storage.harness import NOW_MS, A, B, C, Database, message
 
 Make: TypeAlias = Callable[[int, bytes], Op]

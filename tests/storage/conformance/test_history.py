@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from storage.api import RETAINED, Entry
-from storage.errors import EntryGone
+from storage.api.errors import EntryGone
 from tests.storage.harness import Database, everything, matching, message
 
 

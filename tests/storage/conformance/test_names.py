@@ -16,7 +16,7 @@ from storage.api import (
     Unsubscribe,
     Will,
 )
-from storage.errors import NotOwner
+from storage.api.errors import NotOwner
 from tests.storage.harness import NOW_MS, A, B, Database, counts, matching, message
 
 LONG = b"n" * NAME_BYTES_MAX

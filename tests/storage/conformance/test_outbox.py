@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from storage.api import Advance, Op
+from storage.api.errors import ClaimNotHeld, Fenced, ReissueRefused
 from storage.api.outbox import (
     ATTEMPTS_MAX,
     SAID_BYTES_MAX,
@@ -34,9 +35,8 @@ from storage.api.outbox import (
     Trim,
     Trimmed,
 )
-from storage.errors import ClaimNotHeld, Fenced, ReissueRefused
 from tests.storage.harness import NOW_MS, A, B, Database, message
-from tests.storage.outbox import HOOK, Outbox
+from tests.storage.outbox.harness import HOOK, Outbox
 
 
 @pytest.fixture

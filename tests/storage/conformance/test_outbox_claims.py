@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import pytest
 
+from storage.api.errors import ClaimNotHeld
 from storage.api.outbox import (
     MOVES,
     RETRY_DELAYS_MS,
@@ -24,11 +25,10 @@ from storage.api.outbox import (
     Settle,
     State,
 )
-from storage.errors import ClaimNotHeld
-from storage.queues import Worker
+from storage.commit.queues import Worker
 from tests.clock import ManualClock
 from tests.storage.harness import BACKENDS, NOW_MS, Database, message, scratch
-from tests.storage.outbox import ACTS, HOOK, LEASE_MS, Handles, Outbox
+from tests.storage.outbox.harness import ACTS, HOOK, LEASE_MS, Handles, Outbox
 
 
 @pytest.fixture(params=BACKENDS)
@@ -217,7 +217,7 @@ async def test_claims_hold_over_a_restart(outbox: Outbox) -> None:
 @pytest.mark.case("HK-13")
 @pytest.mark.parametrize("years", [-1, 1])
 async def test_a_clock_that_jumped_blocks_nothing_for_ever(outbox: Outbox, years: int) -> None:
-    """Over a restart; within a run the clock does not jump (storage.clock)."""
+    """Over a restart; within a run the clock does not jump (storage.system.clock)."""
     await outbox.enqueue()
     one = await outbox.claim_one()
     outbox.now_ms += years * 365 * 24 * 3600 * 1000

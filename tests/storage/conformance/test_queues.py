@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from storage.api.errors import ReissueRefused
 from storage.api.outbox import (
     Failure,
     State,
 )
-from storage.errors import ReissueRefused
 from tests.clock import ManualClock
 from tests.storage.harness import NOW_MS, Database, message
-from tests.storage.outbox import Handles
+from tests.storage.outbox.harness import Handles
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from storage.api import Bind, Detach, LogState, Retain, StoreWill, Will
-from storage.errors import StoreUnavailable, StoreUnusable
+from storage.api.errors import StoreUnavailable, StoreUnusable
 from tests.storage.conformance.test_fences import someone
 from tests.storage.harness import NOW_MS, A, Database, message
 

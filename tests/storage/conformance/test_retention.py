@@ -18,7 +18,7 @@ from storage.api import (
     Subscription,
     Unsubscribe,
 )
-from storage.errors import EntryGone, Fenced
+from storage.api.errors import EntryGone, Fenced
 from tests.storage.harness import NOW_MS, A, B, Database, everything, matching, message
 
 LATER_MS = NOW_MS + 1

@@ -12,7 +12,7 @@ from storage.api import Store
 from storage.disk.lmdb import LmdbDatabase
 from storage.disk.sqlite import SqliteDatabase
 from storage.disk.store import FILES
-from storage.kv import U64, Space, WriteTxn
+from storage.rows.kv import U64, Space, WriteTxn
 from tests.storage.harness import Database
 
 T = TypeVar("T")

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import pytest
 
 from storage.api import HELD, Acquire, Advance, Claim, Delivery, Detach, Retain, StoreWill, Will
+from storage.api.errors import RecordDamaged
 from storage.engine.check import check
-from storage.errors import RecordDamaged
-from storage.kv import U64, U64_U16, U64_U64, Space
 from storage.outbox.rows import Row
+from storage.rows.kv import U64, U64_U16, U64_U64, Space
 from storage.rows.meta import read_ends
 from storage.rows.records import encode_claim
 from tests.storage.harness import NOW_MS, A, B, message
-from tests.storage.outbox import fill_outbox
+from tests.storage.outbox.harness import fill_outbox
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from storage.kv import WriteTxn
+    from storage.rows.kv import WriteTxn
     from tests.storage.engine.raw import Files
 
     Spoil: TypeAlias = Callable[[WriteTxn], object]

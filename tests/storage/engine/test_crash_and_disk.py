@@ -16,10 +16,10 @@ import lmdb
 import pytest
 
 from storage.api import Batch, Prune
+from storage.api.errors import StoreFull, StoreUnavailable
 from storage.api.outbox import State
 from storage.disk.lmdb import LENGTHEN_BYTES, MAP_BYTES, LmdbDatabase
 from storage.disk.sqlite import SqliteDatabase
-from storage.errors import StoreFull, StoreUnavailable
 from tests.storage.engine.raw import Files
 from tests.storage.engine.writer import PER_BATCH
 from tests.storage.harness import message

@@ -22,12 +22,12 @@ from storage.api import (
     Subscription,
     Unsubscribe,
 )
+from storage.api.errors import StoreCorrupt
 from storage.disk import lmdb, sqlite
 from storage.engine import journal, losses, marks
-from storage.errors import StoreCorrupt
-from storage.kv import Space
 from storage.maintenance.repair import repair
-from storage.rows.sieve import Sieve
+from storage.rows.kv import Space
+from storage.topics.prefilter import Sieve
 from tests.storage.engine.raw import Files
 from tests.storage.engine.test_check import drop, flip
 from tests.storage.engine.test_reading import as_subscriber

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from storage.api.errors import MessageDamaged
 from storage.api.outbox import (
     ClaimNext,
     Credential,
@@ -15,11 +16,10 @@ from storage.api.outbox import (
     Settle,
     State,
 )
-from storage.errors import MessageDamaged
-from storage.kv import U64, Space
+from storage.rows.kv import U64, Space
 from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS, Database, message
-from tests.storage.outbox import HOOK, Outbox
+from tests.storage.outbox.harness import HOOK, Outbox
 
 
 async def damaged(files: Files, space: Space, message_id: int, **claim: Any) -> Database:

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from storage.api import Advance, Claim, Delivery, Entry, Prune
+from storage.api.errors import EntryDamaged
 from storage.engine import reading
-from storage.errors import EntryDamaged
-from storage.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.blocks import Block, Damage
+from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from tests.storage.engine.raw import Files
 from tests.storage.harness import A, Database, matching, message
 

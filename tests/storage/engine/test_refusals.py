@@ -23,9 +23,9 @@ from storage.api import (
     Subscription,
     Unsubscribe,
 )
+from storage.api.errors import StoreRefusal
 from storage.disk.store import DurableStore
-from storage.errors import StoreRefusal
-from storage.kv import ReadTxn, Space
+from storage.rows.kv import ReadTxn, Space
 from storage.rows.records import decode_subscription
 from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS, A, B, Database, message

@@ -33,10 +33,10 @@ from storage.api import (
     Subscribe,
 )
 from storage.api import Subscription as Sub
+from storage.api.errors import StoreFull, StoreUnavailable
 from storage.api.outbox import Failure
-from storage.clock import SystemClock
-from storage.errors import StoreFull, StoreUnavailable
-from tests.storage.outbox import Handles
+from storage.system.clock import SystemClock
+from tests.storage.outbox.harness import Handles
 
 INCARNATION = b"I" * 16
 PER_BATCH = 20

@@ -13,11 +13,11 @@ import msgspec
 
 from storage import open_store
 from storage.api import Opened, Store
-from storage.errors import StoreError, StoreUnavailable
-from storage.kv import ReadTxn, Space
+from storage.api.errors import StoreError, StoreUnavailable
+from storage.encryption.keys import Keyring
 from storage.log.api import Log, LogEnds
-from storage.log.copy import Copy
-from storage.sealing.keys import Keyring
+from storage.log.replica import Copy
+from storage.rows.kv import ReadTxn, Space
 from tests.clock import ManualClock
 from tests.storage.harness import Database
 

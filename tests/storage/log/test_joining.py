@@ -11,7 +11,7 @@ from shutil import copytree, rmtree
 import pytest
 
 from storage import open_store
-from storage.errors import CopyUnfit, StoreUnusable
+from storage.api.errors import CopyUnfit, StoreUnusable
 from storage.maintenance.backup import back_up, restore
 from storage.maintenance.inspect import inspect
 from tests.storage.harness import NOW_MS, message
@@ -136,5 +136,5 @@ def test_a_start_imports_nothing_that_only_a_cluster_or_an_operator_needs() -> N
     found = subprocess.run(
         [sys.executable, "-c", program], check=True, capture_output=True, text=True
     ).stdout.split()
-    assert not {"nats", "lz4", "storage.log", "broker_ext.cluster.front"} & set(found)
+    assert not {"nats", "lz4", "storage.log", "broker_ext.cluster.forwarder"} & set(found)
     assert not {"aiohttp", "prometheus_client", "rich"} & set(found)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from storage.errors import StoreError, StoreUnavailable
+from storage.api.errors import StoreError, StoreUnavailable
 from storage.log import records
-from storage.log.copy import Copy
+from storage.log.replica import Copy
 from storage.rows.meta import Applied
 from tests.storage.log.shared import SharedLog
-from tests.storage.log.test_copy import play
+from tests.storage.log.test_replica import play
 
 
 def an_append_does_not_state_the_record_before(patch: pytest.MonkeyPatch) -> None:

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from storage.api import Batch, Entry
-from storage.errors import SealKeyMissing, SealKeyWrong, StoreFull
+from storage.api.errors import SealKeyMissing, SealKeyWrong, StoreFull
+from storage.encryption.keys import Key, Keyring
 from storage.log.records import pack, unpack
-from storage.sealing.keys import Key, Keyring
+from tests.storage.encryption.conftest import BOTH, NEW, OLD, OTHER
 from tests.storage.harness import message
 from tests.storage.log.shared import MOMENT_S, SharedLog, Site
-from tests.storage.sealing.conftest import BOTH, NEW, OLD, OTHER
 
 SECRET = b"the boiler is at 90 degrees"
 

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from storage import api
-from storage.errors import StoreUnusable
-from storage.log.beats import VERSION, Beat, Others, read_beat
+from storage.api.errors import StoreUnusable
+from storage.log.heartbeats import VERSION, Beat, Others, read_beat
 from storage.log.records import pack, read_head, unpack
 from storage.rows import meta
 from tests.storage.log.shared import SharedLog, Site

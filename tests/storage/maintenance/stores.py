@@ -21,11 +21,11 @@ from storage.api import (
     Subscription,
     Will,
 )
-from storage.kv import U64, ReadTxn, Space, WriteTxn
+from storage.encryption.keys import Keyring
 from storage.maintenance.files import Kind, database_file, open_database, sidecar_file
-from storage.sealing.keys import Keyring
+from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from tests.storage.harness import A, Database, Dump, OnDisk, message
-from tests.storage.outbox import fill_outbox
+from tests.storage.outbox.harness import fill_outbox
 
 LONG: Final = b"long/" + b"x" * 600
 """A name longer than a key."""

@@ -11,8 +11,8 @@ import pytest
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.maintenance import check
 from broker_ext.cli.options import Keys, Store
+from storage.api.errors import StoreCorrupt, StoreLocked
 from storage.disk.lock import DirectoryLock
-from storage.errors import StoreCorrupt, StoreLocked
 from storage.maintenance.child import run_in_child
 from storage.maintenance.files import Kind
 from tests.storage.maintenance.stores import Files, populate

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from storage.api.errors import StoreUnusable
 from storage.disk.identity import Sidecar
-from storage.errors import StoreUnusable
 from storage.maintenance import files as storage_files
 from storage.maintenance.backup import back_up, restore
 from storage.maintenance.files import KINDS, database_file

@@ -10,14 +10,14 @@ from typing import NamedTuple
 import pytest
 
 from storage.api import Advance, Claim, Delivery, Erase, Prune, Retain
+from storage.api.errors import EntryGone, StoreCorrupt, StoreUnusable
 from storage.api.outbox import ClaimNext, Enqueue
 from storage.disk.trees import PREFIXES
-from storage.errors import EntryGone, StoreCorrupt, StoreUnusable
-from storage.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.maintenance.child import run_in_child
 from storage.maintenance.inspect import inspect
 from storage.maintenance.repair import Repaired, repair
 from storage.rows.checksum import CRC_BYTES
+from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.rows.names import key_of
 from storage.rows.records import encode_claim
 from tests.storage.harness import NOW_MS, A, matching, message

@@ -13,8 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from storage.api.errors import (
+    StoreCorrupt,
+    StoreError,
+    StoreLocked,
+    StoreOfOtherVersion,
+    StoreUnusable,
+)
 from storage.disk.identity import Sidecar
-from storage.errors import StoreCorrupt, StoreError, StoreLocked, StoreOfOtherVersion, StoreUnusable
 from storage.maintenance.backup import MANIFEST, Manifest, back_up, restore
 from storage.maintenance.files import kind_in
 from storage.maintenance.inspect import inspect

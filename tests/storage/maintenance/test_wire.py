@@ -14,10 +14,10 @@ import pytest
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
-from storage.kv import U64, Space, WriteTxn
 from storage.maintenance.backup import MANIFEST
 from storage.maintenance.files import Kind, database_file, open_database
 from storage.maintenance.inspect import inspect
+from storage.rows.kv import U64, Space, WriteTxn
 from storage.rows.names import key_of
 from storage.rows.records import Record
 from tests.broker_ext.cli.processes import Ended, Serving, run, serving

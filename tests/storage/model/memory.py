@@ -68,6 +68,15 @@ from storage.api import (
     may_own,
     notice_s,
 )
+from storage.api.errors import (
+    ClaimNotHeld,
+    EntryGone,
+    Fenced,
+    NotOwner,
+    StoreLocked,
+    StoreRefusal,
+    StoreUnavailable,
+)
 from storage.api.outbox import (
     AuditRecord,
     Backlog,
@@ -83,15 +92,6 @@ from storage.api.outbox import (
     Release,
     Settle,
     Trim,
-)
-from storage.errors import (
-    ClaimNotHeld,
-    EntryGone,
-    Fenced,
-    NotOwner,
-    StoreLocked,
-    StoreRefusal,
-    StoreUnavailable,
 )
 from storage.rows.blocks import ONE_MESSAGE
 from tests.storage.model.outbox import OutboxModel, OutboxTables

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
+from storage.api.errors import ClaimNotHeld, ReissueRefused
 from storage.api.outbox import (
     SAID_BYTES_MAX,
     SESSIONS,
@@ -38,7 +39,6 @@ from storage.api.outbox import (
     Trim,
     Trimmed,
 )
-from storage.errors import ClaimNotHeld, ReissueRefused
 
 Put: TypeAlias = Callable[[dict[Any, Any], Any, Any], None]
 """(table, key, value): sets or deletes (None), and remembers how to undo that."""

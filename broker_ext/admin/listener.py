@@ -1,0 +1,170 @@
+"""The admin server on TCP: its address, TLS and token. ``broker_ext.admin.routes`` answers.
+
+If it cannot be opened, that is logged and the broker starts without it.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import secrets
+import socket
+import ssl
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+from broker_ext.admin.access import Access
+from broker_ext.admin.health import Health
+from broker_ext.admin.operations import Operations
+from broker_ext.admin.server import BACKLOG, Server
+from broker_ext.config.settings import AdminSettings
+from broker_ext.config.text_files import read_text
+from broker_ext.config.validation import Bind, parse_bind
+from storage.system.files import write_file
+
+log = logging.getLogger("amqtt_durable.site")
+
+TOKEN_NAME: Final = "admin.token"  # noqa: S105 - the name of its file
+TOKEN_CHARACTERS_MIN: Final = 20
+PORTS: Final = 10
+"""Ports that are tried one after the other."""
+
+
+class Site:
+    """The site of one broker. ``start`` when the broker has loaded, ``stop`` before it stops.
+
+    data: the directory that has the token, unless the settings name a file. url: where the site is;
+    "" = it is not open. reserved: ports of MQTT listeners, which may not be bound yet.
+    """
+
+    def __init__(
+        self,
+        operations: Operations,
+        health: Health,
+        settings: AdminSettings,
+        data: Path,
+        reserved: Collection[int] = (),
+    ) -> None:
+        self.url = ""
+        self._answers = operations, health
+        self._settings = settings
+        self._reserved = reserved
+        self._token_file = Path(settings.token_file or data / TOKEN_NAME).expanduser()
+        self._tls: ssl.SSLContext | None = None
+        self._access: Access
+        self._server: Server | None = None
+
+    def start(self) -> None:
+        """Open the site; requests may come from now on."""
+        settings, bind = self._settings, parse_bind(self._settings.bind)
+        try:
+            self._tls = server_tls(settings)
+            token = _token(self._token_file)
+            opened = _listen(bind, self._reserved)
+        except (OSError, ValueError) as error:
+            log.warning("no dashboard at %s: %s", bind, _reason(error))
+            return
+        self._access = Access(token, is_open=bind.is_loopback() and not settings.behind_proxy)
+        where = Bind(bind.host or socket.gethostname(), opened.getsockname()[1])
+        self.url = f"{'https' if self._tls else 'http'}://{where}"
+        log.info("the dashboard is at %s", self.url)
+        self._server = Server(
+            "the dashboard", opened, *self._answers, self._access.caller, self._tls
+        )
+        self._server.start()
+
+    async def stop(self) -> None:
+        """Take no more requests, end those under way. Idempotent."""
+        server, self._server = self._server, None
+        self.url = ""
+        if server is not None:
+            await server.stop()
+
+    def reload(self) -> None:
+        """Read the token and the certificate again; a file that is no use changes nothing."""
+        if self._server is None:
+            return
+        try:
+            if self._tls is not None:
+                _load(self._tls, self._settings)
+            self._access.token = _token(self._token_file)
+        except (OSError, ValueError) as error:
+            log.error("the dashboard keeps its old token: %s", _reason(error))  # noqa: TRY400
+        else:
+            log.info("reloaded the admin token")
+
+
+def _listen(bind: Bind, reserved: Collection[int]) -> socket.socket:
+    """Open a listening socket. If the port is taken, then on one of the next ports, or on any that
+    is free. host "": on every interface, by IPv4 and IPv6. Raises OSError."""
+    is_dual = not bind.host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual or ":" in bind.host else socket.AF_INET
+
+    def listen(port: int) -> socket.socket:
+        return socket.create_server(
+            (bind.host, port), family=family, backlog=BACKLOG, dualstack_ipv6=is_dual
+        )
+
+    for port in range(bind.port, min(bind.port + PORTS, 1 << 16) if bind.port else 0):
+        try:
+            if port not in reserved:
+                return listen(port)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        log.warning("port %d is taken: the dashboard tries the next one", port)
+    return listen(0)
+
+
+def check_site(settings: AdminSettings) -> None:
+    """Read the files that the settings name, creating nothing. Raises OSError, ValueError."""
+    server_tls(settings)
+    if settings.token_file:
+        file = Path(settings.token_file).expanduser()
+        if file.exists():
+            _read_token(file)
+        elif not file.parent.is_dir():
+            raise ValueError(f"admin.token_file: the directory {file.parent} does not exist")
+
+
+def server_tls(settings: AdminSettings) -> ssl.SSLContext | None:
+    """Read the certificate; None = it has none. Raises OSError and ValueError for files that are no
+    use."""
+    if not settings.cert_file:
+        return None
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    _load(tls, settings)
+    return tls
+
+
+def _load(tls: ssl.SSLContext, settings: AdminSettings) -> None:
+    files = (Path(settings.cert_file).expanduser(), Path(settings.key_file).expanduser())
+    try:
+        tls.load_cert_chain(*files, password="")  # nobody to ask
+    except ssl.SSLError:
+        msg = f"{files[0]}, {files[1]}: no certificate and its key, in PEM, without a pass phrase"
+        raise ValueError(msg) from None
+
+
+def _reason(error: OSError | ValueError) -> str:
+    if isinstance(error, OSError):
+        return ": ".join(filter(None, (error.filename, error.strerror)))
+    return str(error)
+
+
+def _token(file: Path) -> str:
+    """Read the token, creating its file (mode 0600) if need be. Raises OSError, ValueError."""
+    if not file.exists():
+        write_file(file, secrets.token_urlsafe(32) + "\n")
+        log.info("created the admin token: %s", file)
+    return _read_token(file)
+
+
+def _read_token(file: Path) -> str:
+    token = read_text(file).strip()
+    if len(token) < TOKEN_CHARACTERS_MIN:
+        raise ValueError(f"{file} has no token of at least {TOKEN_CHARACTERS_MIN} characters")
+    if not token.isprintable():
+        raise ValueError(f"{file} must hold one line, the token, without control characters")
+    return token

@@ -1,0 +1,76 @@
+"""`keygen` and `rekey`: making keys, and sealing everything with the newest one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final
+
+import typer
+
+from broker_ext.admin.client import call
+from broker_ext.admin.errors import CannotOperate, NoBroker
+from broker_ext.admin.rekey import Rekeying
+from broker_ext.cli.maintenance import as_one_line, show_step
+from broker_ext.cli.offline_store import open_offline
+from broker_ext.cli.options import Store
+from storage.encryption.keys import add_key
+
+POLL_S: Final = 0.5
+
+
+def keygen(file: Path, key_id: str | None) -> str:
+    """Make a key and put it first in a key file. Its id is the day and random digits."""
+    key_id = key_id or f"{time.strftime('%Y-%m-%d', time.gmtime())}-{secrets.token_hex(4)}"
+    with as_one_line():
+        add_key(file, key_id)
+    return key_id
+
+
+def rekey(store: Store, *, as_json: bool, seal_topics: bool = False) -> None:
+    """Seal everything with the first key, in the broker that serves the store or, where none does,
+    here. Print what was done. seal_topics: encrypt topic names too, from now on."""
+    try:
+        done = call(store.data, "rekey", seal_topics=seal_topics)
+    except NoBroker:
+        with as_one_line("stop the broker first"):
+            done = asyncio.run(_rekey_here(store, seal_topics=seal_topics))
+    else:
+        if any(store.keys):
+            typer.echo("a broker is running, and uses its own keys", err=True)
+    while done["state"] == "running":  # the broker goes on, whether somebody looks or not
+        show_step(f"{done['looked_at']} rows")
+        time.sleep(POLL_S)
+        done = call(store.data, "rekey_progress")
+    if done["state"] != "done":
+        raise CannotOperate("re-encryption did not finish; the log says why. Run it again")
+    if as_json:
+        typer.echo(json.dumps({"online": True} | done, indent=1))
+        return
+    typer.echo(
+        f"everything is encrypted with key {done['key_id']}, no other key is needed: "
+        f"{done['written']} rows were re-encrypted"
+    )
+    if done["unreadable"]:
+        typer.echo(f"{done['unreadable']} rows cannot be decrypted with any key: see `check`")
+
+
+async def _rekey_here(store: Store, *, seal_topics: bool) -> dict[str, Any]:
+    """Seal everything in a store that no broker serves."""
+    keyring = store.keys.read()
+    if keyring is None:
+        raise CannotOperate(
+            f"no broker is running on {store.data}: name the keys with --key-file or --key-env"
+        )
+    opened, _, _ = await open_offline(store.data, store.keys)
+    try:
+        rekeying = Rekeying(opened, lambda: keyring)
+        await (await rekeying.start(seal_topics=seal_topics))
+    finally:
+        await opened.close()
+    progress = rekeying.progress
+    return asdict(progress) | {"online": False, "kind": opened.name, "rows": progress.looked_at}

@@ -1,0 +1,48 @@
+"""The owner's end of the tunnels: hands the clients of standbys to the listeners."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+
+from broker_ext.cluster.tunnel import Origin, Tunnel
+from broker_ext.connections.connection import Connection
+from broker_ext.listeners.acceptor import has_room
+from broker_ext.plugin.listeners import Listeners
+from broker_ext.sessions.peer import NODE_LOST
+from storage.log.tasks import Tasks
+
+
+async def serve_tunnel(
+    listeners: Listeners, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    """Serve the clients of one standby. Each gets a socket pair, so a listener treats it like any
+    other client. If the standby goes, their wills wait as after a crash of the broker."""
+    handshakes = Tasks()
+
+    async def take(origin: Origin, client: socket.socket, made: list[Connection]) -> None:
+        try:
+            await listeners.take(origin.listener, client, (origin.host, origin.port), made.append)
+        except (OSError, asyncio.CancelledError):  # it is refused, or it or its standby has left
+            client.close()
+
+    def accept(origin: Origin) -> tuple[socket.socket, Callable[[], None]]:
+        ours, client = socket.socketpair()
+        made: list[Connection] = []
+        if has_room(client):
+            client.setblocking(False)
+            handshakes.spawn(take(origin, client, made))
+        else:
+            client.close()
+
+        def lost() -> None:
+            for connection in made:
+                connection.finish(NODE_LOST)
+
+        return ours, lost
+
+    try:
+        await Tunnel(reader, writer, accept).run()
+    finally:
+        await handshakes.cancel()

@@ -1,0 +1,109 @@
+"""The listeners of a standby, which forward its clients to the owner.
+
+Rule 1. Forwarded clients are disconnected as soon as another owner is heard.
+Rule 2. Missing heartbeats alone end nothing: the tunnel has pings of its own.
+Rule 3. Without a tunnel a new client waits for HOLD_S, which covers a failover, and is then closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from broker_ext.cluster.peers import Purpose, dial
+from broker_ext.cluster.tunnel import Origin, Tunnel
+from broker_ext.config.validation import Bind
+from broker_ext.listeners.acceptor import Entrance, bind
+from storage.log.heartbeats import Beat
+from storage.log.tasks import Tasks
+
+HOLD_S: Final = 2.0
+LOOK_S: Final = 0.05
+AGAIN_S: Final = 0.25
+LEAVE_S: Final = 1.0
+NO_OWNER: Final = "no connection to an owner"
+
+log = logging.getLogger("amqtt_durable.cluster")
+
+
+class Front:
+    """owner: returns its last heartbeat, None = none is heard. trouble: why clients cannot be
+    forwarded, "" = they can."""
+
+    def __init__(self, owner: Callable[[], Beat | None]) -> None:
+        self.trouble = NO_OWNER
+        self._owner = owner
+        self._entrances: list[Entrance] = []
+        self._tunnel: Tunnel | None = None
+        self._is_up = asyncio.Event()
+        self._following, self._forwarding = Tasks(), Tasks()
+        self._following.spawn(self._follow())
+
+    async def listen(self, listener: str, host: str | None, port: int) -> None:
+        """Forward the clients that connect there. Raises OSError."""
+        sockets = await bind(host, port)
+        self._entrances.append(Entrance(sockets, partial(self._forward, listener)))
+
+    async def _forward(self, listener: str, client: socket.socket) -> None:
+        """Raises OSError."""
+        async with asyncio.timeout(HOLD_S):
+            await self._is_up.wait()
+        if self._tunnel is None or not self._tunnel.is_open:
+            raise ConnectionError(self.trouble)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._tunnel.forward(client, Origin(listener, *client.getpeername()[:2]))
+
+    async def _follow(self) -> None:
+        mark = b""
+        while True:
+            owner = self._owner()
+            if owner is not None and owner.mark != mark:
+                mark = owner.mark
+                await self._forwarding.cancel()
+                self._forwarding.spawn(self._keep_tunnel(owner))
+            await asyncio.sleep(LOOK_S)
+
+    async def _keep_tunnel(self, owner: Beat) -> None:
+        while True:
+            try:
+                self._tunnel = Tunnel(*await dial(owner, Purpose.TUNNEL))
+            except OSError as error:
+                where, why = Bind(*owner.address), str(error) or "no answer"
+                trouble = f"clients cannot be forwarded to node {owner.node} at {where}: {why}"
+                if trouble != self.trouble:
+                    log.warning("%s", trouble)
+                self.trouble = trouble
+            else:
+                log.info("standby: clients are forwarded to node %s", owner.node)
+                self.trouble = ""
+                self._is_up.set()
+                try:
+                    await self._tunnel.run()
+                finally:
+                    self._is_up.clear()
+                    self._tunnel, self.trouble = None, NO_OWNER
+            await asyncio.sleep(AGAIN_S)
+
+    async def leave(self) -> None:
+        """Close, but let the owner know before the clients do: one that reconnected first would
+        take its own session over, which publishes its will."""
+        if self._tunnel is not None:
+            self._tunnel.close()
+        for _ in range(int(LEAVE_S / LOOK_S)):
+            if self._tunnel is None:
+                break
+            await asyncio.sleep(LOOK_S)
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the listeners, and disconnect the clients. Idempotent."""
+        for entrance in self._entrances:
+            entrance.close()
+        await self._following.cancel()
+        await self._forwarding.cancel()
+        for entrance in self._entrances:
+            await entrance.wait_closed()

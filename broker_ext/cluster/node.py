@@ -1,0 +1,327 @@
+"""This broker as a node of a cluster.
+
+A standby waits in the store's ``open``, and its listeners forward clients. When it takes over, it
+starts as any broker does (broker_ext.plugin.lifecycle).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from broker_ext.broker import Broker
+from broker_ext.cluster import address, transfer
+from broker_ext.cluster.forwarded import serve_tunnel
+from broker_ext.cluster.forwarder import Front
+from broker_ext.cluster.node_options import differences, inherit, options_of
+from broker_ext.cluster.peers import PeerListener, Purpose
+from broker_ext.config.cluster import ClusterSettings, host_and_port
+from broker_ext.config.settings import Settings
+from broker_ext.config.validation import Bind
+from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, ServerState, changes
+from broker_ext.plugin.lifecycle import Lifecycle
+from broker_ext.plugin.listeners import Listeners
+from broker_ext.sessions.peer import NODE_LOST
+from storage.api import Opened
+from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
+from storage.disk.store import DurableStore
+from storage.log.heartbeats import SILENT_BEATS, VERSION, Beat, Limits, Node
+from storage.log.jetstream import JetStream, connect
+from storage.log.login import Login
+from storage.log.replica import BEAT_S, STARTING, Copy
+from storage.log.tasks import Tasks
+from storage.system.clock import Clock
+from storage.system.files import make_directory
+
+SYNC_S: Final = 1.0
+"""How often a replica is flushed to its disk: long before a full log drops the same records."""
+TRIM_S: Final = 60.0
+AGAIN_S: Final = 2.0
+
+log = logging.getLogger("amqtt_durable.cluster")
+
+
+def check(config: Settings) -> None:
+    """Read the files of the ``cluster`` section, and check it against the other options. Raises
+    StoreUnusable, ValueError."""
+    cluster = config.cluster
+    assert cluster is not None
+    _login(cluster).options(cluster.servers[0])
+    least = 4 * (config.commit_bytes_max + config.max_packet_bytes)
+    if cluster.log_max_bytes is not None and cluster.log_max_bytes < least:
+        raise ValueError(
+            f"cluster: log_max_bytes must be at least {least}, four times the largest commit"
+            " (commit_bytes_max plus max_packet_bytes)"
+        )
+
+
+def _login(settings: ClusterSettings) -> Login:
+    def file(name: str) -> Path | None:
+        return Path(name).expanduser() if name else None
+
+    return Login(
+        file(settings.credentials),
+        file(settings.ca_file),
+        file(settings.cert_file),
+        file(settings.key_file),
+        settings.handshake_first,
+    )
+
+
+class Member:
+    """Implements ``broker_ext.metrics.nodes.Cluster``, for one start of the broker.
+
+    Call ``join`` and ``attach`` before the store is opened, ``own`` before the listeners bind, and
+    ``serve`` when they are bound. must_sync: not even a power cut may take what is acknowledged.
+    """
+
+    def __init__(self, settings: ClusterSettings, lifecycle: Lifecycle, *, must_sync: bool) -> None:
+        self.name = settings.name
+        self._settings = settings
+        self._lifecycle = lifecycle
+        self._must_sync = must_sync
+        self._opened = AsyncExitStack()
+        self._tasks = Tasks()
+        self._log: JetStream
+        self._peers: PeerListener
+        self._front: Front
+        self._copy: Copy
+        self._hub: Broker
+
+    async def join(
+        self, disk: DurableStore, clock: Clock, listeners: Mapping[str, tuple[str | None, int]]
+    ) -> Copy:
+        """Return the store to be opened. Raises StoreUnusable, StoreUnavailable, OSError."""
+        settings = self._settings
+        self._lifecycle.waiting = asyncio.current_task()
+        make_directory(disk.directory)
+        self._log = await connect(
+            settings.servers,
+            settings.log_name,
+            node=settings.name,
+            must_sync=self._must_sync,
+            bytes_max=settings.log_max_bytes,
+            **asdict(_login(settings)),
+        )
+        self._opened.push_async_callback(self._log.close)
+        self._copy = copy = Copy(
+            disk,
+            self._log,
+            clock,
+            settings.name,
+            ousted=self._ousted,
+            moved=self._moved,
+            took_over=self._took_over,
+            fetch=partial(transfer.fetch, disk),
+            address=await self._listen_for_peers(disk.directory),
+        )
+        self._opened.push_async_callback(copy.close)
+        copy.may_bootstrap = settings.bootstrap
+        copy.profile.certificate = self._peers.certificate
+        copy.profile.listeners = tuple(sorted(listeners))
+        self._front = Front(copy.others.owner)
+        self._opened.push_async_callback(self._front.leave)
+        for name, (host, port) in listeners.items():
+            try:
+                await self._front.listen(name, host, port)
+            except OSError as error:
+                raise StoreUnusable(f"listener {name}", error.strerror or str(error)) from error
+        log.info("node %s joins the cluster as a standby", settings.name)
+        return copy
+
+    async def _listen_for_peers(self, data: Path) -> tuple[str, int]:
+        """Returns the address to announce."""
+        host, port = host_and_port(self._settings.address)
+        servers = [link.url for link in self._log.links.all]
+        try:
+            bound, announced = await asyncio.to_thread(address.hosts, host.strip("[]"), servers)
+            self._peers = PeerListener(bound, port, data)
+        except OSError as error:
+            reason = f"other nodes cannot reach it: {error.strerror or error}"
+            raise StoreUnavailable(f"{self._settings.address or 'this node'}: {reason}") from error
+        self._opened.push_async_callback(self._peers.close)
+        return announced, self._peers.port
+
+    def attach(self, hub: Broker) -> None:
+        """Announce the options of the broker, and record changes among the nodes in its events."""
+        self._hub = hub
+        self._copy.profile.options = options_of(hub.settings)
+        self._tasks.spawn(self._watch())
+        self._tasks.spawn(self._sync())
+
+    def reload(self) -> list[str]:
+        """Read the certificates and credentials for NATS again. Returns what has failed."""
+        try:
+            if hasattr(self, "_log"):  # else it still waits for NATS
+                self._log.links.reload()
+        except StoreUnusable as error:
+            return [str(error)]
+        return []
+
+    async def _sync(self) -> None:
+        while True:
+            await asyncio.sleep(SYNC_S)
+            with suppress(StoreUnavailable):  # it is being replaced, or the next commit reports it
+                await self._copy.disk.sync()
+
+    # ------------------------------------------------------------------------ as the owner
+
+    def _took_over(self, opened: Opened) -> None:
+        """Settle the limits, before the broker reads its settings."""
+        self._lifecycle.waiting = None
+        copy, hub = self._copy, self._hub
+        before: Limits = {}
+        with suppress(msgspec.DecodeError):  # no owner has left a note yet
+            before = msgspec.json.decode(self._log.note, type=Limits)
+        if (last := copy.predecessor) is not None:
+            is_asked = last.applies_limits and last.heir == self.name
+            before = {} if is_asked else last.profile.limits or before
+        beats = [node.beat for node in copy.known() if node.beat.version == VERSION]
+        nodes = {beat.node: beat.profile.options for beat in beats}
+        hub.settings, copy.profile.limits = inherit(
+            hub.settings, self.name, before, nodes, opened.bytes_max
+        )
+        self._tasks.spawn(self._keep_log())
+
+    async def own(self) -> None:
+        """Make room for the broker's own listeners."""
+        await self._front.close()
+
+    def serve(self, listeners: Listeners) -> None:
+        """Take the clients of other nodes, and send snapshots to those that need one."""
+        listeners.reference = self._settings.server_reference
+        self._peers.open(
+            self._copy.key,
+            {
+                Purpose.TUNNEL: partial(serve_tunnel, listeners),
+                Purpose.SNAPSHOT: transfer.Sender(self._copy.disk.directory).send,
+            },
+        )
+        log.info("node %s owns the sessions", self.name)
+
+    async def _keep_log(self) -> None:
+        """Configure the stream, and delete old records that every running node has applied."""
+        copy, age_s = self._copy, self._settings.log_max_age
+        is_told = False
+        while True:
+            try:
+                await self._log.configure(msgspec.json.encode(copy.profile.limits).decode())
+                await asyncio.sleep(min(TRIM_S, age_s / 2))
+                applied = min(node.beat.applied for node in copy.known() if not node.beat.leaves)
+                await copy.disk.sync()
+                await self._log.trim(applied, self._hub.clock.now_ms() - int(age_s * 1000))
+                is_told = False
+            except StoreUnavailable as error:
+                if not is_told:
+                    log.warning(
+                        "the log's size and age are not applied (%s); if this lasts, check that"
+                        " NATS has the room, and allows STREAM.UPDATE and STREAM.PURGE",
+                        error,
+                    )
+                is_told = True
+                await asyncio.sleep(AGAIN_S)
+
+    def _ousted(self, error: StoreError) -> None:
+        log.critical("node %s gives up the sessions: %s", self.name, error)
+        self._lifecycle.restart(gracefully=False)
+        if self._hub.is_loaded:  # a shutdown waits for the store; the clients should not
+            for connection in list(self._hub.reception.connections):
+                connection.finished(NODE_LOST)
+
+    def _moved(self) -> None:
+        log.warning("node %s is asked to hand the sessions over", self.name)
+        self._lifecycle.restart(gracefully=True)
+
+    # --------------------------------------------------------------------- for an operator
+
+    @property
+    def trouble(self) -> str:
+        copy = self._copy
+        if copy.owns and not self._hub.is_loaded:
+            return "it is taking over"
+        if copy.trouble or copy.owns:
+            return copy.trouble
+        owner = copy.others.owner()
+        if owner is not None and owner.trouble:
+            return f"node {owner.node} cannot write: {owner.trouble}"
+        if owner is not None and owner.applied - copy.applied > BEHIND_MAX:
+            return f"it is {owner.applied - copy.applied} records behind"
+        return self._forwarding_trouble()
+
+    def _forwarding_trouble(self) -> str:
+        copy = self._copy
+        if copy.owns:
+            return ""
+        owner = copy.others.owner()
+        if self._front.trouble or owner is None:
+            return self._front.trouble
+        missing = [name for name in copy.profile.listeners if name not in owner.profile.listeners]
+        return f"node {owner.node} has no listener {', '.join(missing)}" if missing else ""
+
+    def nodes(self) -> list[NodeState]:
+        self._copy.profile.forwarding_trouble = self._forwarding_trouble()
+        known = self._copy.known()
+        owners = [one.beat for one in known if one.beat.owns and not _is_away(one)]
+        owner = max(owners, key=lambda beat: beat.owns, default=None)
+        last = owner.applied if owner else max(one.beat.applied for one in known)
+        return sorted(_state(one, owner, last) for one in known)
+
+    async def servers(self) -> list[ServerState]:
+        return [ServerState(*one) for one in await self._log.members()]
+
+    async def move(self, node: str, *, apply_limits: bool = False) -> None:
+        await self._copy.move(node, applies_limits=apply_limits)
+
+    async def _watch(self) -> None:
+        before = [one for one in self.nodes() if one.node == self.name]
+        told: set[str] = set()
+        while True:
+            await asyncio.sleep(BEAT_S)
+            nodes = self.nodes()
+            for kind, about in changes(before, nodes):
+                if about.get("why") != STARTING:
+                    self._hub.events.add(kind, **about)
+            before = nodes
+            own = next(one for one in nodes if one.node == self.name)
+            for difference in sorted(set(own.differences) - told):
+                log.warning("an option of this node differs from the cluster's: %s", difference)
+            told.update(own.differences)
+            if self._copy.is_standby:
+                self._lifecycle.has_joined.set()
+
+    async def close(self) -> None:
+        """Let go of all sockets. Idempotent."""
+        await self._tasks.cancel()
+        await self._opened.aclose()
+
+
+def _is_away(node: Node) -> bool:
+    return node.silent >= SILENT_BEATS or node.beat.leaves
+
+
+def _state(node: Node, owner: Beat | None, last: int) -> NodeState:
+    """last: number of the newest record."""
+    beat = node.beat
+    role: Literal["owner", "standby", "away"] = "owner" if beat is owner else "standby"
+    differing: tuple[str, ...] = ()
+    if owner is not None and beat.version != owner.version:
+        differing = (f"cluster protocol: {beat.version}, in force: {owner.version}",)
+    elif owner is not None:
+        differing = differences(beat.profile, owner.profile)
+    return NodeState(
+        beat.node,
+        "away" if _is_away(node) else role,
+        max(last - beat.applied, 0),
+        str(Bind(*beat.address)),
+        beat.trouble,
+        beat.profile.forwarding_trouble,
+        differing,
+    )

@@ -1,0 +1,95 @@
+"""The ``access`` section of the options. The page ``security`` explains each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from ipaddress import ip_network
+from typing import Any, Final, Literal
+
+from broker_ext.config.validation import read_values, shown
+
+
+@dataclass(frozen=True, slots=True)
+class ListenerAccess:
+    """The access options of one listener. An empty path means no file."""
+
+    password_file: str = ""
+    acl_file: str = ""
+    allow_anonymous: bool | None = None
+    require_certificate: bool = False
+    user_from: Literal["cn", "subject", "san_dns", "san_email", "san_uri"] | None = None
+    crl_file: str = ""
+    key_password_file: str = ""
+    min_tls_version: Literal["1.2", "1.3"] | None = None
+    proxy_from: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        if self.user_from and not self.require_certificate:
+            raise ValueError("user_from needs require_certificate: true")
+        for network in self.proxy_from:
+            try:
+                ip_network(network)
+            except ValueError:
+                wanted = "an IP address, or a network such as 10.0.0.0/24"
+                raise ValueError(f"proxy_from has {shown(network)}; it must be {wanted}") from None
+
+    @property
+    def verifies_users(self) -> bool:
+        """Whether a client has to prove its user name."""
+        return bool(self.password_file or self.user_from)
+
+    @property
+    def admits_anonymous(self) -> bool | None:
+        """``allow_anonymous`` with its default. None: amqtt's authentication plugins decide."""
+        return bool(self.allow_anonymous) if self.password_file else self.allow_anonymous
+
+    @property
+    def admits_clients(self) -> bool:
+        """Whether a client can log in without an authentication plugin."""
+        return self.verifies_users or bool(self.allow_anonymous)
+
+
+@dataclass(frozen=True, slots=True)
+class AccessSettings:
+    """common: for the listeners that ``listeners`` does not name."""
+
+    common: ListenerAccess = field(default_factory=ListenerAccess)
+    listeners: Mapping[str, ListenerAccess] = field(default_factory=dict)
+
+    def of(self, listener: str) -> ListenerAccess:
+        """Return the options in force on a listener."""
+        return self.listeners.get(listener, self.common)
+
+
+LISTENER_OPTIONS: Final = {one.name: one for one in fields(ListenerAccess)}
+COMMON_OPTIONS: Final = ("password_file", "acl_file", "allow_anonymous")
+
+
+def access_settings(given: Mapping[str, Any]) -> AccessSettings:
+    """Read the ``access`` section. Raises ValueError."""
+    options = dict(given)
+    sections = options.pop("listeners", None) or {}
+    if not isinstance(sections, dict) or not all(isinstance(s, dict) for s in sections.values()):
+        raise ValueError("access: listeners must map the name of each listener to its options")
+    for name in options:
+        if name in LISTENER_OPTIONS and name not in COMMON_OPTIONS:
+            raise ValueError(f"access: {name} is set per listener, under access.listeners.NAME")
+    common = _override(ListenerAccess(), options, "access")
+    return AccessSettings(
+        common,
+        {
+            name: _override(common, section, f"access.listeners.{name}")
+            for name, section in sections.items()
+        },
+    )
+
+
+def _override(base: ListenerAccess, given: dict[str, Any], where: str) -> ListenerAccess:
+    if isinstance(given.get("min_tls_version"), float):  # 1.3 without quotes
+        given = given | {"min_tls_version": str(given["min_tls_version"])}
+    try:
+        return replace(base, **read_values(LISTENER_OPTIONS, given))
+    except ValueError as error:
+        raise ValueError(f"{where}: {error}") from None

@@ -1,0 +1,89 @@
+"""The options under ``cluster``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
+from urllib.parse import urlsplit
+
+from broker_ext.config.validation import Bytes, Seconds, check_number, read_values
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterSettings:
+    """The manual's page `cluster` explains them. servers: may hold a password."""
+
+    servers: tuple[str, ...] = field(repr=False)
+    name: str
+    address: str = ""
+    server_reference: str = ""
+    credentials: str = ""
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+    handshake_first: bool = False
+    bootstrap: bool = True
+    log_name: str = "0"
+    log_max_bytes: Bytes | None = None
+    log_max_age: Seconds = 86_400.0
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        if bool(self.cert_file) != bool(self.key_file):
+            raise ValueError("a client certificate needs a cert_file and a key_file")
+        check_log_name(self.log_name)
+        check_number("log_max_age", self.log_max_age, 1, None)
+        check_number("the port of address", host_and_port(self.address)[1], 0, 65_535)
+        for number, server in enumerate(self.servers, start=1):
+            if not _is_url(server):
+                raise ValueError(
+                    f"server {number} is not nats://[USER:PASSWORD@]HOST[:PORT] or tls://...;"
+                    " special characters in a password must be percent-encoded"
+                )
+
+
+def check_log_name(name: str) -> None:
+    """Raise ValueError unless it can be a part of a stream's name and of a subject."""
+    if not re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name):
+        raise ValueError("log_name must have 1 to 32 letters, digits, - or _")
+
+
+def _is_url(server: str) -> bool:
+    try:
+        url = urlsplit(server)
+        return bool(url.hostname) and url.port != 0 and url.scheme in ("nats", "tls")
+    except ValueError:  # its text may hold a part of the password
+        return False
+
+
+def cluster_settings(configured: Mapping[str, Any]) -> ClusterSettings:
+    """Read the ``cluster`` section. Raises ValueError."""
+    known = {one.name: one for one in fields(ClusterSettings)}
+    given = dict(configured)
+    if isinstance(given.get("servers"), str):
+        given["servers"] = list(server_urls(given["servers"]))
+    try:
+        given = read_values(known, given)
+        if missing := [name for name in ("servers", "name") if not given.get(name)]:
+            raise ValueError(f"{missing[0]} is missing")  # noqa: TRY301 - it gets the prefix
+        given["servers"] = tuple(s if "://" in s else f"nats://{s}" for s in given["servers"])
+        return ClusterSettings(**given)
+    except ValueError as error:
+        raise ValueError(f"cluster: {error}") from None
+
+
+def host_and_port(text: str) -> tuple[str, int]:
+    """Read HOST or HOST:PORT; port 0 = none is named. An IPv6 address is in brackets."""
+    host, colon, port = text.rpartition(":")
+    return (host, int(port)) if colon and port.isdecimal() else (text, 0)
+
+
+def server_urls(text: str) -> tuple[str, ...]:
+    """Read nats://A,B:4223,C: the scheme may stand once."""
+    scheme, separator, rest = text.partition("://")
+    if not separator:
+        scheme, rest = "nats", text
+    found = [one.strip().rpartition("://")[2] for one in rest.split(",")]
+    return tuple(f"{scheme}://{one}" for one in found if one)

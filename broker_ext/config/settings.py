@@ -1,0 +1,364 @@
+"""Every option once: its type, its range, its default and its meaning.
+
+An option of the YAML is the field of the same name, and a time is a field with ``_s``. The page
+``configuration`` has a row for each option, and a test compares both. So a new option needs one
+field here, a row on the page, and the code that uses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import Field, dataclass, field, fields
+from typing import Any, Final, Literal
+
+from broker_ext.config.access import AccessSettings, access_settings
+from broker_ext.config.cluster import ClusterSettings, cluster_settings
+from broker_ext.config.sinks import SinkSettings, sinks_settings
+from broker_ext.config.validation import (
+    Bytes,
+    Seconds,
+    WholeSeconds,
+    check_number,
+    parse_bind,
+    read_values,
+    shown,
+)
+from broker_ext.routing.rules import FilterRule, filter_rules
+from broker_ext.wire import valid_filter
+from storage.api import Headroom
+from storage.encryption.keys import looks_like_a_key
+
+
+def _option(
+    default: object,
+    meaning: str,
+    low: float | None = None,
+    high: float | None = None,
+    *,
+    read: Callable[[Any], object] | None = None,
+) -> Any:
+    """Declare a field that is an option.
+
+    low, high: the range of a number. read: turns the value of the YAML into the setting, or raises
+    ValueError.
+    """
+    about = {"meaning": meaning, "low": low, "high": high, "read": read}
+    return field(default=default, metadata=about)
+
+
+def _topic_filters(names: Iterable[str]) -> tuple[str, ...]:
+    for name in names:
+        if not valid_filter(name.encode()):
+            raise ValueError(f"history_filters has {name!r}, which is no topic filter [MQTT-4.7.1]")
+    return tuple(names)
+
+
+@dataclass(frozen=True, slots=True)
+class AdminSettings:
+    """Options of the site for operators. The page ``site`` explains them."""
+
+    bind: str = "127.0.0.1:8080"
+    token_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+    behind_proxy: bool = False
+
+    def __post_init__(self) -> None:
+        """Raises ValueError, also if others could reach the site without TLS."""
+        bind = parse_bind(self.bind)
+        if bool(self.cert_file) != bool(self.key_file):
+            raise ValueError("TLS needs a cert_file and a key_file")
+        if not (self.cert_file or self.behind_proxy or bind.is_loopback()):
+            msg = (
+                f"others can connect to {bind}: give cert_file and key_file, or behind_proxy: true "
+                "if a proxy in front has TLS"
+            )
+            raise ValueError(msg)
+
+
+def _admin_settings(given: dict[str, Any] | bool | None) -> AdminSettings | None:
+    """Read the ``admin`` section; ``on`` means all defaults. Raises ValueError."""
+    if given is None or isinstance(given, bool):
+        return AdminSettings() if given else None
+    known = {one.name: one for one in fields(AdminSettings)}
+    try:
+        return AdminSettings(**read_values(known, given))
+    except ValueError as error:
+        raise ValueError(f"admin: {error}") from None
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """All options, and some of amqtt's own. Times: seconds. Sizes: bytes."""
+
+    # Where and how messages are stored
+    data: str = _option(
+        "amqtt-durable-data", "Data directory. The broker creates it if it is missing."
+    )
+    store: Literal["lmdb", "sqlite"] = _option(
+        "sqlite",
+        "Storage backend. A damaged page is an error in SQLite, and may crash the process in LMDB.",
+    )
+    durability: Literal["fsync", "os"] = _option(
+        "fsync",
+        "`fsync`: an acknowledged message is on disk. `os`: it survives `kill -9`, but a "
+        "power loss may take the last moments. The database stays sound either way.",
+    )
+    map_bytes_max: Bytes | None = _option(
+        None,
+        "LMDB: largest size of its file. Without it: 64 GiB, or the size of the disk if that is "
+        "less.",
+        1 << 20,
+    )
+    commit_bytes_max: Bytes = _option(
+        16 << 20,
+        "Bytes that may wait for a commit. Beyond it the broker stops reading from publishers.",
+        65_536,
+    )
+    seal_key_file: str = _option("", "File with the keys for encryption at rest.")
+    seal_key_env: str = _option("", "Environment variable with these keys, instead of a file.")
+    seal_topics: bool = _option(False, "Encrypt topic names and filters, too. Needs keys.")
+    cluster: ClusterSettings | None = _option(
+        None, "Replication to other nodes, with failover.", read=cluster_settings
+    )
+
+    # What one client may do
+    access: AccessSettings | None = _option(
+        None, "Users, ACLs, client certificates and proxies.", read=access_settings
+    )
+    max_inflight: int = _option(100, "Messages in flight to one client.", 1, 65_535)
+    max_packet_bytes: Bytes = _option(
+        16 << 20, "Largest packet that a client may send.", 1024, 268_435_455
+    )
+    max_connect_bytes: Bytes = _option(
+        128 << 10, "Largest CONNECT, its will included.", 1024, 268_435_455
+    )
+    max_client_id_bytes: Bytes = _option(1024, "Longest client id.", 23, 65_535)
+    max_topic_bytes: Bytes = _option(4096, "Longest topic and topic filter.", 64, 65_535)
+    max_topic_levels: int = _option(128, "Most levels of a topic and a topic filter.", 1, 65_535)
+    max_subscriptions: int = _option(10_000, "Subscriptions of one client.", 1)
+    max_qos: int = _option(
+        2, "Highest QoS that a subscription is granted, and that an MQTT 5 client may send.", 0, 2
+    )
+    max_queued_messages: int = _option(
+        1000, "Messages queued in memory for one clean session. Further ones are dropped.", 1
+    )
+    max_queued_bytes: Bytes = _option(
+        16 << 20, "Payload bytes of these messages, and of QoS 0 messages for any one client.", 1
+    )
+    max_retained_messages: int = _option(
+        100_000, "Retained messages. 0: nothing is retained, and MQTT 5 clients are told so.", 0
+    )
+    max_retained_bytes: Bytes = _option(64 << 20, "Bytes of retained messages and their topics.", 0)
+    max_delayed_wills: int = _option(
+        100_000, "Wills with a Will Delay Interval that one user may have.", 0
+    )
+    max_delayed_will_bytes: Bytes = _option(64 << 20, "Bytes of these wills and their topics.", 0)
+    connect_timeout_s: Seconds = _option(
+        10.0,
+        "Time that a new connection has for its TLS handshake, and again for its CONNECT.",
+        0.1,
+    )
+    takeover_timeout_s: Seconds = _option(
+        10.0,
+        "Time that a CONNECT waits for the older connection of its client id, and for the store.",
+        0.1,
+    )
+    max_connects_per_second: float = _option(
+        100.0,
+        "CONNECTs of one client id a second. Twice as many may come at once; more wait in line.",
+        0.1,
+    )
+    max_failed_logins: int = _option(
+        100,
+        "Failed logins of one address in a minute. 0: any number, for a broker behind a load "
+        "balancer that hides the addresses of clients.",
+        0,
+    )
+
+    # MQTT 5
+    receive_maximum: int = _option(
+        1000,
+        "QoS 1 and 2 messages that a client may have in flight to the broker.",
+        1,
+        65_535,
+    )
+    topic_alias_maximum: int = _option(16, "Topic aliases that a client may use.", 0, 65_535)
+    max_keep_alive_s: WholeSeconds = _option(
+        0,
+        "Longest keep alive. A client that asks for a longer one gets this one. 0: no limit.",
+        0,
+        65_535,
+    )
+    response_information: str = _option(
+        "", "Response Information for clients that ask. `{client_id}` stands for the client's id."
+    )
+    wildcard_subscriptions: bool = _option(True, "Clients may use `+` and `#`.")
+    subscription_identifiers: bool = _option(True, "Clients may use Subscription Identifiers.")
+
+    # Sessions, and how long messages are kept
+    queue_qos0: bool = _option(
+        True,
+        "Queue QoS 0 messages for offline clients that subscribed with QoS 1 or 2, as amqtt does."
+        " They arrive at most once, and take as much disk as QoS 1.",
+    )
+    checkpoint_interval_s: Seconds = _option(
+        5.0, "How often the position of a session that only skipped messages is saved.", 0.1
+    )
+    retain_for_s: Seconds = _option(
+        0.0, "Time that a message stays in the history after every session has had it.", 0
+    )
+    history_filters: tuple[str, ...] = _option(
+        (),
+        "Topic filters whose messages are always stored, for programs that follow the history.",
+        read=_topic_filters,
+    )
+    max_age_s: Seconds | None = _option(
+        None,
+        "Hard cap: the broker deletes messages that are older, even if a session needs them.",
+        1,
+    )
+    max_bytes: Bytes | None = _option(
+        None,
+        "Hard cap: bytes of the history; 0: no cap. Without it: half of what the disk has free "
+        "when the database is made, but at least 1 GiB.",
+        0,
+    )
+    max_messages: int | None = _option(None, "Hard cap: messages in the history.", 1)
+    max_held_messages: int = _option(
+        10_000_000,
+        "Messages queued for one persistent session. Beyond it that session is reset.",
+        1,
+    )
+    max_held_bytes: Bytes = _option(
+        1 << 30, "Bytes queued for one persistent session, likewise.", 1
+    )
+    on_history_pruned: Literal["reset", "skip"] = _option(
+        "reset",
+        "`reset`: a session that needs a deleted or damaged message is reset. `skip`: it resumes "
+        "after the gap, which is counted and logged.",
+    )
+    on_generation_change: Literal["resume", "reset"] = _option(
+        "resume",
+        "`resume`: after a restore, a copy or a migration, sessions resume unchecked, and only "
+        "MQTT 5 clients are told. `reset`: they are reset.",
+    )
+    denial_grace_s: Seconds = _option(
+        3600.0,
+        "Time that the backlog of a stored subscription is kept while access to it is denied.",
+        0,
+    )
+    filters: tuple[FilterRule, ...] = _option(
+        (), "Expiry and last-value rules, by topic filter.", read=filter_rules
+    )
+    max_delivery_attempts: int = _option(
+        0,
+        "A message becomes a dead letter after this many connections that ended while it was "
+        "the first one not acknowledged. 0: the broker sends it as often as it takes.",
+        0,
+        255,
+    )
+    shared_order: Literal["free", "topic"] = _option(
+        "free",
+        "`free`: a message of a shared subscription goes to the member with most room. "
+        "`topic`: it goes to the member that had the topic before, while that one keeps up.",
+    )
+    publish_wills_after_crash: bool = _option(
+        True, "After a crash, the broker publishes the wills of the connections that ended with it."
+    )
+    will_recovery_delay_s: Seconds = _option(
+        10.0, "Time that the clients of these wills have to reconnect first.", 0
+    )
+
+    # Webhooks, bridges and dead letters
+    sinks: tuple[SinkSettings, ...] = _option(
+        (), "Webhooks and bridges, by name.", read=sinks_settings
+    )
+    keep_done_s: Seconds = _option(
+        30 * 86_400, "Time that the audit trail of a sent message is kept.", 0
+    )
+    keep_dead_s: Seconds = _option(90 * 86_400, "Time that a dead letter is kept.", 0)
+    max_dead_letters: int = _option(
+        100_000,
+        "Dead letters of one queue: of a sink, or of all sessions. Beyond it the oldest are "
+        "deleted. All queues together keep four times as many.",
+        0,
+    )
+    max_dead_bytes: Bytes = _option(256 << 20, "Bytes of these dead letters.", 0)
+
+    # For operators
+    admin: AdminSettings | None = _option(
+        None, "Dashboard, admin API, metrics and health checks, over HTTP.", read=_admin_settings
+    )
+
+    # From amqtt's own configuration. None = for ever
+    session_expiry_interval_s: int | None = None
+    timeout_disconnect_delay_s: Seconds = 0.0
+
+    # Not an option
+    prune_interval_s: Seconds = 1.0
+    pinned_defaults: tuple[str, ...] = ()
+    """Options of ``Headroom`` that the YAML sets to the very value of their default."""
+
+    def raised_by(self, headroom: Headroom) -> dict[str, int]:
+        """Return the limits that are not configured and that a store needs higher, by option."""
+        return {
+            name: needed
+            for name, needed in headroom._asdict().items()
+            if name not in self.pinned_defaults
+            and getattr(self, name) == OPTIONS[name].default < needed
+        }
+
+    def allows_name(self, name: bytes) -> bool:
+        """Whether a topic name or a topic filter is neither too long nor too deep."""
+        return len(name) <= self.max_topic_bytes and name.count(b"/") < self.max_topic_levels
+
+    @property
+    def retain_available(self) -> bool:
+        """Whether the broker retains messages."""
+        return self.max_retained_messages > 0
+
+
+OPTIONS: Final[dict[str, Field[Any]]] = {
+    one.name.removesuffix("_s"): one for one in fields(Settings) if one.metadata
+}
+"""Name in the YAML -> its field."""
+
+
+def read_settings(given: object) -> Settings:
+    """Read the options of the YAML. Raises ValueError, which names the wrong option."""
+    if not isinstance(given, dict):
+        msg = f"its options are {shown(given)}, not a mapping"
+        raise ValueError(msg)  # noqa: TRY004 - see broker_ext.config.validation
+    _refuse_a_key("seal_key" in given, given.get("seal_key_file"), given.get("seal_key_env"))
+    options = read_values(OPTIONS, given)
+    if not options.get("data", "."):
+        raise ValueError("data is empty; it must name a directory")
+    has_keys = options.get("seal_key_file") or options.get("seal_key_env")
+    if options.get("seal_topics") and not has_keys:
+        raise ValueError("seal_topics needs keys: name them with seal_key_file or seal_key_env")
+    settings = {}
+    for name, value in options.items():
+        about = OPTIONS[name].metadata
+        if about["low"] is not None:
+            check_number(name, value, about["low"], about["high"])
+        settings[OPTIONS[name].name] = (
+            about["read"](value) if about["read"] and value is not None else value
+        )
+    pinned = tuple(name for name in Headroom._fields if options.get(name) == OPTIONS[name].default)
+    return Settings(**settings, pinned_defaults=pinned)
+
+
+def _refuse_a_key(is_given: bool, file: object, variable: object) -> None:
+    """Refuse a key in the configuration, which many people read and copy. The error does not repeat
+    it (P13)."""
+    if is_given or looks_like_a_key(str(file or "")) or looks_like_a_key(str(variable or "")):
+        raise ValueError(
+            "a key does not belong into a configuration file: put it into a file of its own that "
+            "others cannot read (`amqtt-durable keygen FILE`) and name that with seal_key_file, or "
+            "name an environment variable with seal_key_env. Make a new key: this one was seen"
+        )
+    if file and variable:
+        raise ValueError("seal_key_file and seal_key_env are both given; keys come from one place")
+    if variable and not (str(variable).isascii() and str(variable).isidentifier()):
+        raise ValueError("seal_key_env is not the name of an environment variable")

@@ -1,0 +1,298 @@
+"""The ``sinks`` section of the YAML, checked: one frozen value for each sink.
+
+Rule 1. An unknown option is refused by its name.
+Rule 2. Secrets are not in the YAML: ``*_file`` names a file, which is read at each start.
+Rule 3. Of a destination only scheme, host and port are shown: a path or a query may be secret.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import MISSING, dataclass, field, fields
+from pathlib import Path
+from typing import Any, ClassVar, Final, Literal, TypeAlias
+from urllib.parse import SplitResult, urlsplit
+
+from broker_ext.config.text_files import BLANKS, FILE_BYTES_MAX, read_text
+from broker_ext.config.validation import (
+    Seconds,
+    WholeSeconds,
+    check_number,
+    read_values,
+    shown,
+)
+from broker_ext.wire import valid_filter
+from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+_HEADER: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_OURS: Final = re.compile(
+    r"(webhook-(id|timestamp|signature)|idempotency-key|amqtt-.*|content-(length|type|encoding)"
+    r"|transfer-encoding|host|connection)",
+    re.IGNORECASE,
+)
+
+_RANGES: Final = {
+    "timeout": (0.1, 3600),
+    "outstanding": (1, 1_000_000),
+    "workers": (1, 256),
+    "port": (0, 65_535),
+    "version": (4, 5),
+    "qos": (1, 2),
+    "keep_alive": (1, 65_535),
+    "inflight": (1, 10_000),
+}
+"""Option of some sink -> the lowest and the highest value."""
+
+SECRET_BYTES_MAX: Final = 65_535
+"""The longest password of MQTT."""
+
+Start: TypeAlias = Literal["head", "earliest"] | int
+
+
+@dataclass(frozen=True, slots=True)
+class TlsSettings:
+    """ca_file: certificates to trust instead of the system's. cert_file, key_file: the certificate
+    that the broker shows. check_hostname: False = the certificate may be for another host."""
+
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+    check_hostname: bool = True
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        if self.key_file and not self.cert_file:
+            raise ValueError("tls has a key_file without a cert_file")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SinkSettings(ABC):
+    """The options that all sinks have. The page ``sinks`` explains them."""
+
+    type: ClassVar[str] = ""
+
+    name: str
+    filters: tuple[str, ...]
+    start: Start = "head"
+    timeout: Seconds = 10.0
+    retry: tuple[Seconds, ...] = tuple(ms / 1000 for ms in RETRY_DELAYS_MS)
+    outstanding: int = 1000
+    tls: TlsSettings | None = None
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        if not _NAME.fullmatch(self.name) or len(self.name) > QUEUE_BYTES_MAX:
+            raise self.bad("a name is letters, digits, '.', '_' and '-'")
+        if not self.filters:
+            raise self.bad("filters are missing")
+        for one in self.filters:
+            if not valid_filter(one.encode()) or one.startswith("$share/"):
+                raise self.bad(f"{one!r} in filters is no topic filter [MQTT-4.7.1]")
+        if self.start not in ("head", "earliest") and not (
+            isinstance(self.start, int) and self.start >= 0
+        ):
+            raise self.bad("start must be head, earliest or an offset")
+        if not self.retry:
+            raise self.bad("retry has no delay")
+        try:
+            for delay in self.retry:
+                check_number("retry", delay, 0.001, 30 * 86_400)
+            for option in fields(self):
+                value = getattr(self, option.name)
+                if option.name in _RANGES and value is not None:
+                    check_number(option.name, value, *_RANGES[option.name])
+        except ValueError as error:
+            raise self.bad(str(error)) from None
+
+    @property
+    @abstractmethod
+    def destination(self) -> str:
+        """Scheme, host and port."""
+
+    def bad(self, what: str) -> ValueError:
+        """Make the error for an option of this sink."""
+        return ValueError(f"sinks.{self.name}: {what}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WebhookSettings(SinkSettings):
+    """The options of a webhook. header_files: header -> file with its value."""
+
+    type: ClassVar[str] = "webhook"
+
+    url: str = ""
+    body: Literal["json", "raw"] = "json"
+    workers: int = 4
+    secret_file: str = ""
+    headers: Mapping[str, str] = field(default_factory=dict)
+    header_files: Mapping[str, str] = field(default_factory=dict)
+    dead_letter_on: tuple[int, ...] = ()
+    proxy: str = ""
+    proxy_auth_file: str = ""
+
+    def __post_init__(self) -> None:
+        # no zero-argument super(): a slotted dataclass is made twice
+        SinkSettings.__post_init__(self)
+        url = self._checked("url", self.url, "put an Authorization header in header_files")
+        if self.tls is not None and url.scheme == "http":
+            raise self.bad("tls is for an https:// url")
+        if self.proxy:
+            self._checked("proxy", self.proxy, "put user:password in proxy_auth_file")
+        elif self.proxy_auth_file:
+            raise self.bad("proxy_auth_file without proxy")
+        if not all(300 <= status <= 599 for status in self.dead_letter_on):
+            raise self.bad("dead_letter_on takes HTTP status codes from 300 to 599")
+        for name, value in (*self.headers.items(), *self.header_files.items()):
+            if not _HEADER.fullmatch(name) or not value.isprintable() or not value.isascii():
+                raise self.bad(f"header {name!r} cannot be sent")
+            if _OURS.fullmatch(name):
+                raise self.bad(f"header {name!r} is set by us")
+        if self.headers.keys() & self.header_files.keys():
+            raise self.bad("a header is in headers and in header_files")
+
+    def _checked(self, option: str, text: str, login_hint: str) -> SplitResult:
+        try:
+            url = urlsplit(text)
+            port = url.port
+        except ValueError:
+            raise self.bad(f"{option} is not a URL") from None
+        if url.scheme not in {"http", "https"} or not url.hostname or port == 0:
+            raise self.bad(f"{option} must be http://... or https://...")
+        if url.username is not None or url.password is not None:
+            raise self.bad(f"{option} has a user in it; {login_hint}")
+        if url.fragment:
+            raise self.bad(f"{option} has a fragment, which is never sent")
+        return url
+
+    @property
+    def destination(self) -> str:
+        url = urlsplit(self.url)
+        return f"{url.scheme}://{url.hostname}{f':{url.port}' if url.port else ''}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BridgeSettings(SinkSettings):
+    """The options of a bridge. version: 5, or 4 for MQTT 3.1.1."""
+
+    type: ClassVar[str] = "bridge"
+
+    host: str = ""
+    port: int = 0
+    version: int = 5
+    client_id: str = ""
+    username: str = ""
+    password_file: str = ""
+    qos: int = 1
+    retain: bool = True
+    topic_prefix: str = ""
+    keep_alive: WholeSeconds = 60
+    inflight: int | None = None
+
+    def __post_init__(self) -> None:
+        SinkSettings.__post_init__(self)
+        if not self.host:
+            raise self.bad("host is missing")
+        if self.password_file and not self.username:
+            raise self.bad("password_file without username")
+        if set(self.topic_prefix) & set("+#\0"):
+            raise self.bad("topic_prefix has a wildcard in it")
+
+    @property
+    def window(self) -> int:
+        """``inflight``, or its default. An MQTT 3.1.1 broker cannot announce its limit, and
+        Mosquitto acknowledges and then discards the QoS 2 messages beyond it."""
+        return self.inflight or (1 if (self.version, self.qos) == (4, 2) else 100)
+
+    @property
+    def destination(self) -> str:
+        scheme = "mqtts" if self.tls else "mqtt"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{scheme}://{host}:{self.port or (8883 if self.tls else 1883)}"
+
+
+_TYPES: Final[dict[str, type[WebhookSettings | BridgeSettings]]] = {
+    "webhook": WebhookSettings,
+    "bridge": BridgeSettings,
+}
+
+
+def sinks_settings(configured: Mapping[str, Any]) -> tuple[SinkSettings, ...]:
+    """Read the ``sinks`` section: name -> options. Raises ValueError."""
+    return tuple(_sink(str(name), options) for name, options in configured.items())
+
+
+def _sink(name: str, options: object) -> SinkSettings:
+    if not isinstance(options, dict):
+        raise ValueError(f"sinks.{name}: its options must be a mapping")  # noqa: TRY004
+    given = dict(options)
+    kind = _TYPES.get(str(given.pop("type", "")))
+    if kind is None:
+        raise ValueError(f"sinks.{name}: type must be one of {', '.join(_TYPES)}")
+    known = {one.name: one for one in fields(kind) if one.name != "name"}
+    try:
+        tls = _tls(given.pop("tls", None))
+        given = read_values(known, given, f"a {kind.type}")
+    except ValueError as error:
+        raise ValueError(f"sinks.{name}: {error}") from None
+    for option, one in known.items():
+        if option not in given and one.default is MISSING and one.default_factory is MISSING:
+            raise ValueError(f"sinks.{name}: {option} is missing")
+    return kind(name=name, tls=tls, **given)
+
+
+def _tls(given: object) -> TlsSettings | None:
+    if given is None or isinstance(given, bool):
+        return TlsSettings() if given else None
+    if not isinstance(given, dict):
+        raise ValueError(f"tls is {shown(given)}; it must be true, false or a mapping")  # noqa: TRY004
+    known = {one.name: one for one in fields(TlsSettings)}
+    return TlsSettings(**read_values(known, given, "tls"))
+
+
+def tls_context(settings: TlsSettings | None) -> ssl.SSLContext:
+    """The TLS context of a client. Raises ValueError, which names a file that cannot be used."""
+    if settings is None:
+        return ssl.create_default_context()
+    try:
+        context = ssl.create_default_context(cafile=settings.ca_file or None)
+    except OSError as error:
+        raise _unusable("tls: ca_file", settings.ca_file, error, "no certificate in it") from None
+    if settings.cert_file:
+        key_file = settings.key_file or None
+        try:
+            context.load_cert_chain(settings.cert_file, key_file, password="")  # nobody to ask
+        except OSError as error:
+            files = ", ".join(filter(None, (settings.cert_file, key_file)))
+            why = "no certificate and its key, in PEM, without a pass phrase"
+            raise _unusable("tls: cert_file, key_file", files, error, why) from None
+    context.check_hostname = settings.check_hostname
+    return context
+
+
+def read_secret(option: str, path: str) -> bytes:
+    """Read the file of an option. Text loses its byte order mark and the white space around it,
+    other content only a final line end. Raises ValueError, which names option and file."""
+    file = Path(path).expanduser()
+    try:
+        secret = read_text(file).strip(f"{BLANKS}\r\n").encode()
+    except ValueError:
+        try:
+            with file.open("rb") as opened:
+                secret = opened.read(FILE_BYTES_MAX).rstrip(b"\r\n")
+        except OSError as error:
+            raise _unusable(option, path, error, "it cannot be read") from None
+    if len(secret) > SECRET_BYTES_MAX:
+        raise ValueError(f"{option} {path}: it has more than {SECRET_BYTES_MAX} bytes")
+    if not secret:
+        raise ValueError(f"{option} {path}: it is empty")
+    return secret
+
+
+def _unusable(option: str, path: str, error: OSError, otherwise: str) -> ValueError:
+    """The error for a file. otherwise: the reason, if the error does not name it, as with TLS."""
+    why = otherwise if isinstance(error, ssl.SSLError) else error.strerror or otherwise
+    return ValueError(f"{option} {path}: {why}")

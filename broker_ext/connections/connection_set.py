@@ -1,0 +1,137 @@
+"""What all connections of a broker share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from broker_ext.access.rate_limits import Failures
+from broker_ext.connections.timers import Wheel
+from broker_ext.connections.transport import Transport
+from broker_ext.connections.unauthenticated import Strangers
+from broker_ext.metrics.events import Events
+from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.peer import End
+from broker_ext.wire import Packet, Publish, TopicNames, packet_kinds
+from broker_ext.wire.kinds import PUBLISH
+
+log = logging.getLogger("amqtt_durable.connection")
+
+STOP_S: Final = 2.0
+"""How long a stop waits for packets that were read and still wait for a plugin or the store."""
+
+
+class OpenConnection(Protocol):
+    """A connection, as the broker sees it."""
+
+    transport: Transport
+
+    def stop_reading(self) -> asyncio.Task[None] | None: ...
+    def finished(self, end: End) -> asyncio.Future[None]: ...
+
+
+@dataclass(slots=True)
+class Traffic:
+    """What all clients have sent and were sent, for ``$SYS``."""
+
+    bytes_received: int = 0
+    packets_received: int = 0
+    publishes_received: int = 0
+    bytes_sent: int = 0
+    packets_sent: int = 0
+    publishes_sent: int = 0
+
+    def received(self, size: int, packets: list[Packet]) -> None:
+        """Count bytes from a client, and the packets that they completed."""
+        self.bytes_received += size
+        self.packets_received += len(packets)
+        for packet in packets:
+            if type(packet) is Publish:
+                self.publishes_received += 1
+
+    def sent(self, data: bytes) -> None:
+        """Count whole packets for a client."""
+        kinds = packet_kinds(data)
+        self.bytes_sent += len(data)
+        self.packets_sent += len(kinds)
+        self.publishes_sent += kinds.count(PUBLISH)
+
+
+class Reception:
+    """The parts of a broker that its connections share.
+
+    connections: all that are open, also before their CONNECT. names: one object for each topic.
+    traffic: None = it is not counted. is_for_plugin: whether a plugin takes what clients publish
+    to a topic that begins with ``$``.
+    """
+
+    def __init__(self, registry: Registry, events: Events) -> None:
+        clock = registry.committer.clock
+        self.registry = registry
+        self.events = events
+        self.loop = asyncio.get_running_loop()
+        self.connections: set[OpenConnection] = set()
+        self.strangers = Strangers()
+        self.failures = Failures(registry.settings.max_failed_logins, clock)
+        self.names = TopicNames()
+        self.timers = Wheel(clock)
+        self.traffic: Traffic | None = None
+        self.is_for_plugin: Callable[[bytes], bool] = lambda _: False
+        self._flushes: list[Callable[[], None]] = []
+        self._closes: list[Callable[[], None]] | None = None
+        """Those that are postponed; None = sockets are closed at once."""
+
+    def flush_soon(self, flush: Callable[[], None]) -> None:
+        """Flush a connection after this turn of the loop. One callback serves all of them."""
+        if not self._flushes:
+            self.loop.call_soon(self._flush)
+        self._flushes.append(flush)
+
+    def _flush(self) -> None:
+        flushes, self._flushes = self._flushes, []
+        _call_each(flushes, "a write to a client failed")
+
+    def close_socket(self, close: Callable[[], None]) -> None:
+        """Close the socket of a connection now, or when ``postponed_closing`` ends."""
+        if self._closes is None:
+            close()
+        else:
+            self._closes.append(close)
+
+    @contextmanager
+    def postponed_closing(self, most_s: float) -> Iterator[None]:
+        """Keep the sockets of connections that end open, until the block ends or for ``most_s``."""
+        self._closes = []
+        timer = self.loop.call_later(most_s, self._close_postponed)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._close_postponed()
+
+    def _close_postponed(self) -> None:
+        closes, self._closes = self._closes or [], None
+        _call_each(closes, "a client's socket could not be closed")
+
+    def check_deadlines(self, now_s: float) -> None:
+        """End the connections that have timed out."""
+        self.timers.turn(now_s)
+
+    async def stop_reading(self) -> None:
+        """Read nothing more, and handle the packets that were read."""
+        tasks = [connection.stop_reading() for connection in list(self.connections)]
+        if busy := [task for task in tasks if task is not None]:
+            await asyncio.wait(busy, timeout=STOP_S)
+
+
+def _call_each(calls: list[Callable[[], None]], failure: str) -> None:
+    """Make a call for each of several clients. One that fails does not stop the others."""
+    for call in calls:
+        try:
+            call()
+        except Exception:
+            log.exception(failure)

@@ -1,0 +1,1 @@
+"""What a broker records about itself: counters, events, node states, and limits for log lines."""

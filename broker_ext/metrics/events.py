@@ -1,0 +1,178 @@
+"""Events of clients and of the store. Each is a line in the log, and is kept in memory for
+operators. Messages are no events.
+
+No single client can push out the events of all others, and neither can strangers: of each client,
+and of all refusals together, the newest OF_ONE_MAX are kept. Nor can a client fill the log: of one
+that has more than LINES_MAX events in a minute, one in LINES_MAX is logged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
+
+from storage.system.clock import Clock
+
+EVENTS_MAX: Final = 10_000
+OF_ONE_MAX: Final = 500
+LINES_MAX: Final = 100
+MINUTE_MS: Final = 60_000
+STRANGER_MAX: Final = 200
+"""Characters that are kept of the names that a refused client gave: they may have 65,535 each."""
+
+LEVELS: Final = {
+    "connected": logging.INFO,
+    "disconnected": logging.INFO,
+    "refused": logging.INFO,
+    "expired": logging.INFO,
+    "forgotten": logging.INFO,
+    "unchecked": logging.WARNING,
+    "reset": logging.WARNING,
+    "skipped": logging.WARNING,
+    "capped": logging.WARNING,
+    "denied": logging.WARNING,
+    "allowed": logging.INFO,
+    "assigned": logging.INFO,
+    "will_recovered": logging.INFO,
+    "handshake_failed": logging.INFO,
+    "reloaded": logging.INFO,
+    "reload_failed": logging.ERROR,
+    "sink_paused": logging.WARNING,
+    "sink_resumed": logging.INFO,
+    "owner": logging.INFO,
+    "node_came": logging.INFO,
+    "node_left": logging.WARNING,
+    "node_unfit": logging.WARNING,
+    # the store logs these itself
+    "store_stopped": logging.NOTSET,
+    "store_writes": logging.NOTSET,
+}
+"""Kind of event -> level of its log line."""
+UNAUTHENTICATED: Final = frozenset({"refused", "handshake_failed"})
+"""Kinds that anybody who reaches a listener can cause. They are limited by kind, not by client."""
+
+log = logging.getLogger("amqtt_durable.events")
+strangers_log = logging.getLogger("amqtt_durable.strangers")
+
+
+def text_of(name: bytes) -> str:
+    """A client id, user or topic as text; bytes that are no UTF-8 are written out."""
+    return name.decode("utf-8", "backslashreplace")
+
+
+class Event(NamedTuple):
+    """number: 1, 2, 3, ... since the start. address, version: of the connection, "" and 0 = it is
+    not about one. about: what only events of this kind have."""
+
+    number: int
+    at_ms: int
+    kind: str
+    client_id: str
+    user: str
+    address: str
+    version: int
+    about: dict[str, Any]
+
+    def __str__(self) -> str:
+        """One line, whatever is in the names."""
+        _, _, line, client_id, user, address, version, about = self
+        if client_id:
+            line += f" client={client_id!r}"
+        if user:
+            line += f" user={user!r}"
+        if address:
+            line += f" address={address!r}"
+        if version:
+            line += f" version={version}"
+        for name, value in about.items():
+            line += f" {name}={value!r}"
+        return line
+
+
+class Events:
+    """The newest events of one broker."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._kept: OrderedDict[int, Event] = OrderedDict()
+        self._of: dict[str, list[int]] = {}
+        """Client id, or NUL and a kind -> numbers of its events that are kept."""
+        self._last = 0
+        self._news: asyncio.Event | None = None
+
+    def add(
+        self,
+        kind: str,
+        client_id: bytes = b"",
+        *,
+        user: bytes = b"",
+        address: str = "",
+        version: int = 0,
+        **about: object,
+    ) -> None:
+        """Record and log an event."""
+        number = self._last = self._last + 1
+        client, name, logger = text_of(client_id), text_of(user), log
+        if kind in UNAUTHENTICATED:
+            client, name, logger = client[:STRANGER_MAX], name[:STRANGER_MAX], strangers_log
+        event = Event(number, self._clock.now_ms(), kind, client, name, address, version, about)
+        numbers = self._keep(event)
+        level = logging.DEBUG if self._floods(event, numbers) else LEVELS[kind]
+        if logger.isEnabledFor(level):
+            # Logger.log would walk the stack for the caller, twice per reconnect.
+            record = logger.makeRecord(logger.name, level, __name__, 0, str(event), (), None)
+            record.event = event
+            logger.handle(record)
+        if self._news is not None:
+            self._news.set()
+            self._news = None
+
+    def _keep(self, event: Event) -> list[int]:
+        """Returns the numbers of all events of its source."""
+        self._kept[event.number] = event
+        source = _source(event)
+        numbers = self._of.get(source)
+        if numbers is None:
+            numbers = self._of[source] = []
+        numbers.append(event.number)
+        if len(numbers) > OF_ONE_MAX:
+            del self._kept[numbers.pop(0)]
+        elif len(self._kept) > EVENTS_MAX:
+            oldest = self._kept.popitem(last=False)[1]
+            source = _source(oldest)
+            del self._of[source][0]
+            if not self._of[source]:
+                del self._of[source]
+        return numbers
+
+    def _floods(self, event: Event, numbers: list[int]) -> bool:
+        """Whether an event is one of too many for the log. numbers: of its source."""
+        if len(numbers) <= LINES_MAX or event.number % LINES_MAX == 0:
+            return False
+        return event.at_ms - self._kept[numbers[-LINES_MAX - 1]].at_ms < MINUTE_MS
+
+    def after(self, number: int = 0, client_id: str = "", kind: str = "") -> list[Event]:
+        """Return the events behind a number, in order; of one client or all, of one kind or all."""
+        if number > self._last:  # it is of an earlier process
+            number = 0
+        newest = takewhile(lambda event: event.number > number, reversed(self._kept.values()))
+        found = [
+            event
+            for event in newest
+            if client_id in ("", event.client_id) and kind in ("", event.kind)
+        ]
+        return found[::-1]
+
+    async def next(self) -> None:
+        """Wait for the next one."""
+        if self._news is None:
+            self._news = asyncio.Event()
+        await self._news.wait()
+
+
+def _source(event: Event) -> str:
+    is_clients = event.client_id and event.kind not in UNAUTHENTICATED
+    return event.client_id if is_clients else f"\0{event.kind}"

@@ -1,0 +1,317 @@
+"""Asks and informs amqtt's plugins, for one connection."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from amqtt.adapters import BufferReader
+from amqtt.contexts import Action
+from amqtt.errors import AMQTTError, CodecError, MQTTError, NoDataError
+from amqtt.events import BrokerEvents, MQTTEvents
+from amqtt.mqtt import packet_class
+from amqtt.mqtt.packet import MQTTFixedHeader
+from amqtt.session import IncomingApplicationMessage
+
+from broker_ext.connections.authentication import Accepted, Challenge, Exchange
+from broker_ext.connections.connection import Connection, State
+from broker_ext.connections.connection_set import Reception
+from broker_ext.connections.mqtt5 import Terms
+from broker_ext.plugin.amqtt_plugins import Plugins
+from broker_ext.plugin.context import Context
+from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
+from broker_ext.plugin.topic_checks import UNRESTRICTED, run_now
+from broker_ext.plugin.views import HandlerView, SessionView
+from broker_ext.sessions.peer import REFUSED_RESUME, End
+from broker_ext.sessions.session import Session
+from broker_ext.wire import Connect, Packet, Publish, Reason
+from storage.api import AUTHORIZED, Entry, Will
+
+REVOKED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
+
+
+class PluginGuard:
+    """Implements ``broker_ext.connections.hooks.Guard``.
+
+    view: the client, as plugins see it. on_left: called when the connection has ended.
+    """
+
+    def __init__(
+        self,
+        plugins: Plugins,
+        context: Context,
+        view: SessionView,
+        on_left: Callable[[], None],
+    ) -> None:
+        self.view = view
+        self.will_view = view
+        """The client with its credentials, which ``view`` loses when it disconnects."""
+        self.slow = plugins.are_slow
+        self._plugins = plugins
+        self._context = context
+        self._on_left = on_left
+        self.is_authenticated = False
+        self._acl = UNRESTRICTED
+        self._aliases: dict[int, bytes] = {}
+        self._connection: Connection | None = None
+
+    def attach(self, connection: Connection) -> None:
+        self._connection = connection
+
+    async def authenticate(self, connect: Connect) -> bytes | None:
+        """Return the user name of an accepted client (b"" = anonymous), None = it is refused."""
+        self._show(connect)
+        view = self.view
+        view.is_awaited, view.password_bytes = self._is_awaited, connect.password
+        try:
+            user = await self._plugins.authenticate(view)
+        finally:
+            view.is_awaited = view.password_bytes = None
+        if user is not None:
+            view.user = user
+            self.load_rights()
+            if connect.will is not None and self._plugins.filter_topics:
+                await self._authorize_will(connect.will.topic)
+        return user
+
+    def load_rights(self) -> None:
+        """Find the ACL of an authenticated client."""
+        self.is_authenticated = True
+        topics = self._plugins.topics
+        if topics.factories:
+            self._acl = topics.acl_of(self.view)
+            if self._connection is not None and not topics.awaited:
+                self._connection.acl = self._acl
+
+    async def _authorize_will(self, topic: bytes) -> None:
+        """Decide now on a will that is allowed only by what is never stored: a password that topic
+        plugins take as a token, or the name that an anonymous client claims.
+
+        Other wills are checked when they are published. By then a token may have expired, and after
+        a delay or a restart both are gone.
+        """
+        view = self.view
+        has_token = view.password and self._plugins.topics.awaited
+        claims_name = view.username and not view.user
+        if not (has_token or claims_name):
+            return
+        if await self._allows_will(_view_of(str(view.client_id).encode(), view.user), topic):
+            return
+        if await self._allows_will(view, topic) and self._connection:
+            self._connection.will_flags = AUTHORIZED
+
+    async def _allows_will(self, view: SessionView, topic: bytes) -> bool | None:
+        """What AUTHORIZED stands for: the awaited plugins and, without a user, the ACLs too."""
+        if not view.user and not self._plugins.topics.acl_of(view).may_publish(topic):
+            return False
+        try:
+            return await self._plugins.topics.ask(view, topic, Action.PUBLISH)
+        except Exception:  # noqa: BLE001 - a plugin may not expect a session without a password
+            return False
+
+    def _is_awaited(self) -> bool:
+        """Whether the client still waits for its password to be verified."""
+        connection = self._connection
+        if connection is None or connection.ended is not None:
+            return False
+        return not connection.reception.failures.are_too_many(connection.address)
+
+    def remembers(self, connect: Connect) -> bool:
+        """Whether the client is known without checking a password: by its certificate, or because
+        this password was verified before."""
+        if self.view.identity is not None:
+            return True
+        if not connect.username or connect.password is None:
+            return False
+        return self._plugins.remember(self.view, connect.username.decode(), connect.password)
+
+    def accepted(self, connect: Connect, user: bytes) -> None:
+        """Note the user that an enhanced authentication has found."""
+        self._show(connect)
+        self.view.identify(user)
+        self.load_rights()
+
+    def _show(self, connect: Connect) -> None:
+        """Copy the fields of CONNECT to the view."""
+        view = self.view
+        view.client_id = connect.client_id.decode()
+        view.clean_session = connect.clean_start
+        if connect.version == 5:  # the meaning that amqtt needs
+            view.clean_session = Terms.of(connect).expiry_s == 0
+        view.keep_alive = connect.keep_alive_s
+        view.username = connect.username.decode() if connect.username is not None else None
+        view.password = _text(connect.password) if connect.password is not None else None
+        if connect.will is not None:
+            view.will_flag = True
+            view.will_topic = connect.will.topic.decode()
+            view.will_message = connect.will.payload
+            view.will_qos = connect.will.qos
+            view.will_retain = connect.will.retain
+
+    def exchange(self, method: bytes, client_id: bytes) -> Exchange | None:
+        exchange = self._plugins.exchange(method, client_id)
+        return None if exchange is None else _ListenerExchange(exchange, self.view)
+
+    async def may_publish(self, topic: bytes) -> bool | None:
+        return self._acl.may_publish(topic) and await self._ask(topic, Action.PUBLISH)
+
+    async def may_subscribe(self, topic_filter: bytes) -> bool | None:
+        is_listed = self._acl.may_subscribe(topic_filter)
+        return is_listed and await self._ask(topic_filter, Action.SUBSCRIBE)
+
+    async def may_receive(self, topic: bytes) -> bool | None:
+        return self._acl.may_receive(topic) and await self._ask(topic, Action.RECEIVE)
+
+    def _ask(self, topic: bytes, action: Action) -> Awaitable[bool | None]:
+        return self._plugins.topics.ask(self.view, topic, action)
+
+    def packet_received(self, packet: Packet) -> None:
+        if self._plugins.listens(MQTTEvents.PACKET_RECEIVED):
+            view = None if isinstance(packet, Connect) else self.view
+            data = as_mqtt3(packet)
+            run_now(self._fire_packets(MQTTEvents.PACKET_RECEIVED, data, view))
+
+    def packet_sent(self, data: bytes) -> None:
+        """Inform the plugins. data: whole packets."""
+        if self._plugins.listens(MQTTEvents.PACKET_SENT):
+            if self._connection is not None and self._connection.version == 5:
+                data = sent_as_mqtt3(data, self._aliases)
+            run_now(self._fire_packets(MQTTEvents.PACKET_SENT, data, self.view))
+
+    async def _fire_packets(self, event: MQTTEvents, data: bytes, view: SessionView | None) -> None:
+        """Build amqtt's packet objects, and fire an event for each."""
+        reader = BufferReader(data)
+        with contextlib.suppress(AMQTTError, CodecError, MQTTError, NoDataError, ValueError):
+            while (header := await MQTTFixedHeader.from_stream(reader)) is not None:
+                packet = await packet_class(header).from_stream(reader, fixed_header=header)
+                arguments: dict[str, Any] = {"packet": packet}
+                if view is not None:
+                    arguments["session"] = view
+                self._plugins.fire(event, **arguments)
+
+    def message_received(self, packet: Publish, *, permitted: bool | None) -> None:
+        """Inform the plugins. permitted: None before the topic plugins were asked."""
+        event = BrokerEvents.MESSAGE_BROADCAST if permitted else BrokerEvents.MESSAGE_RECEIVED
+        if not self._plugins.listens(event):
+            return
+        message = IncomingApplicationMessage(
+            packet.packet_id or None,
+            packet.topic.decode(),
+            packet.qos,
+            packet.payload,
+            packet.retain,
+        )
+        message.publish_packet = message.build_publish_packet(dup=packet.dup)
+        self._plugins.fire(event, client_id=self.view.client_id, message=message)
+
+    def subscribed(self, topic_filter: bytes, qos: int) -> None:
+        name = topic_filter.decode()
+        self._context.show_subscription(name, self.view, qos)
+        self._plugins.fire(
+            BrokerEvents.CLIENT_SUBSCRIBED, client_id=self.view.client_id, topic=name, qos=qos
+        )
+
+    def unsubscribed(self, topic_filter: bytes) -> None:
+        name = topic_filter.decode()
+        self._context.hide_subscription(name, self.view)
+        self._plugins.fire(
+            BrokerEvents.CLIENT_UNSUBSCRIBED, client_id=self.view.client_id, topic=name
+        )
+
+    def connected(self, session: Session) -> None:
+        """Inform the plugins that the client has a session, which gets what they queued for it."""
+        view = self.view
+        view.ours = session
+        view.client_id = session.client_id.decode()
+        view.connect()
+        queued = self._context.show_session(view, HandlerView(self._connection))
+        for message in queued:
+            qos = message.qos or 0
+            session.deliver(Entry(0, message.topic.encode(), bytes(message.data), qos), qos)
+        if queued and self._context.on_queue_taken is not None:
+            self._context.on_queue_taken(view.client_id)
+        for topic_filter, qos, *_ in session.subscriptions.values():
+            self._context.show_subscription(topic_filter.decode(), view, qos)
+        self._plugins.fire(
+            BrokerEvents.CLIENT_CONNECTED, client_id=view.client_id, client_session=view
+        )
+
+    def disconnected(self, session: Session, end: End) -> None:
+        view = self.view
+        view.disconnect()
+        if view.will_flag and end.publish_will and self._plugins.filter_topics:
+            self.will_view = view.copy()
+        view.ours = view.password = view.ssl_object = None
+        kept = session.expiry_s != 0 and end.name != REFUSED_RESUME.name
+        self._context.show_at_rest(view, kept=kept)
+        self._plugins.fire(
+            BrokerEvents.CLIENT_DISCONNECTED, client_id=view.client_id, client_session=view
+        )
+
+    def closed(self) -> None:
+        """Release the place of the connection at its listener."""
+        self._on_left()
+        self._connection = None
+
+
+class _ListenerExchange:
+    """An enhanced authentication under the rules of the client's listener."""
+
+    def __init__(self, exchange: Exchange, view: SessionView) -> None:
+        self._exchange = exchange
+        self._view = view
+
+    async def proceed(self, data: bytes | None) -> Challenge | Accepted | None:
+        outcome = await self._exchange.proceed(data)
+        if not isinstance(outcome, Accepted):
+            return outcome
+        if self._view.identity is not None:
+            return outcome._replace(user=self._view.identity.encode())
+        return None if self._view.allow_anonymous is False and not outcome.user else outcome
+
+
+def _text(password: bytes) -> str:
+    """Decode a password as amqtt does."""
+    return password.decode(errors="replace")
+
+
+def _view_of(client_id: bytes, user: bytes) -> SessionView:
+    """Return a client as far as the store knows it."""
+    view = SessionView()
+    view.client_id = client_id.decode()
+    view.identify(user)
+    return view
+
+
+async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool | None:
+    """Whether a will may be published. session: None after a delay or a restart."""
+    guard = getattr(session.peer, "guard", None) if session is not None else None
+    is_authorized = will.message.flags & AUTHORIZED != 0
+    if isinstance(guard, PluginGuard):
+        view = guard.will_view
+    elif is_authorized and not will.user:
+        return True  # the ACLs cannot be asked again without the name that it claimed
+    else:
+        view = _view_of(will.client_id, will.user)
+    topic = will.message.topic
+    if not plugins.topics.acl_of(view).may_publish(topic):
+        return False
+    return is_authorized or await plugins.topics.ask(view, topic, Action.PUBLISH)
+
+
+def recheck(reception: Reception, keeps: Callable[[SessionView], bool]) -> None:
+    """Apply reloaded users and ACLs to all connections. keeps: whether one may stay."""
+    for connection in list(reception.connections):
+        assert isinstance(connection, Connection)
+        guard = connection.guard
+        assert isinstance(guard, PluginGuard)
+        if keeps(guard.view):
+            if guard.is_authenticated:
+                guard.load_rights()
+            if connection.state is State.CONNECTED and connection.session is not None:
+                connection.session.recheck()
+        elif connection.state is State.CONNECTING:
+            connection.refuse(Reason.NOT_AUTHORIZED)
+        else:
+            connection.finish(REVOKED)

@@ -1,0 +1,493 @@
+"""How long messages stay in the history, and which consumers lose some.
+
+Rule 1. Messages that all consumers have had are deleted after ``retain_for``, wherever they are in
+        the history. Messages that are older than ``max_age`` are deleted in any case.
+Rule 2. A session that needs more than ``max_held_messages`` or ``max_held_bytes`` is reset.
+Rule 3. If the history exceeds ``max_messages`` or ``max_bytes``, messages that no consumer needs
+        are deleted first. Then sessions are reset, those that need most first, until the history
+        fits. Groups and sinks have no client to inform of a reset, so they lose the older half of
+        their messages. If sessions skip gaps (``on_history_pruned``), the oldest messages are
+        deleted instead.
+Rule 4. A session that loses a message to a limit is reset at once. The log names the option, and
+        the next CONNACK informs the client.
+Rule 5. Messages that have expired, or have QoS 0, are deleted before a session is reset for them.
+Rule 6. A session is reset only for what it holds at that moment. A census only names candidates.
+        Publishers wait while the history is compacted and a candidate's backlog is counted again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from heapq import nlargest, nsmallest
+from operator import attrgetter
+from typing import Final
+
+from broker_ext.history.resume import Finding, Verdict
+from broker_ext.history.subscription import History
+from broker_ext.metrics.counters import Drop
+from broker_ext.retention.backlog_scan import Census, Holding
+from broker_ext.retention.compaction import SPARE, Compaction
+from broker_ext.sessions.connect import GaveUpError, Registry
+from broker_ext.sessions.peer import reset_by
+from storage.api import Erase, Holder, LogState, LostBacklog, Queued
+from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable, StoreError
+from storage.topics.filters import Filters
+
+log = logging.getLogger("amqtt_durable.store")
+
+GRACE_S: Final = 0.25
+"""How long publishers wait at a limit for a connected consumer to catch up, before it loses."""
+ERASE_MAX: Final = 512
+ERASE_BYTES_MAX: Final = 1 << 20
+"""Messages, and their bytes, that one commit erases at most."""
+PAGE: Final = 200
+"""Consumers, and rows of the index, that are read without a pause: a few ms."""
+REST: Final = 20
+"""After a census there is a pause, so many times as long as the census took."""
+URGENT_MAX: Final = 1000
+URGENT_REST: Final = 50
+"""An operator's census lists so many sessions, and has longer pauses: it delays the commits beside
+it, and a page may be open all day."""
+NEAR: Final = 0.8
+"""A session that holds this much of its limit is the most urgent."""
+DAY_MS: Final = 86_400_000
+
+
+def _is_session(holder: Holder) -> bool:
+    return holder.client_id[:1] != b"\0"
+
+
+async def _in_turns(holdings: Sequence[Holding]) -> AsyncIterator[Sequence[Holding]]:
+    """Some at a time; others have their turn in between."""
+    for begin in range(0, len(holdings), URGENT_MAX):
+        yield holdings[begin : begin + URGENT_MAX]
+        await asyncio.sleep(0)
+
+
+def _surplus(amount: int, limit: int) -> int:
+    """Return how much is to be freed of an amount, 0 or less = nothing."""
+    return amount - limit + limit // SPARE if limit else 0
+
+
+def _largest(holdings: Iterable[Holding], option: str, count: int) -> list[Holding]:
+    """Return the consumers that need most, but none that needs half as much as the first or
+    less."""
+    amount = attrgetter(option.removeprefix("max_"))
+    largest = nlargest(count, holdings, key=amount)
+    return [holding for holding in largest if 2 * amount(holding) > amount(largest[0])]
+
+
+class Retention:
+    """Deletes messages, and resets the sessions that need too many."""
+
+    def __init__(self, registry: Registry, history: History, bytes_max: int) -> None:
+        self._registry = registry
+        self._history = history
+        self._settings = registry.settings
+        self._committer = registry.committer
+        self._store = registry.committer.store
+        self._skips = registry.settings.on_history_pruned == "skip"
+        self._is_skipping = False
+        self._compaction = Compaction(
+            self._committer, self._settings, registry.figures, bytes_max, self._wake
+        )
+        self._pruning = asyncio.Lock()
+        self._woken: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self._searched_floor = 0
+        self.urgent_at_ms = 0
+        """When the last answer of ``urgent`` was counted."""
+        self._rests_until_s = 0.0
+        self._urgent: dict[bytes, Holding] = {}
+        self._urgent_until_s = 0.0
+        self._asking = asyncio.Lock()
+
+    async def prune(self) -> None:
+        """Apply the rules: by the clock, and whenever enough has been published."""
+        async with self._pruning:
+            is_within_limits = False
+            try:
+                is_within_limits = self._committer.can_delete and await self._apply_rules()
+            finally:
+                if not is_within_limits:
+                    self._compaction.give_up()
+
+    def _wake(self) -> None:
+        if not self._is_closed and (self._woken is None or self._woken.done()):
+            self._woken = asyncio.ensure_future(self._prune_now())
+
+    async def _prune_now(self) -> None:
+        try:
+            await self.prune()
+        except StoreError as error:
+            log.debug("compaction is put off: %s", error)  # the committer logs it
+        except Exception:
+            log.exception("compaction failed")
+
+    async def close(self) -> None:
+        """Start no more work, and end what publishers have started."""
+        self._is_closed = True
+        if self._woken is not None:
+            self._woken.cancel()
+            await asyncio.wait([self._woken])
+        self._compaction.give_up()
+
+    async def _apply_rules(self) -> bool:
+        """Returns whether the history is within its limits now."""
+        committer, settings, compaction = self._committer, self._settings, self._compaction
+        if committer.head == compaction.floor:
+            return not committer.is_crowded  # no message is left to make room
+        if not committer.full:
+            await self._history.checkpoint()
+        since_ms = 0
+        if settings.max_age_s is not None:
+            since_ms = max(committer.clock.now_ms() - int(settings.max_age_s * 1000), 0)
+        state = await compaction.run(older_than_ms=since_ms)
+        is_rested = committer.clock.monotonic() >= self._rests_until_s
+        if since_ms and is_rested:
+            await self._reset_losers("max_age")
+        if option := compaction.exceeded(state):
+            forces = (
+                bool(await self._exceeded()) if self._skips else not await self._reset_largest()
+            )
+            state = await compaction.run(forces=forces)
+            if forces and is_rested:
+                await self._reset_losers(option)
+        elif is_rested and not committer.full:
+            await self._bound_sessions(state)
+        return not compaction.exceeded(state)
+
+    # ------------------------------------------------------------------------- the old end
+
+    async def _reset_losers(self, option: str) -> None:
+        """Reset the sessions of absent clients that needed deleted messages. Other consumers notice
+        when they read."""
+        floor = self._compaction.floor
+        if floor == self._searched_floor:
+            return
+        begun_s = self._committer.clock.monotonic()
+        was_skipping, self._is_skipping = self._is_skipping, False
+        async for holder in self._holders():
+            if self._is_skipping:
+                break
+            if (
+                holder.position < floor
+                and _is_session(holder)
+                and holder.client_id not in self._registry.owners
+            ):
+                snapshot = await self._store.snapshot(holder.client_id)
+                if snapshot is None or snapshot.loss is None:
+                    continue
+                if self._skips:
+                    self._is_skipping = True
+                else:
+                    await self._reset(holder, snapshot.loss.pruned_through, option)
+        self._searched_floor = floor
+        if self._is_skipping and not was_skipping:
+            why = f"{option} deletes messages that sessions need: they will skip a gap"
+            self._registry.losses.events.add("capped", why=why)
+        self._rest(begun_s)
+
+    # ------------------------------------------------------------------------------ the caps
+
+    async def _exceeded(self) -> str:
+        """Stop publishers, delete what no consumer needs, and return the option whose limit the
+        history still exceeds, "" = none."""
+        self._compaction.hold()
+        await self._save_positions()
+        return self._compaction.exceeded(await self._compaction.run(holds=True))
+
+    async def _reset_largest(self) -> bool:
+        """Erase messages that no consumer needs, and reset sessions that need most, until the
+        history fits. Returns whether it does."""
+        skipped: dict[int, int] = {}
+        cut_through: dict[int, int] = {}
+        count = 1
+        while option := await self._exceeded():
+            self._compaction.admit(await self._store.log(), beyond=True)  # a census may take long
+            census, holdings = await self._take_census(skipped)
+            largest = _largest(holdings, option, count)
+            await self._erase(census, largest, makes_room=True)
+            await self._record_cuts(census, skipped, option, cut_through)
+            if not await self._exceeded():
+                break
+            if not largest:
+                return False
+            if self._committer.full and any(
+                holding.holder.client_id in self._registry.owners for holding in largest
+            ):
+                return True  # their end would have to be written, and there is no room
+            if any(self._may_catch_up(holding.holder) for holding in largest):
+                self._compaction.hold(hears_subscribers=True)
+                await asyncio.sleep(GRACE_S)
+                if not await self._exceeded():
+                    break
+            for holding in largest:
+                await self._take_from(holding, option, census.head, skipped)
+            count *= 2  # thousands may need the same messages
+        return True
+
+    async def _record_cuts(
+        self, census: Census, skipped: Mapping[int, int], option: str, recorded: dict[int, int]
+    ) -> None:
+        """Record what groups and sinks have lost. A stalled one finds its gap, and counts it, much
+        later. recorded: consumer -> the end of the loss that is recorded already."""
+        for holder in census.holders:
+            if holder.consumer_id not in skipped:
+                continue
+            snapshot = await self._store.snapshot(holder.client_id)
+            through = snapshot.loss.pruned_through if snapshot and snapshot.loss else 0
+            after = recorded.get(holder.consumer_id, holder.position)
+            if through > after:
+                recorded[holder.consumer_id] = through
+                about = holder.client_id, self._committer.clock.now_ms(), "skipped", 410, option
+                self._registry.losses.record(LostBacklog(*about, after, through, 0, holder.filters))
+
+    def _may_catch_up(self, holder: Holder) -> bool:
+        return not _is_session(holder) or holder.client_id in self._registry.owners
+
+    async def _recount(self, holding: Holding) -> Queued:
+        """Return what a consumer holds now. The census stands if it has not moved."""
+        was = holding.holder
+        for now in await self._store.holders((0, was.consumer_id - 1), 1):
+            if (now.consumer_id, now.after, now.filters) == (
+                was.consumer_id,
+                was.after,
+                was.filters,
+            ):
+                return Queued(holding.messages, holding.bytes)
+        return await self._store.backlog(was.client_id)
+
+    async def _take_from(
+        self, holding: Holding, option: str, head: int, skipped: dict[int, int]
+    ) -> None:
+        """Reset a session, or have a group or sink skip, unless it has moved since the census and
+        holds less than half by now."""
+        holder, amount = holding.holder, attrgetter(option.removeprefix("max_"))
+        if holder.consumer_id not in skipped and 2 * amount(await self._recount(holding)) < amount(
+            holding
+        ):
+            return
+        if _is_session(holder):
+            await self._reset(holder, head, option)
+            return
+        skipped[holder.consumer_id] = (holder.after + head + 1) // 2
+        filters = [topic_filter for topic_filter, _ in holder.filters]
+        why = f"{option} takes the older half of what waits for {filters}"
+        self._registry.losses.events.add("capped", why=why)
+
+    async def _bound_sessions(self, state: LogState) -> None:
+        """Reset the sessions that need more than a session may."""
+        messages_max, bytes_max = self._settings.max_held_messages, self._settings.max_held_bytes
+        if state.messages <= messages_max and state.bytes <= bytes_max:
+            return
+        for erases in (True, False):
+            begun_s = self._committer.clock.monotonic()
+            census, holdings = await self._take_census({})
+            self._rest(begun_s)
+            beyond = [
+                holding
+                for holding in holdings
+                if (holding.messages > messages_max or holding.bytes > bytes_max)
+                and _is_session(holding.holder)
+            ]
+            if not beyond:
+                return
+            if erases:
+                await self._erase(census, beyond, makes_room=False)
+        for holding in beyond:
+            queued = await self._recount(holding)
+            if queued.messages > messages_max:
+                await self._reset(holding.holder, census.head, "max_held_messages")
+            elif queued.bytes > bytes_max:
+                await self._reset(holding.holder, census.head, "max_held_bytes")
+
+    async def _reset(self, holder: Holder, lost_through: int, option: str) -> None:
+        error = ResumeHistoryUnavailable(holder.after, lost_through)
+        finding = Finding(Verdict.RESET, option, error)
+        with contextlib.suppress(GaveUpError):  # a CONNECT hangs: the next run tries again
+            if await self._registry.forget(holder.client_id, reset_by(finding)):
+                self._registry.losses.reset(holder.client_id, finding)
+
+    # --------------------------------------------------------------------------- the middle
+
+    async def _erase(
+        self, census: Census, holdings: Sequence[Holding], *, makes_room: bool
+    ) -> None:
+        """Erase the messages that these consumers need, if they have expired or have QoS 0.
+
+        makes_room: erase messages that no consumer needs, too, but only until the history fits.
+        """
+        now_ms = self._committer.clock.now_ms()
+        after = min([census.unneeded_after, *(holding.holder.after for holding in holdings)])
+        held: Filters[bool] = Filters()
+        for holding in holdings:
+            for topic_filter, _ in holding.holder.filters:
+                held[topic_filter] = True
+
+        def accept(topic: bytes) -> int:
+            return any(held.match(topic)) or (makes_room and census.needed_after(topic) > after)
+
+        filters = list(held)
+        messages = size = math.inf
+        if makes_room:
+            filters += census.passed
+            state, limits = await self._store.log(), self._compaction
+            messages = _surplus(state.messages, limits.messages_max)
+            size = _surplus(state.bytes, limits.bytes_max)
+        while after < census.head and (messages > 0 or size > 0):
+            try:
+                chunk = await self._store.read(
+                    after,
+                    accept,
+                    filters=filters,
+                    subscribed=True,
+                    entries_max=ERASE_MAX,
+                    bytes_max=ERASE_BYTES_MAX,
+                )
+            except EntryDamaged as error:
+                after = error.offset
+                continue
+            after = chunk.through
+            going: dict[bool, list[int]] = {False: [], True: []}
+            for entry, _ in chunk.entries:
+                topic, offset = entry.topic, entry.offset
+                if (
+                    offset > census.head
+                    or census.is_under_way(offset)
+                    or (messages <= 0 and size <= 0)
+                ):
+                    continue
+                if (not entry.qos or 0 < entry.expires_ms <= now_ms) and held.match(topic):
+                    going[False].append(offset)
+                    if offset > census.needed_after(topic):
+                        self._registry.figures.drop(Drop.EXPIRED if entry.qos else Drop.RETENTION)
+                elif makes_room and offset <= census.needed_after(topic):
+                    going[True].append(offset)
+                else:
+                    continue
+                messages -= 1
+                size -= len(entry.payload)
+            await self._delete(going)
+
+    async def _delete(self, going: Mapping[bool, Sequence[int]]) -> None:
+        """Erase messages with a mark for their topics (True), and without. Then pause as long."""
+        begun_s = self._committer.clock.monotonic()
+        for is_marked, offsets in going.items():
+            if offsets:
+                await self._committer.delete(Erase(offsets, is_marked))
+        await asyncio.sleep(self._committer.clock.monotonic() - begun_s)
+
+    # ---------------------------------------------------------------------------- the census
+
+    async def _save_positions(self) -> None:
+        """Store the cursors that have passed messages without a delivery (No Local, QoS 0)."""
+        for session in self._registry.owners.values():
+            session.subscriber.checkpoint()
+        if not self._committer.full:
+            await self._history.checkpoint()
+        await self._committer.delete(Erase(()))  # they are written last in their batch
+
+    async def _take_census(self, skipped: Mapping[int, int]) -> tuple[Census, list[Holding]]:
+        """Count how much history each consumer needs. skipped: consumer -> offset up to which it
+        will not get messages."""
+        head = self._committer.prunable
+        await self._save_positions()  # all subscriptions up to there are stored by then
+        return await self._ask_store(head, skipped)
+
+    async def _ask_store(
+        self, head: int, skipped: Mapping[int, int]
+    ) -> tuple[Census, list[Holding]]:
+        """Take a census that may miss subscriptions that are being saved."""
+        census, store = Census(head), self._store
+        async for holder in self._holders():
+            census.add_holder(holder, skipped.get(holder.consumer_id, 0))
+        after = b""
+        while True:
+            page, after = await store.sizes(after, 10 * PAGE)
+            for sizes in page:
+                census.add_sizes(sizes)
+            if not after:
+                break
+        holdings: list[Holding] = []
+        for holder in census.holders:
+            if not len(holdings) % PAGE:
+                await asyncio.sleep(0)
+            holding = census.weigh(holder)
+            # Deliveries outlive their subscription. Skipping frees none of them, so a group that
+            # has skipped must not be chosen for them again and again.
+            if len(holder.under_way) > holding.messages and holder.consumer_id not in skipped:
+                queued = await store.backlog(holder.client_id)
+                oldest = min(holding.oldest, *holder.under_way)
+                holding = Holding(queued.messages, queued.bytes, holder, oldest)
+            holdings.append(holding)
+        return census, holdings
+
+    async def urgent(self) -> dict[bytes, Holding]:
+        """The most urgent of the sessions that hold history, and what each holds: first those near
+        their limit, then those that lose messages within a day, then those that hold most. For an
+        operator, who is given the last answer again unless that is old.
+        """
+        clock = self._committer.clock
+        async with self._asking:
+            begun_s = clock.monotonic()
+            if begun_s >= self._urgent_until_s:
+                self._urgent = await self._find_urgent()
+                self.urgent_at_ms = clock.now_ms()
+                ended_s = clock.monotonic()
+                self._urgent_until_s = ended_s + URGENT_REST * (ended_s - begun_s)
+        return self._urgent
+
+    async def _find_urgent(self) -> dict[bytes, Holding]:
+        _, holdings = await self._ask_store(self._committer.head, {})
+        soon_ms = self._committer.clock.now_ms() + DAY_MS
+        too_old_ms = await self._too_old_ms(holdings, soon_ms)
+
+        def urgency(holding: Holding) -> tuple[int, float]:
+            of_messages = holding.messages / self._settings.max_held_messages
+            of_bytes = holding.bytes / self._settings.max_held_bytes
+            share = max(of_messages, of_bytes)
+            return 0 if share >= NEAR else holding.loses_ms or soon_ms, -share
+
+        def with_loss(holding: Holding) -> Holding:
+            expires_ms = holding.holder.deadline_ms or soon_ms
+            loses_ms = min(expires_ms, too_old_ms.get(holding.oldest, soon_ms))
+            return holding._replace(loses_ms=loses_ms) if loses_ms < soon_ms else holding
+
+        most: list[Holding] = []
+        async for some in _in_turns(holdings):
+            most += [with_loss(one) for one in some if one.messages and _is_session(one.holder)]
+            most = nsmallest(URGENT_MAX, most, key=urgency)
+        return {one.holder.client_id: one for one in most}
+
+    async def _too_old_ms(self, holdings: Sequence[Holding], soon_ms: int) -> dict[int, int]:
+        """When ``max_age`` deletes the oldest messages that somebody waits for, if that is soon:
+        offset -> time."""
+        if self._settings.max_age_s is None:
+            return {}
+        oldest: set[int] = set()
+        async for some in _in_turns(holdings):
+            oldest.update(one.oldest for one in some if one.messages and _is_session(one.holder))
+        found: dict[int, int] = {}
+        for offset in nsmallest(URGENT_MAX, oldest):
+            stored_ms = await self._store.stored_ms(offset)
+            found[offset] = stored_ms + int(self._settings.max_age_s * 1000)
+            if found[offset] >= soon_ms:
+                break
+        return found
+
+    async def _holders(self) -> AsyncIterator[Holder]:
+        """Iterate over the consumers that need history."""
+        after = (0, -1)
+        while page := await self._store.holders(after, PAGE):
+            for holder in page:
+                yield holder
+            after = page[-1][:2]
+
+    def _rest(self, begun_s: float) -> None:
+        ended_s = self._committer.clock.monotonic()
+        self._rests_until_s = max(self._rests_until_s, ended_s + REST * (ended_s - begun_s))

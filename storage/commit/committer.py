@@ -1,0 +1,610 @@
+"""Group commit: the event loop collects writes while the store commits the previous batch.
+
+Rule 1. Batches are first in, first out. A batch is tried again until the store takes it, so an
+        offset never goes to another message, and no promised write is dropped. Only operations
+        that make room on a full disk go first (``delete``).
+Rule 2. ``lazy`` operations (settlements) go with the next batch, or alone after LAZY_MS. An answer
+        (PUBREC) goes with the next message while messages come close together
+        (``commit_with_next``).
+Rule 3. A batch is closed at the last moment. Then each participant adds its operations
+        (``Participant.collect``), so that a consumer writes once for each batch.
+Rule 4. The bytes that wait for the disk are bounded. Above ``bytes_max`` a connection stops reading
+        until the committer calls it back (P12). So it does while retention is behind (``pace``).
+Rule 5. After a commit for several clients, the next batch *gathers*: it stays open for some turns
+        of the loop, so that work which is under way gets in. Nothing sleeps: on an idle loop this
+        takes microseconds.
+
+Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
+caller has an answer of its own for that (``retry=False``: CONNECT, SUBSCRIBE) leave the batch and
+fail at once. Any other exception is a bug in one operation: the batch is taken apart, so that this
+operation fails alone. Messages, retained ones too, never fail: their PUBACK waits for the batch, so
+they are tried again whatever the error is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from functools import cache, partial
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from storage.api import Batch, Entry, Op, Outcome, Retain, Store, StoreWill, settle
+from storage.api.errors import StoreError, StoreFull, StoreUnavailable
+from storage.commit.recent import Recent
+from storage.system.clock import Clock
+
+LAZY_MS: Final = 10
+"""How long a settlement waits for a batch. After a crash meanwhile, its message is sent again."""
+SOON_MS: Final = 1
+"""How long an answer waits for the next message (``commit_with_next``), or as long as the last
+commit took, if that was longer."""
+GATHER_WAITERS_MIN: Final = 5
+"""Operations and acknowledgements in a batch: more than one publisher and its subscriber make."""
+GATHER_TURNS: Final = 8
+"""Enough for a device to get from its accept to its first write."""
+GATHER_S_MAX: Final = 0.02
+"""After this time a batch waits for no further turn."""
+RETRY_MS_MIN: Final = 50
+RETRY_MS_MAX: Final = 1000
+TAIL_BYTES_MAX: Final = 4 << 20
+"""Recent messages stay in memory, so that a consumer that is a little behind reads no disk."""
+ENTRY_OVERHEAD_BYTES: Final = 64
+
+Done: TypeAlias = Callable[[Outcome], None]
+"""Called in the event loop with the outcome of an operation, or the exception that it met."""
+
+log = logging.getLogger("amqtt_durable.store")
+
+
+class Participant(Protocol):
+    """A consumer that writes once for each batch."""
+
+    def collect(self) -> None:
+        """Add operations to the open batch, which is closed right after."""
+        ...
+
+
+class Pace(NamedTuple):
+    """How retention keeps up with publishers, in terms of ``Committer.appended_bytes``.
+
+    From ``wake_at`` on each commit calls ``wake``. From ``pause_at`` on publishers wait.
+    hears_subscribers: except those with deliveries in flight, whose acknowledgements make room.
+    """
+
+    wake: Callable[[], None] = lambda: None
+    wake_at: float = math.inf
+    pause_at: float = math.inf
+    hears_subscribers: bool = False
+
+
+class _Open:
+    """A batch that is being filled."""
+
+    __slots__ = ("after", "appended_bytes", "done", "entries", "ops", "participants", "retry")
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.ops: list[Op] = []
+        self.done: list[Done] = []
+        self.retry: list[bool] = []
+        self.after: list[Callable[[], None]] = []
+        self.participants: dict[Participant, None] = {}
+        self.appended_bytes = 0
+
+    @property
+    def is_one_message_write(self) -> bool:
+        """Whether it only appends to the history, or only stores one retained message."""
+        return not self.ops or (not self.entries and [type(op) for op in self.ops] == [Retain])
+
+    def fail_impatient(self, error: StoreError) -> None:
+        """Remove the operations that are not tried again, and fail them."""
+        gone = [done for done, retry in zip(self.done, self.retry, strict=True) if not retry]
+        if not gone:
+            return
+        keep = [i for i, retry in enumerate(self.retry) if retry]
+        self.ops = [self.ops[i] for i in keep]
+        self.done = [self.done[i] for i in keep]
+        self.retry = [True] * len(keep)
+        for done in gone:
+            _call(done, error)
+
+    def taken_apart(self) -> list[_Open]:
+        """Return a batch of the entries, and one for each operation. The last one has the callbacks
+        of the whole batch."""
+        parts = [_Open() for _ in (*self.ops, *self.entries[:1])]
+        if self.entries:
+            parts[0].entries = self.entries
+        for part, op, done, retry in zip(
+            parts[-len(self.ops) :], self.ops, self.done, self.retry, strict=True
+        ):
+            part.ops, part.done, part.retry = [op], [done], [retry]
+        parts[-1].after = self.after
+        parts[-1].appended_bytes = self.appended_bytes
+        return parts
+
+
+def _log_error(name: str, outcome: Outcome) -> None:
+    if isinstance(outcome, BaseException):
+        log.error("%s failed: %s", name, outcome)
+
+
+@cache
+def _error_logger(name: str) -> Done:
+    return partial(_log_error, name)
+
+
+def _call(done: Done, outcome: Outcome) -> None:
+    try:
+        done(outcome)
+    except Exception:
+        # a bug in one session: the others of this batch still get their outcomes
+        log.exception("a completion failed")
+
+
+class Committer:
+    """The queue of everything that is written. All methods are called from the event loop."""
+
+    def __init__(self, store: Store, clock: Clock, *, head: int, bytes_max: int = 16 << 20) -> None:
+        self.store = store
+        self.clock = clock
+        self.head = head
+        """Highest committed offset."""
+        self.last = head
+        """Highest assigned offset."""
+        self.bytes_max = bytes_max
+        self.is_crowded = False
+        self.batches = 0
+        self.failing_since: float | None = None
+        self._reported_since: float | None = None
+        """When the failure began that the log has reported, and not its end."""
+        self.full = False
+        """The store cannot write because the disk is full."""
+        self.on_health: Callable[[StoreError | None], None] | None = None
+        self._loop = asyncio.get_running_loop()
+        self.open_batch = _Open()
+        """The batch that is being filled. For others it is an identity."""
+        self._committing: _Open | None = None
+        self._parts: deque[_Open] = deque()
+        """The rest of a batch that was taken apart. It goes before the open batch."""
+        self._bytes = 0
+        self._handle: asyncio.Handle | None = None
+        self._is_due = False
+        self._waits_for_next = False
+        self._gathers = False
+        self._sent_s = 0.0
+        self._gap_s = 1.0
+        self._took_s = 0.0
+        self._retry_ms = RETRY_MS_MIN
+        self.appended_bytes = 0
+        """About how much the committed batches have added to the history since the start."""
+        self._pace = Pace()
+        self._protected: dict[object, int] = {}
+        self._recent = Recent()
+        self._waiting_subscribers: list[Callable[[], None]] = []
+        self._waiting: list[Callable[[], None]] = []
+        self._watchers: list[asyncio.Future[None]] = []
+        self._idle: asyncio.Event = asyncio.Event()
+        self._idle.set()
+        self._closed = False
+
+    # ------------------------------------------------------------------ filling a batch
+
+    def append(
+        self,
+        topic: bytes,
+        payload: bytes,
+        qos: int,
+        flags: int = 0,
+        origin: bytes = b"",
+        expires_ms: int = 0,
+        properties: bytes = b"",
+    ) -> Entry:
+        """Add a message to the history, under the next offset. It is durable after the commit."""
+        self.last = offset = self.last + 1
+        entry: Entry = tuple.__new__(
+            Entry, (offset, topic, payload, qos, flags, origin, expires_ms, properties)
+        )
+        batch = self.open_batch
+        batch.entries.append(entry)
+        batch.appended_bytes += len(payload) + len(topic) + len(properties) + ENTRY_OVERHEAD_BYTES
+        if not self._is_due:
+            self.commit_soon()
+        return entry
+
+    def submit(
+        self, op: Op, done: Done | None = None, *, retry: bool = True, lazy: bool = False
+    ) -> None:
+        """Add an operation. done: gets its outcome after the commit, None = an error is logged.
+
+        retry: try again while the store cannot write; False = ``done`` gets the error instead.
+        lazy: the operation goes with the next batch (rule 2).
+        """
+        if done is None:
+            done = _error_logger(type(op).__name__)
+        if self._closed:
+            if not retry:
+                self._loop.call_soon(_call, done, StoreUnavailable("the store is closed"))
+            return
+        batch = self.open_batch
+        kind = type(op)
+        if kind is Retain:
+            batch.appended_bytes += op.message.size + ENTRY_OVERHEAD_BYTES  # type: ignore[union-attr]
+        elif kind is StoreWill:
+            batch.appended_bytes += op.will.message.size + ENTRY_OVERHEAD_BYTES  # type: ignore[union-attr]
+        batch.ops.append(op)
+        batch.done.append(done)
+        batch.retry.append(retry)
+        if not self._is_due:
+            self._schedule(lazy=lazy)
+
+    async def apply(self, op: Op, *, retry: bool = False) -> Outcome:
+        """Submit an operation and wait for its outcome. Raises StoreUnavailable, refusals, too."""
+        if self._closed:
+            raise StoreUnavailable("the store is closed")
+        return await self.begin(op, retry=retry)
+
+    def begin(self, op: Op, *, retry: bool = False) -> asyncio.Future[Outcome]:
+        """Submit an operation. The future has what ``apply`` returns or raises."""
+        future: asyncio.Future[Outcome] = self._loop.create_future()
+        self.submit(op, partial(settle, future), retry=retry)
+        return future
+
+    @property
+    def can_delete(self) -> bool:
+        """Whether the store takes operations that only delete: also when the disk is full."""
+        return self.failing_since is None or self.full
+
+    async def delete(self, op: Op) -> Outcome:
+        """Apply an operation that only deletes, and that needs no place in the order. When the disk
+        is full, it goes before the batches that wait for room. Raises as ``apply``."""
+        if not self.full:
+            return await self.apply(op)
+        future: asyncio.Future[list[Outcome]] = self._loop.create_future()
+        self.store.submit(Batch([], [op], self.clock.now_ms()), partial(settle, future))
+        (outcome,) = await future
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    def join(self, participant: Participant, *, lazy: bool) -> None:
+        """Call ``participant.collect`` when the open batch is closed."""
+        if self._closed:
+            return
+        self.open_batch.participants[participant] = None
+        if not self._is_due:
+            self._schedule(lazy=lazy)
+
+    def _schedule(self, *, lazy: bool) -> None:
+        """Close the open batch soon, or within LAZY_MS."""
+        if not lazy:
+            self.commit_soon()
+        elif self._handle is None:
+            self._idle.clear()
+            self._handle = self._loop.call_later(LAZY_MS / 1000, self._flush)
+
+    def after(self, call: Callable[[], None]) -> object:
+        """Run ``call`` when the open batch is committed. Returns the identity of the batch."""
+        batch = self.open_batch
+        batch.after.append(call)
+        if not self._is_due:
+            self.commit_soon()
+        return batch
+
+    def commit_soon(self) -> None:
+        """Close the open batch at the end of this turn of the loop, or when the store is free."""
+        if self._is_due or self._closed:
+            return
+        self._is_due = True
+        self._idle.clear()
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
+        if self._committing is None:
+            self._handle = self._loop.call_soon(self._close_batch)
+
+    def commit_with_next(self) -> None:
+        """Close the open batch soon; but while messages come close together, wait for the next one:
+        then one commit is enough for the answer and the message."""
+        if self._is_due or self._waits_for_next or self._closed:
+            return
+        wait_s = max(self._took_s, SOON_MS / 1000)
+        if self._gap_s > 3 * wait_s or self._loop.time() - self._sent_s > 3 * wait_s:
+            self.commit_soon()
+            return
+        self._waits_for_next = True
+        self._idle.clear()
+        if self._handle is not None:
+            self._handle.cancel()
+        self._handle = self._loop.call_later(wait_s, self._flush)
+
+    # ----------------------------------------------------------------------- committing
+
+    def _close_batch(self) -> None:
+        if self._gathers:
+            self._gather(GATHER_TURNS, self.clock.monotonic() + GATHER_S_MAX)
+        else:
+            self._flush()
+
+    def _gather(self, turns: int, until_s: float) -> None:
+        if turns and self.clock.monotonic() < until_s:
+            self._handle = self._loop.call_soon(self._gather, turns - 1, until_s)
+        else:
+            self._flush()
+
+    def _flush(self) -> None:
+        self._handle = None
+        self._waits_for_next = False
+        if self._committing is not None:
+            self._is_due = True
+            return
+        batch = self.open_batch
+        self._is_due = True  # operations that are submitted now are in this batch
+        joined, batch.participants = batch.participants, {}
+        for participant in joined:
+            try:
+                participant.collect()
+            except Exception:
+                # a bug in one session: the others are still written
+                log.exception("a participant could not be collected")
+        self._is_due = False
+        self.open_batch = _Open()
+        if batch.participants:  # they joined while others were collected
+            self.open_batch.participants = batch.participants
+            self.commit_soon()
+        if not (batch.entries or batch.ops):
+            self._run_after(batch)
+            if self._committing is None and not self._is_due:
+                self._idle.set()
+            return
+        self._committing = batch
+        self._bytes += batch.appended_bytes
+        if batch.entries:
+            now_s = self._loop.time()
+            self._gap_s = now_s - self._sent_s
+            self._sent_s = now_s
+            self._recent.add(batch.entries, batch.appended_bytes)
+        self._send(batch)
+
+    def _send(self, batch: _Open) -> None:
+        self.store.submit(
+            Batch(batch.entries, batch.ops, self.clock.now_ms()),
+            lambda result: self._done(batch, result),
+        )
+
+    def _done(self, batch: _Open, result: list[Outcome] | BaseException) -> None:
+        if isinstance(result, BaseException):
+            self._failed(batch, result)
+            return
+        self._succeeded(is_proved=bool(result or batch.entries))
+        self.batches += 1
+        self._gathers = len(batch.ops) + len(batch.after) >= GATHER_WAITERS_MIN
+        self._committing = None
+        self._bytes -= batch.appended_bytes
+        if batch.entries:
+            self._took_s = self._loop.time() - self._sent_s
+            self.head = batch.entries[-1].offset
+            self._recent.trim(TAIL_BYTES_MAX, self.head)
+            self.appended_bytes += batch.appended_bytes
+            if self.appended_bytes >= self._pace.wake_at:
+                self._pace.wake()
+        if self._parts:
+            self._committing = self._parts.popleft()
+            self._send(self._committing)
+        elif self._is_due:
+            self._close_batch()
+        elif not self.open_batch.participants:
+            self._idle.set()
+        # outcomes first: a connection that lost its session closes before it sends acknowledgements
+        for done, outcome in zip(batch.done, result, strict=True):
+            _call(done, outcome)
+        self._run_after(batch)
+        if batch.entries and self._watchers:
+            watchers, self._watchers = self._watchers, []
+            for watcher in watchers:
+                if not watcher.done():
+                    watcher.set_result(None)
+        if self.is_crowded or self._waiting or self._waiting_subscribers:
+            self._make_room()
+
+    def _run_after(self, batch: _Open) -> None:
+        for call in batch.after:
+            try:
+                call()
+            except Exception:
+                log.exception("a completion failed")
+
+    def _failed(self, batch: _Open, error: BaseException) -> None:
+        if not isinstance(error, StoreUnavailable) and not batch.is_one_message_write:
+            self._find_the_bug(batch, error)
+            return
+        told = self._cannot_write(error)
+        for one in (batch, *self._parts, self.open_batch):
+            one.fail_impatient(told)
+        if self._closed:
+            return
+        self._loop.call_later(self._retry_ms / 1000, self._retry, batch)
+        self._retry_ms = min(self._retry_ms * 2, RETRY_MS_MAX)
+        self.must_wait()
+
+    def _find_the_bug(self, batch: _Open, error: BaseException) -> None:
+        """Apply the entries of a batch, then each operation alone, so that only one fails."""
+        if batch.entries or len(batch.ops) > 1:
+            log.error("a write failed for an unexpected reason", exc_info=error)
+            self._parts.extend(batch.taken_apart())
+            self._committing = self._parts.popleft()
+            self._send(self._committing)
+            return
+        name = type(batch.ops[0]).__name__
+        log.error("%s failed for an unexpected reason", name, exc_info=error)
+        (done,) = batch.done
+        batch.done = []
+        _call(done, error)
+        self._done(batch, [])
+
+    def _cannot_write(self, error: BaseException) -> StoreError:
+        """Note a failure, and log the first one."""
+        told = error if isinstance(error, StoreError) else StoreUnavailable("write failed")
+        if self.failing_since is None:
+            self.failing_since = self.clock.monotonic()
+        if self._reported_since is None:
+            self._reported_since = self.failing_since
+            log.error(
+                "the store cannot write (%s): nothing is acknowledged until it can; retrying",
+                told,
+                exc_info=None if told is error else error,
+            )
+            if self.on_health is not None:
+                self.on_health(told)
+        self.full = isinstance(told, StoreFull)
+        return told
+
+    def _retry(self, batch: _Open) -> None:
+        if self._closed:
+            return
+        self.open_batch.fail_impatient(StoreUnavailable("the store cannot write"))
+        self._send(batch)
+
+    def _succeeded(self, *, is_proved: bool) -> None:
+        """Note that the store works. is_proved: the batch had something to write. If all its
+        operations had left it, nobody knows whether the store can write, so nothing is logged."""
+        if self._reported_since is None:
+            return
+        self.failing_since = None
+        self.full = False
+        if not is_proved:
+            return
+        seconds = self.clock.monotonic() - self._reported_since
+        self._reported_since = None
+        self._retry_ms = RETRY_MS_MIN
+        log.warning("the store writes again after %.1f s", seconds)
+        if self.on_health is not None:
+            self.on_health(None)
+
+    def next_commit(self) -> asyncio.Future[None]:
+        """Return a future that is done when the next messages are committed."""
+        watcher: asyncio.Future[None] = self._loop.create_future()
+        self._watchers.append(watcher)
+        return watcher
+
+    # --------------------------------------------------------------------- back pressure
+
+    def must_wait(self, *, owes_acks: bool = False) -> bool:
+        """Whether the caller must stop reading from its client, and call ``when_room``.
+
+        owes_acks: the client has deliveries in flight.
+        """
+        waiting = self._bytes + self.open_batch.appended_bytes  # asked for each chunk that is read
+        self.is_crowded = (
+            waiting > self.bytes_max or self.appended_bytes + waiting > self._pace.pause_at
+        )
+        if owes_acks and self._pace.hears_subscribers:
+            return waiting > self.bytes_max
+        return self.is_crowded
+
+    @property
+    def has_spare_room(self) -> bool:
+        """Whether there is room for messages that nobody was promised (P11)."""
+        return (
+            self.failing_since is None
+            and 2 * self.waiting_bytes < self.bytes_max
+            and not self._is_ahead
+        )
+
+    @property
+    def log_level(self) -> int:
+        """The level for a line about one client whose write failed. While the store cannot write,
+        one line says so, and not another one for each client."""
+        return logging.WARNING if self.failing_since is None else logging.DEBUG
+
+    @property
+    def waiting_bytes(self) -> int:
+        """Bytes that are not committed yet. ``bytes_max`` limits them."""
+        return self._bytes + self.open_batch.appended_bytes
+
+    def when_room(self, call: Callable[[], None], *, owes_acks: bool = False) -> None:
+        """Run ``call`` once when there is room again. owes_acks: as in ``must_wait``."""
+        (self._waiting_subscribers if owes_acks else self._waiting).append(call)
+
+    def _make_room(self) -> None:
+        if self.waiting_bytes > self.bytes_max // 2:
+            return
+        due: list[Callable[[], None]] = []
+        if self._pace.hears_subscribers or not self._is_ahead:
+            due, self._waiting_subscribers = self._waiting_subscribers, []
+        if not self._is_ahead:
+            self.is_crowded = False
+            due, self._waiting = due + self._waiting, []
+        for call in due:
+            call()
+
+    # ------------------------------------------------------------------------ retention
+
+    def pace(self, pace: Pace) -> None:
+        """Set how far publishers may run ahead of retention."""
+        self._pace = pace
+        self._make_room()
+
+    @property
+    def _is_ahead(self) -> bool:
+        return self.appended_bytes + self.waiting_bytes > self._pace.pause_at
+
+    def protect(self, after: int) -> Callable[[], object]:
+        """Keep retention from the messages behind an offset, for a subscription that is not
+        submitted yet. Returns the function that ends this."""
+        token = object()
+        self._protected[token] = after
+        return partial(self._protected.pop, token, None)
+
+    @property
+    def prunable(self) -> int:
+        """The offset up to which every subscription that needs a message has been submitted."""
+        return min([self.head, *self._protected.values()])
+
+    # ------------------------------------------------------------------------- the tail
+
+    def since(
+        self,
+        offset: int,
+        accepts: Callable[[bytes], object],
+        filters: Collection[bytes] | None = None,
+        *,
+        stretches_max: int = 1 << 30,
+    ) -> Iterable[Entry] | None:
+        """Return messages after ``offset``, committed or not, whose topic ``accepts`` takes.
+
+        None if some are not in memory any more; also if they are in more than ``stretches_max``
+        stretches (storage.commit.recent) and the store has some: it finds them at less cost.
+        filters: they match all that ``accepts`` takes, None = not known.
+        The caller reads the messages before the next append.
+        """
+        if offset >= self.last:
+            return ()
+        if offset >= self.head:  # the store has none of them
+            stretches_max = max(stretches_max, 1)
+        return self._recent.since(
+            offset, self.open_batch.entries, accepts, filters or (), stretches_max
+        )
+
+    # --------------------------------------------------------------------------- the end
+
+    async def drain(self) -> None:
+        """Wait until every write is committed."""
+        while (
+            self._committing or self._is_due or self.open_batch.participants or self.open_batch.ops
+        ):
+            self.commit_soon()
+            self._idle.clear()
+            await self._idle.wait()
+
+    def close(self) -> None:
+        """Take no more writes. Operations that wait in the open batch fail; the store finishes the
+        batch that it has."""
+        self._closed = True
+        self.open_batch.fail_impatient(StoreUnavailable("the store is closed"))
+        self.open_batch = _Open()
+        self._is_due = False
+        if self._handle is not None:
+            self._handle.cancel()

@@ -1,0 +1,166 @@
+"""One queue of the outbox: a ``Producer`` fills it, a ``Worker`` empties it.
+
+Both write through the committer of the broker, so their operations share commits with all others.
+``storage.api.outbox`` says what the operations do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final, cast
+
+from storage.api import Entry, Outcome
+from storage.api.errors import ClaimNotHeld
+from storage.api.outbox import (
+    ATTEMPTS_MAX,
+    CLAIM_BYTES_MAX,
+    CLAIM_MESSAGES_MAX,
+    RETRY_DELAYS_MS,
+    Claimed,
+    ClaimNext,
+    Enqueue,
+    Enqueued,
+    Extend,
+    Failure,
+    Message,
+    Release,
+    Settle,
+    State,
+)
+from storage.commit.committer import Committer
+from storage.outbox.schedule import JITTER, Schedule
+
+LEASE_MS: Final = 60_000
+"""How long a worker holds a message, unless it extends the lease."""
+
+log = logging.getLogger("amqtt_durable.outbox")
+
+
+def next_attempt_ms(message: Message, now_ms: int, delays_ms: tuple[int, ...]) -> int:
+    """Return when a message whose attempt failed is due again, with the default jitter."""
+    return Schedule(delays_ms, JITTER).due_ms(message.attempts, now_ms)
+
+
+class Producer:
+    """Adds messages to one queue."""
+
+    def __init__(self, committer: Committer, queue: bytes) -> None:
+        self._committer = committer
+        self.queue = queue
+
+    async def enqueue(
+        self,
+        message: Entry,
+        *,
+        not_before_ms: int = 0,
+        key: bytes = b"",
+        supersede_key: bytes = b"",
+        destination: bytes = b"",
+        attempts_max: int = ATTEMPTS_MAX,
+    ) -> Enqueued:
+        """Add a message; it is stored when this returns. The options are those of
+        ``storage.api.outbox.Enqueue``. Raises StoreUnavailable; then it is not stored."""
+        op = Enqueue(
+            self.queue,
+            message,
+            self._committer.clock.now_ms(),
+            not_before_ms,
+            key,
+            supersede_key,
+            destination,
+            attempts_max,
+        )
+        return cast("Enqueued", await self._committer.apply(op))
+
+
+class Worker:
+    """Claims messages of one queue, and reports what became of them.
+
+    A report comes too late if the lease has ended. It changes nothing then, and is logged; the
+    return value says so, and the worker goes on with its next message.
+    lease_ms: how long it may hold a message. retry_delays_ms: time from a failed attempt to the
+    next one; schedule: the same, with a jitter of your own.
+    refused: how many reports came too late.
+    """
+
+    def __init__(
+        self,
+        committer: Committer,
+        queue: bytes,
+        *,
+        lease_ms: int = LEASE_MS,
+        retry_delays_ms: tuple[int, ...] = RETRY_DELAYS_MS,
+        schedule: Schedule | None = None,
+    ) -> None:
+        self.schedule = schedule or Schedule(retry_delays_ms, JITTER)
+        self._committer = committer
+        self._clock = committer.clock
+        self.queue = queue
+        self.lease_ms = lease_ms
+        self.retry_delays_ms = self.schedule.delays_ms
+        self.refused = 0
+
+    async def claim(
+        self, *, limit: int = CLAIM_MESSAGES_MAX, bytes_max: int = CLAIM_BYTES_MAX
+    ) -> Claimed:
+        """Claim messages that are due. Raises StoreUnavailable; then none is claimed. If the caller
+        is cancelled, the messages are released."""
+        now_ms = self._clock.now_ms()
+        op = ClaimNext(self.queue, now_ms, now_ms + self.lease_ms, limit, bytes_max)
+        claiming = self._committer.begin(op)
+        try:
+            return cast("Claimed", await asyncio.shield(claiming))
+        except asyncio.CancelledError:
+            claiming.add_done_callback(self._release_all)
+            raise
+
+    def _release_all(self, claiming: asyncio.Future[Outcome]) -> None:
+        if claiming.cancelled() or claiming.exception() is not None:
+            return
+        for message in cast("Claimed", claiming.result()).messages:
+            op = Release(message.credential, self._clock.now_ms())
+            self._committer.submit(op, lambda _: None)
+
+    async def extend(self, message: Message) -> bool:
+        """Restart the lease. False = the message is not held any more."""
+        now_ms = self._clock.now_ms()
+        return await self._report(Extend(message.credential, now_ms, now_ms + self.lease_ms))
+
+    async def done(self, message: Message) -> bool:
+        """Report a delivery. False = the message is not held any more."""
+        return await self._report(Settle(message.credential, self._clock.now_ms()))
+
+    async def release(self, message: Message) -> bool:
+        """Give a message back unsent. False = it is not held any more."""
+        return await self._report(Release(message.credential, self._clock.now_ms()))
+
+    async def failed(
+        self,
+        message: Message,
+        failure: Failure,
+        *,
+        retry_at_ms: int | None = 0,
+        erase: bool = False,
+    ) -> State | None:
+        """Report a failed attempt. Returns the state of the message now; None = it is not held any
+        more. retry_at_ms: when to try again, 0 = after the next delay. erase: if it becomes a dead
+        letter, keep no body."""
+        now_ms = self._clock.now_ms()
+        due_ms = self.schedule.due_ms(message.attempts, now_ms, retry_at_ms=retry_at_ms)
+        outcome = await self._write(
+            Settle(message.credential, now_ms, failure, due_ms, erase=erase)
+        )
+        return outcome if isinstance(outcome, State) else None
+
+    async def _report(self, op: Extend | Settle | Release) -> bool:
+        return not isinstance(await self._write(op), ClaimNotHeld)
+
+    async def _write(self, op: Extend | Settle | Release) -> Outcome:
+        """Write until the store takes it: without its settlement a message is sent again."""
+        try:
+            return await self._committer.apply(op, retry=True)
+        except ClaimNotHeld as refusal:
+            self.refused += 1
+            log.warning("queue %r: a report came too late: %s", self.queue, refusal)
+            return refusal

@@ -1,0 +1,127 @@
+"""The newest messages, in memory: a consumer that is a little behind reads them here.
+
+They are in *stretches* of a few batches. A stretch knows its messages by topic, from the first
+question on: so 500 sessions that return at once, each for its own topic, do not look at every
+message 500 times.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Final
+
+from storage.api import Entry
+from storage.topics.prefilter import Sieve, text_of
+
+STRETCH_ENTRIES_MAX: Final = 1024
+STRETCH_BYTES_MAX: Final = 256 << 10
+"""A batch joins the last stretch up to this size. Memory is freed by stretches."""
+_OFFSET: Final = attrgetter("offset")
+_TOPIC: Final = attrgetter("topic")
+
+
+class _Stretch:
+    """Messages of some batches. size: their bytes."""
+
+    __slots__ = ("_indexed", "_joined", "_of_topic", "_text", "entries", "first", "size")
+
+    def __init__(self, entries: list[Entry], size: int) -> None:
+        self.entries = entries.copy()  # the batch is the store's
+        self.first = entries[0].offset
+        self.size = size
+        self._of_topic: dict[bytes, list[Entry]] = {}
+        self._text = b""
+        self._indexed = 0
+        self._joined = 0
+
+    def has_room(self, entries: list[Entry], size: int) -> bool:
+        """Return whether a batch may join."""
+        return (
+            len(self.entries) + len(entries) <= STRETCH_ENTRIES_MAX
+            and self.size + size <= STRETCH_BYTES_MAX
+        )
+
+    def wanted(
+        self, after: int, sieve: Sieve, accepts: Callable[[bytes], object]
+    ) -> Iterable[Entry]:
+        """Return the messages behind an offset whose topics ``accepts`` takes, in order."""
+        entries = self.entries
+        if self._joined < len(entries):
+            self._text += text_of(set(map(_TOPIC, entries[self._joined :])))
+            self._joined = len(entries)
+        topics = sieve.sift(self._text)
+        if topics is None:
+            begin = max(after + 1 - self.first, 0)
+            return (entry for entry in islice(entries, begin, None) if accepts(entry.topic))
+        found = [self._entries_of(topic) for topic in topics if accepts(topic)]
+        merged = found[0] if len(found) == 1 else sorted(chain.from_iterable(found), key=_OFFSET)
+        return merged[bisect_right(merged, after, key=_OFFSET) :]
+
+    def _entries_of(self, topic: bytes) -> list[Entry]:
+        for entry in self.entries[self._indexed :]:
+            self._of_topic.setdefault(entry.topic, []).append(entry)
+        self._indexed = len(self.entries)
+        return self._of_topic[topic]
+
+
+class Recent:
+    """The newest messages in order, without those of the open batch."""
+
+    def __init__(self) -> None:
+        self._stretches: deque[_Stretch] = deque()
+        self.size = 0
+
+    def add(self, entries: list[Entry], size: int) -> None:
+        """Add a batch. size: its bytes."""
+        self.size += size
+        last = self._stretches[-1] if self._stretches else None
+        if last is not None and last.has_room(entries, size):
+            last.entries += entries
+            last.size += size
+        else:
+            self._stretches.append(_Stretch(entries, size))
+
+    def trim(self, size_max: int, head: int) -> None:
+        """Forget the oldest messages above ``size_max`` bytes, but none above ``head``."""
+        stretches = self._stretches
+        while self.size > size_max and stretches and stretches[0].entries[-1].offset <= head:
+            self.size -= stretches.popleft().size
+
+    def since(
+        self,
+        offset: int,
+        following: list[Entry],
+        accepts: Callable[[bytes], object],
+        filters: Collection[bytes],
+        stretches_max: int,
+    ) -> Iterator[Entry] | None:
+        """See Committer.since. following: messages of the open batch."""
+        stretches: list[_Stretch] = []
+        if not following or following[0].offset > offset + 1:
+            for stretch in reversed(self._stretches):
+                if len(stretches) == stretches_max:
+                    return None
+                stretches.append(stretch)
+                if stretch.first <= offset + 1:
+                    break
+            else:
+                return None
+        return self._walk(offset, stretches, following, accepts, Sieve(filters))
+
+    @staticmethod
+    def _walk(
+        offset: int,
+        stretches: list[_Stretch],
+        following: list[Entry],
+        accepts: Callable[[bytes], object],
+        sieve: Sieve,
+    ) -> Iterator[Entry]:
+        for stretch in reversed(stretches):
+            yield from stretch.wanted(offset, sieve, accepts)
+        begin = max(offset + 1 - following[0].offset, 0) if following else 0
+        if rest := following[begin:]:
+            yield from _Stretch(rest, 0).wanted(offset, sieve, accepts)

@@ -1,0 +1,94 @@
+"""The cipher of sealed values: XAES-256-GCM (C2SP).
+
+Random nonces of AES-GCM under one key would begin to collide after some 2^32 rows, days of a busy
+broker. So each opening of a database derives a key of its own, from the key of the ring and a
+random derivation nonce, and counts the nonces under it: none comes twice, whatever is restored,
+copied or killed.
+
+A sealed value, numbers big-endian:
+
+    +0   u8   0xff: no value that is not sealed begins with it
+    +1   u8   version = 1
+    +2   u16  number of the key
+    +4   12s  derivation nonce
+    +16  12s  nonce: a counter
+    +28  ciphertext, as long as the value
+    ...  16s  tag
+"""
+
+from __future__ import annotations
+
+import os
+from functools import lru_cache
+from itertools import count
+from struct import Struct
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import algorithms
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.kdf.kbkdf import KBKDFCMAC, CounterLocation, Mode
+
+from storage.encryption.keys import KEY_BYTES, Key
+
+HEAD: Final = Struct(">BBH12s12s")
+OVERHEAD_BYTES: Final = HEAD.size + 16
+"""A sealed value is this much longer than the value."""
+
+DERIVED_MAX: Final = 1024
+"""Derived keys kept: one for each opening that rows are left of."""
+
+_MARK: Final = 0xFF
+_VERSION: Final = 1
+
+
+class Xaes:
+    """The cipher of one key. number: what its id is stored as.
+
+    May be used in any thread: a nonce is taken by one call, which two threads cannot be in.
+    """
+
+    def __init__(self, key: Key, number: int) -> None:
+        @lru_cache(DERIVED_MAX)
+        def derived(nonce: bytes) -> AESGCM:
+            kdf = KBKDFCMAC(
+                algorithms.AES,
+                Mode.CounterMode,
+                length=KEY_BYTES,
+                rlen=2,
+                llen=None,
+                location=CounterLocation.BeforeFixed,
+                label=None,
+                context=None,
+                fixed=b"X\x00" + nonce,
+            )
+            return AESGCM(kdf.derive(key.secret))
+
+        self.id = key.id
+        self.number = number
+        self._derived = derived
+        self._derivation = os.urandom(12)
+        self._nonces = count()
+
+    def seal(self, value: bytes, bound: bytes) -> bytes:
+        """Seal a value. bound: associated data."""
+        nonce = next(self._nonces).to_bytes(12, "big")
+        head = HEAD.pack(_MARK, _VERSION, self.number, self._derivation, nonce)
+        return head + self._derived(self._derivation).encrypt(nonce, value, bound)
+
+    def open(self, sealed: bytes, bound: bytes) -> bytes:
+        """Open a sealed value. Raises InvalidTag."""
+        if len(sealed) < OVERHEAD_BYTES or sealed[:2] != bytes((_MARK, _VERSION)):
+            raise InvalidTag
+        _, _, _, derivation, nonce = HEAD.unpack_from(sealed)
+        return self._derived(derivation).decrypt(nonce, sealed[HEAD.size :], bound)
+
+
+def is_sealed(raw: bytes) -> bool:
+    """Return whether a value looks like a sealed one."""
+    return raw[:1] == b"\xff"
+
+
+def number_in(sealed: bytes) -> int:
+    """Return the number of the key that a value is sealed with."""
+    return int.from_bytes(sealed[2:4], "big")

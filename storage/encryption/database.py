@@ -1,0 +1,328 @@
+"""Sealed rows: encryption between the engine and the file.
+
+A sealed database is a storage.rows.kv.Database that wraps another one. It seals the rows that hold
+messages (storage.rows.kv.MESSAGE_SPACES) when they are written, and opens them when they are read.
+Engine and backends do not know of it. A block of history is one row, so a commit costs one
+encryption, however many messages are in it. Live deliveries come from memory.
+
+With ``seal_topics`` the rows of storage.rows.kv.TOPIC_SPACES are sealed, too, and the topic in
+their keys is replaced by its BLAKE2b hash under the *topic key*, 32 random bytes of this database.
+Turning that on converts these rows in one transaction, and cannot be undone.
+
+The associated data are an id of the database, space and key of the row. So a row that was moved to
+another place or database does not open. An older value of the same row does.
+
+META has a row for each key that something may be sealed with:
+
+    b"key/" + id   16s  id that sealed rows are bound to: that of the database when it got its first
+                        key. The id of a new copy (storage.log) changes after that
+                   ...  sealed: u8 1 = there may be rows that are not sealed; the topic key, if any
+                   u32  CRC-32
+
+Rule 1. A database with such rows is opened only with all these keys, and they must be right.
+Rule 2. A row that does not open is damaged: a consumer that needs it is answered 410. The log
+        ``amqtt_durable.security`` names it once.
+Rule 3. Rows that are not sealed are read only while a key row says that there are some: until the
+        first ``rekey`` after sealing was turned on. After that, one of them is as in Rule 2.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from typing import Final, TypeVar
+from zlib import crc32
+
+from cryptography.exceptions import InvalidTag
+
+from storage.api.errors import SealKeyMissing, SealKeyWrong
+from storage.encryption.cipher import OVERHEAD_BYTES, Xaes, is_sealed, number_in
+from storage.encryption.keys import Keyring
+from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
+from storage.rows.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
+from storage.rows.meta import MetaDamaged, read_identity
+
+T = TypeVar("T")
+
+security = logging.getLogger("amqtt_durable.security")
+
+LOGGED_MAX: Final = 10_000
+"""Rows that are not logged again."""
+
+_KEY_ROW: Final = b"key/"
+_KEY_ROWS_END: Final = b"key0"
+_ID_BYTES: Final = 16
+_TOPIC_KEY_BYTES: Final = 32
+
+
+class Seals:
+    """The keys of one database. When they change, new Seals take their place.
+
+    bound_id: of the database, that rows are bound to. ciphers: number -> key, of every key that
+    something may be sealed with. has_plain: some messages may not be sealed.
+    topic_key: b"" = topics are not sealed.
+    """
+
+    def __init__(
+        self,
+        bound_id: bytes,
+        ciphers: Mapping[int, Xaes],
+        current: Xaes,
+        *,
+        has_plain: bool,
+        topic_key: bytes = b"",
+    ) -> None:
+        self._bound_id = bound_id
+        self._ciphers = ciphers
+        self.current = current
+        self.has_plain = has_plain
+        self.topic_key = topic_key
+        self.spaces = MESSAGE_SPACES.union(TOPIC_SPACES) if topic_key else MESSAGE_SPACES
+        self.rekeyed: tuple[Space, bytes] | None = None
+        """The last row that storage.encryption.rekey has looked at."""
+        self._logged: set[tuple[Space, bytes]] = set()
+
+    @property
+    def key_ids(self) -> list[str]:
+        """Of every key that something may be sealed with; the current one first."""
+        others = sorted(c.id for c in self._ciphers.values() if c is not self.current)
+        return [self.current.id, *others]
+
+    def blind(self, key: bytes) -> bytes:
+        """See storage.rows.kv.blinded."""
+        return blake2b(key, key=self.topic_key, digest_size=24).digest() if self.topic_key else key
+
+    def seal_topics(self, txn: WriteTxn) -> None:
+        """Convert the rows that were written without the topic key, and store that."""
+        for space, at in TOPIC_SPACES.items():
+            for key in [key for key, _ in txn.scan(space)]:
+                value = txn.get(space, key) or b""
+                if space in MESSAGE_SPACES:
+                    value = self.open(space, key, value)
+                txn.delete(space, key)
+                blinded = key[:at] + self.blind(key[at:])
+                txn.put(space, blinded, self.seal(space, blinded, value))
+        self.write_key(txn)
+
+    def seal(self, space: Space, key: bytes, value: bytes) -> bytes:
+        """Seal a value for the row of this key."""
+        return self.current.seal(value, _bound(self._bound_id, space, key))
+
+    def try_open(self, space: Space, key: bytes, raw: bytes) -> bytes | None:
+        """Open a value; None if it does not open (Rules 2 and 3)."""
+        if self.has_plain and not is_sealed(raw):
+            return raw
+        if (cipher := self._ciphers.get(number_in(raw))) is not None:
+            with suppress(InvalidTag):
+                return cipher.open(raw, _bound(self._bound_id, space, key))
+        self._log(space, key)
+        return None
+
+    def open(self, space: Space, key: bytes, raw: bytes) -> bytes:
+        """Open a value. Zeros stand for one that does not open: every reader finds them damaged."""
+        value = self.try_open(space, key, raw)
+        return bytes(max(0, len(raw) - OVERHEAD_BYTES)) if value is None else value
+
+    def is_outdated(self, raw: bytes) -> bool:
+        """Return whether a value is not sealed with the current key."""
+        return not is_sealed(raw) or number_in(raw) != self.current.number
+
+    def _log(self, space: Space, key: bytes) -> None:
+        if (space, key) in self._logged:
+            return
+        if len(self._logged) < LOGGED_MAX:
+            self._logged.add((space, key))
+        security.error(
+            "a row of kind %s does not open (key %s): it was changed, or comes from another place",
+            space.name.lower(),
+            key.hex()[:80],
+        )
+
+    def write_key(self, txn: WriteTxn) -> None:
+        """Put the row of the current key. txn: of the database that is wrapped."""
+        key = _KEY_ROW + self.current.id.encode("ascii")
+        row = self._bound_id + self.seal(Space.META, key, bytes((self.has_plain,)) + self.topic_key)
+        txn.put(Space.META, key, with_crc(row, crc32(key)))
+
+    def forget_others(self, txn: WriteTxn) -> Seals:
+        """Forget the other keys, since everything is sealed with the current one."""
+        for key, _ in key_rows(txn):
+            txn.delete(Space.META, key)
+        ciphers = {self.current.number: self.current}
+        done = Seals(
+            self._bound_id, ciphers, self.current, has_plain=False, topic_key=self.topic_key
+        )
+        done.write_key(txn)
+        return done
+
+
+def _bound(bound_id: bytes, space: Space, key: bytes) -> bytes:
+    """Return the associated data: the place of a row."""
+    return b"".join((bound_id, bytes((space,)), key))
+
+
+# ---------------------------------------------------------------------------------- unlocking
+
+
+def key_rows(txn: ReadTxn) -> list[tuple[bytes, bytes]]:
+    """Return the rows of META about keys."""
+    return list(txn.scan(Space.META, _KEY_ROW, _KEY_ROWS_END))
+
+
+def _id_in(key: bytes) -> str:
+    return key[len(_KEY_ROW) :].decode("ascii", "replace")
+
+
+def key_ids(txn: ReadTxn) -> list[str]:
+    """Read the ids of the keys that some rows may be sealed with. Empty = there are none."""
+    return [_id_in(key) for key, _ in key_rows(txn)]
+
+
+def unlock(
+    database: Database,
+    keyring: Keyring | None,
+    *,
+    path: str,
+    is_new: bool = False,
+    is_readonly: bool = False,
+    seal_topics: bool = False,
+) -> Seals | None:
+    """Find the keys of a database; None = it is not sealed, and no keys were given.
+
+    If the current key is new to the database, new rows are sealed with it from now on.
+    is_readonly: the database stays as it is. is_new: there is nothing in it yet. path: of the data
+    directory, for errors. seal_topics: seal them from now on.
+    Raises SealKeyMissing, SealKeyWrong, MetaDamaged; then nothing was changed.
+    """
+    rows = database.read(key_rows)
+    if keyring is None and rows:
+        reason = (
+            "the database is sealed; name its keys with seal_key_file or seal_key_env, those of a"
+            " command with --key-file or --key-env"
+        )
+        raise SealKeyMissing(path, reason, _id_in(rows[0][0]))
+    if keyring is None or (is_readonly and not rows):
+        return None
+    bound_id = rows[0][1][:_ID_BYTES] if rows else _id_of(database)
+    ciphers: dict[int, Xaes] = {}
+    has_plain = not (rows or is_new)
+    topic_key = b""
+    for key, raw in rows:
+        cipher, state = _known(key, raw, keyring, path)
+        ciphers[cipher.number] = cipher
+        has_plain |= state[0] != 0
+        topic_key = topic_key or state[1:]
+    current = next((c for c in ciphers.values() if c.id == keyring.current.id), None)
+    if current is None and is_readonly:
+        current = ciphers[max(ciphers)]
+    change = None
+    if current is None:
+        current, change = Xaes(keyring.current, max(ciphers, default=0) + 1), Seals.write_key
+        ciphers[current.number] = current
+    if seal_topics and not (topic_key or is_readonly):
+        topic_key, change = os.urandom(_TOPIC_KEY_BYTES), Seals.seal_topics
+    seals = Seals(bound_id, ciphers, current, has_plain=has_plain, topic_key=topic_key)
+    if change is not None:
+        database.write(partial(change, seals))
+    return seals
+
+
+def _id_of(database: Database) -> bytes:
+    return bytes.fromhex(database.read(read_identity).db_id)
+
+
+def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, bytes]:
+    """Return the cipher behind a key row, and what is sealed in it.
+
+    Raises SealKeyMissing, SealKeyWrong, MetaDamaged.
+    """
+    key_id = _id_in(key)
+    if len(raw) <= _ID_BYTES + OVERHEAD_BYTES or not is_sound(raw, crc32(key)):
+        raise MetaDamaged(f"what it says about its key {key_id!r} is damaged")
+    known = keyring.get(key_id)
+    if known is None:
+        reason = (
+            "something in the database is sealed with it: put it back among the keys; `rekey` makes"
+            " it needless"
+        )
+        raise SealKeyMissing(path, reason, key_id)
+    bound_id, sealed = raw[:_ID_BYTES], raw[_ID_BYTES:-CRC_BYTES]
+    cipher = Xaes(known, number_in(sealed))
+    try:
+        return cipher, cipher.open(sealed, _bound(bound_id, Space.META, key))
+    except InvalidTag:
+        reason = "the database was sealed with another key of this id"
+        raise SealKeyWrong(path, reason, key_id) from None
+
+
+# -------------------------------------------------------------------------------- the wrapper
+
+
+class SealedTxn:
+    """storage.rows.kv.WriteTxn over one of a backend."""
+
+    __slots__ = ("_seals", "_txn", "blind")
+
+    def __init__(self, txn: WriteTxn, seals: Seals) -> None:
+        self._txn = txn
+        self.blind = seals.blind
+        self._seals = seals
+
+    def get(self, space: Space, key: bytes) -> bytes | None:
+        value = self._txn.get(space, key)
+        if value is None or space not in self._seals.spaces:
+            return value
+        return self._seals.open(space, key, value)
+
+    def put(self, space: Space, key: bytes, value: bytes) -> None:
+        if space in self._seals.spaces:
+            value = self._seals.seal(space, key, value)
+        self._txn.put(space, key, value)
+
+    def delete(self, space: Space, key: bytes) -> bool:
+        return self._txn.delete(space, key)
+
+    def scan(
+        self, space: Space, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        rows = self._txn.scan(space, start, stop, reverse=reverse)
+        seals = self._seals
+        if space not in seals.spaces:
+            return rows
+        return ((key, seals.open(space, key, value)) for key, value in rows)
+
+    def is_in_order(self) -> bool:
+        return self._txn.is_in_order()
+
+
+class SealedDatabase:
+    """storage.rows.kv.Database over another one."""
+
+    def __init__(self, database: Database, seals: Seals) -> None:
+        self._database = database
+        self._seals = seals
+
+    def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
+        return self._database.write(lambda txn: work(SealedTxn(txn, self._seals)), frees=frees)
+
+    def read(self, work: Callable[[ReadTxn], T]) -> T:
+        # a transaction that only reads is asked for nothing else
+        return self._database.read(lambda txn: work(SealedTxn(txn, self._seals)))  # type: ignore[arg-type]
+
+    def sync(self) -> None:
+        self._database.sync()
+
+    def scrub(self) -> None:
+        self._database.scrub()
+
+    def close(self) -> None:
+        self._database.close()
+
+
+def guarded(database: Database, seals: Seals | None) -> Database:
+    """Return the database as the engine sees it."""
+    return database if seals is None else SealedDatabase(database, seals)

@@ -1,0 +1,80 @@
+"""Sealing everything that is stored with the current key, a step at a time.
+
+A step is one transaction in the writer's thread. It looks at up to STEP_BYTES of rows, in the order
+of spaces and keys, and writes those anew that are not sealed as they would be sealed now. So it
+goes on beside traffic. Rows that are written meanwhile are sealed with the current key already, so
+one pass is enough. The last step forgets the other keys: the database opens without them.
+
+After a crash the next pass begins anew, and has to write only what is left. A row that does not
+open stays as it is, which is damaged with any key, and is counted.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from storage.encryption.database import Seals
+from storage.rows.kv import Database, Space, WriteTxn
+from storage.rows.meta import read_ends
+
+STEP_BYTES: Final = 1 << 20
+STEP_ROWS: Final = 500
+"""Looked at in one step: a commit beside it waits for some milliseconds."""
+
+
+class Resealing(NamedTuple):
+    """The result of one step. looked_at, written, unreadable: rows. key_ids: the keys that are
+    needed now, the current one first. is_done: it was the last step.
+    space: the kind of rows that it was at. through: about how far through these, 0 to 1."""
+
+    looked_at: int
+    written: int
+    unreadable: int
+    key_ids: list[str]
+    is_done: bool
+    space: str = ""
+    through: float = 1.0
+
+
+def reseal(database: Database, seals: Seals) -> tuple[Resealing, Seals]:
+    """Do one step. Returns the keys from now on, too. database: the one that is wrapped."""
+    order = sorted(seals.spaces)
+    space, last = seals.rekeyed or (order[0], b"")
+
+    def work(txn: WriteTxn) -> tuple[list[bytes], int, int, Seals | None]:
+        keys: list[bytes] = []
+        size = unreadable = 0
+        old: list[tuple[bytes, bytes]] = []
+        for key, raw in txn.scan(space, last + b"\x00"):
+            if len(keys) == STEP_ROWS or size > STEP_BYTES:
+                break
+            keys.append(key)
+            size += len(raw)
+            if seals.is_outdated(raw):
+                old.append((key, raw))
+        for key, raw in old:
+            value = seals.try_open(space, key, raw)
+            if value is None:
+                unreadable += 1
+            else:
+                txn.put(space, key, seals.seal(space, key, value))
+        done = None if keys or space is not order[-1] else seals.forget_others(txn)
+        return keys, len(old) - unreadable, unreadable, done
+
+    keys, written, unreadable, done = database.write(work)
+    if keys:
+        seals.rekeyed = space, keys[-1]
+    elif done is None:
+        seals.rekeyed = order[order.index(space) + 1], b""
+    now = done or seals
+    through = _through(database, space, keys[-1]) if keys else 1.0
+    return Resealing(
+        len(keys), written, unreadable, now.key_ids, done is not None, space.name.lower(), through
+    ), now
+
+
+def _through(database: Database, space: Space, key: bytes) -> float:
+    if space is not Space.HISTORY:  # only its keys tell, and it is nearly all there is
+        return 0.5
+    ends = database.read(read_ends)
+    return max(int.from_bytes(key, "big") - ends.floor, 0) / max(ends.head - ends.floor, 1)

@@ -1,0 +1,149 @@
+"""Who needs history, and how much of it. The index knows the sizes, so few blocks are read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cache
+from heapq import merge
+from itertools import groupby, islice, takewhile
+from operator import attrgetter
+from typing import Final
+
+from storage.api import Holder, Queued, Subscription, TopicSizes
+from storage.engine import index
+from storage.engine.block_ranges import Tail, span_at, spans_after
+from storage.engine.filter_state import Account, needs, read_account, start_of
+from storage.engine.index import Share
+from storage.engine.journal import Journal, Progress
+from storage.engine.reading import matching
+from storage.engine.records import find, progress_of, subscriptions_of
+from storage.rows.blocks import ONE_MESSAGE, Block
+from storage.rows.kv import U64, ReadTxn, Space
+from storage.rows.meta import Ends, read_ends
+from storage.rows.records import Record, sound
+from storage.topics.filters import Filters
+from storage.topics.prefilter import Sieve
+
+EXACT_BLOCKS_MAX: Final = 256
+"""Blocks that a count of one backlog reads because several of its filters have entries there.
+Beyond that, a message counts once for each filter that matches it."""
+
+
+def holders(
+    txn: ReadTxn, journal: Journal, after: tuple[int, int] = (0, -1), limit: int = 1000
+) -> list[Holder]:
+    """See storage.api.Store.holders. Damaged consumers are left out."""
+
+    def decode(row: tuple[bytes, bytes]) -> Holder | None:
+        record = Record.unpack(int.from_bytes(row[0], "big"), row[1])
+        return holder_of(
+            record, progress_of(txn, journal, record), subscriptions_of(txn, record.id)
+        )
+
+    rows = txn.scan(Space.CONSUMER, U64.pack(after[1] + 1))
+    return list(islice(filter(None, sound(decode, rows)), limit))
+
+
+def holder_of(record: Record, progress: Progress, subs: Sequence[Subscription]) -> Holder | None:
+    """Describe what a consumer needs, None = nothing."""
+    in_flight, position = progress.in_flight(), progress.position()
+    subs = [sub for sub in subs if needs(sub)]
+    starts = [start_of(sub, progress.cursor) for sub in subs] + [one - 1 for one in in_flight]
+    if not starts:
+        return None
+    after = min(position, *starts)
+    filters = tuple(
+        (sub.filter, sub.from_offset if after == position else start_of(sub, position))
+        for sub in subs
+    )
+    deadline_ms = record.deadline_ms or 0
+    return Holder(
+        min(starts), record.id, record.client_id, after, filters, tuple(in_flight), deadline_ms
+    )
+
+
+def sizes(txn: ReadTxn, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
+    """See storage.api.Store.sizes. after: an offset and the key of an account. The last page has
+    the tail."""
+    ends = read_ends(txn)
+    page: list[TopicSizes] = []
+    for key, raw in txn.scan(Space.FILTER, after[8:]):
+        if limit <= 0:
+            return page, U64.pack(0) + key
+        account = Account.unpack(raw)
+        begin = int.from_bytes(after[:8], "big") if key == after[8:] else 0
+        some = list(islice(_shares(txn, ends, account, begin), limit))
+        if some:
+            blocks = tuple((share.lowest, share.size) for share in some)
+            page.append(TopicSizes(account.filter, blocks, is_filter=True))
+        if len(some) == limit:
+            return page, U64.pack(some[-1].last) + key
+        limit -= len(some) + 1
+    tail: dict[bytes, list[tuple[int, int]]] = {}
+    for _, _, _, block in spans_after(txn, ends, ends.indexed):
+        if block is not None:
+            for topic, at in block.positions().items():
+                tail.setdefault(topic, []).append((block.offsets[at[0]], block.size(at)))
+    return page + [TopicSizes(topic, tuple(found)) for topic, found in tail.items()], b""
+
+
+def _shares(txn: ReadTxn, ends: Ends, account: Account, after: int) -> Iterator[Share]:
+    return takewhile(lambda share: share.last <= ends.indexed, index.shares(txn, account.id, after))
+
+
+def backlog(txn: ReadTxn, journal: Journal, tail: Tail, client_id: bytes) -> Queued:
+    """See storage.api.Store.backlog. Raises RecordDamaged."""
+    record = find(txn, client_id)
+    if record is None:
+        return Queued(0, 0)
+    progress, subs = progress_of(txn, journal, record), subscriptions_of(txn, record.id)
+    return queued(txn, read_ends(txn), tail, progress, subs)
+
+
+def queued(
+    txn: ReadTxn, ends: Ends, tail: Tail, progress: Progress, subs: Sequence[Subscription]
+) -> Queued:
+    """Count the entries that are in flight to a consumer, or match behind its cursor."""
+    starts: Filters[int] = Filters()
+    for sub in filter(needs, subs):
+        starts[sub.filter] = start_of(sub, progress.cursor)
+    size = _size_behind(txn, ends, tail, starts) if starts else 0
+    block: Block | None = None
+    for offset in sorted(set(progress.in_flight())):
+        if ends.floor < offset <= ends.head and (block is None or offset > block.last):
+            block = span_at(txn, ends, offset, is_shared=True).block
+        if block is not None and offset in block.offsets:
+            position = block.offsets.index(offset)
+            if all(offset <= start for start in starts.match(block.topics[position])):
+                size += block.size([position])
+    return Queued(*divmod(size, ONE_MESSAGE))
+
+
+def _size_behind(txn: ReadTxn, ends: Ends, tail: Tail, starts: Filters[int]) -> int:
+    """Return the size of the entries that match a filter above its start."""
+    sieve, lowest = Sieve(starts), min(starts.values())
+
+    def size_in(block: Block | None) -> int:
+        if block is None:
+            return 0
+        found = matching(block, lowest, sieve, cache(lambda topic: len(starts.match(topic))))
+        if block.first <= max(starts.values()):
+            found = [at for at in found if block.offsets[at] > min(starts.match(block.topics[at]))]
+        return block.size(found) if found else 0
+
+    rows = [
+        _shares(txn, ends, account, start)
+        for topic_filter, start in starts.items()
+        if (account := read_account(txn, topic_filter))
+    ]
+    size = sum(size_in(span.block) for span in tail.spans(txn, ends, lowest, sieve))
+    cuts, exact_left = set(starts.values()), EXACT_BLOCKS_MAX
+    for last, group in groupby(merge(*rows), attrgetter("last")):
+        shares = list(group)
+        is_cut = any(shares[0].lowest <= start < last for start in cuts)
+        if is_cut or (len(shares) > 1 and exact_left > 0):
+            exact_left -= 1
+            size += size_in(span_at(txn, ends, last, is_shared=True).block)
+        else:
+            size += sum(share.size for share in shares)
+    return size

@@ -1,0 +1,109 @@
+"""Finds the blocks of the history.
+
+Blocks cover every offset from the floor to the head: an empty block stands for a run of deleted
+ones. So an offset without a block is damage, and never mistaken for a deletion.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from storage.rows.blocks import Block, Damage
+from storage.rows.kv import U64, ReadTxn, Space
+from storage.rows.meta import Ends
+from storage.rows.names import NameCache
+from storage.topics.prefilter import Sieve
+
+SHARED_BLOCKS_MAX: Final = 32
+SHARED_BYTES_MAX: Final = 64 << 10
+"""Decoded blocks that stay in memory for readers, and the size of the largest."""
+TAIL_BLOCKS_MAX: Final = 32_768
+TAIL_BYTES_MAX: Final = 4 << 20
+"""Blocks whose topics stay in memory, and the bytes of these. A broker that is not busy commits a
+thousand small blocks a second, and indexes them some seconds later."""
+RUN_BLOCKS: Final = 64
+"""Consecutive blocks whose topics are searched at once."""
+
+
+class Span(NamedTuple):
+    """The offsets of a row. block: None = it is damaged, or missing if ``raw`` is empty."""
+
+    first: int
+    last: int
+    raw: bytes
+    block: Block | None
+
+
+_shared: Final = lru_cache(maxsize=SHARED_BLOCKS_MAX)(Block)
+"""Sessions that return together read the same blocks. The key has the bytes, so the result is never
+stale."""
+
+
+def span_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> Span:
+    """Return the span with an offset above the floor. is_shared: other readers may want it, too."""
+    stop = U64.pack(offset + 1)
+    key, raw = next(txn.scan(Space.HISTORY, stop=stop, reverse=True), (U64.pack(offset), b""))
+    first = int.from_bytes(key, "big")
+    try:
+        block = (_shared if is_shared and len(raw) <= SHARED_BYTES_MAX else Block)(first, raw)
+    except Damage:
+        pass  # it ends where the next one begins
+    else:
+        if offset <= block.last:
+            return Span(first, block.last, raw, block)
+        first, raw = block.last + 1, b""
+    key, _ = next(txn.scan(Space.HISTORY, stop), (U64.pack(ends.head + 1), b""))
+    return Span(first, min(int.from_bytes(key, "big") - 1, ends.head), raw, None)
+
+
+def spans_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[Span]:
+    """Yield the spans with offsets above ``after``. The history may change in between."""
+    while (after := max(after, ends.floor)) < ends.head:
+        span = span_at(txn, ends, after + 1)
+        yield span
+        after = span.last
+
+
+class Tail:
+    """Remembers the topics of blocks that are not indexed, so that readers can pass over them.
+
+    For one database and thread. A block only ever loses entries, so nothing is missed.
+    """
+
+    def __init__(self) -> None:
+        self._known: NameCache[int, tuple[int, bytes]] = NameCache(TAIL_BLOCKS_MAX, TAIL_BYTES_MAX)
+        self._runs: NameCache[int, tuple[int, bytes]] = NameCache(
+            TAIL_BLOCKS_MAX // RUN_BLOCKS, TAIL_BYTES_MAX
+        )
+
+    def spans(self, txn: ReadTxn, ends: Ends, after: int, sieve: Sieve) -> Iterator[Span]:
+        """Yield the spans of the tail above ``after`` that may have matching entries."""
+        after = max(after, ends.indexed, ends.floor)
+        texts: list[bytes] = []  # of the blocks from ``run_first`` through ``after``
+        while after < ends.head:
+            if (run := self._runs.get(after + 1)) is not None:
+                texts = []
+                if sieve.sift(run[1]) == set():
+                    after = run[0]
+                    continue
+            if not texts:
+                run_first = after + 1
+            known = self._known.get(after + 1)
+            if known is None or sieve.sift(known[1]) != set():
+                span = span_at(txn, ends, after + 1, is_shared=True)
+                if span.block is None:  # damaged: no reader may pass over it
+                    yield span
+                    after, texts = span.last, []
+                    continue
+                known = span.last, span.block.text
+                if span.first not in self._known:
+                    self._known.keep(span.first, known, len(known[1]))
+                yield span
+            after = known[0]
+            texts.append(known[1])
+            if len(texts) == RUN_BLOCKS:
+                text, texts = b"".join(texts), []
+                if run_first not in self._runs:
+                    self._runs.keep(run_first, (after, text), len(text))

@@ -1,0 +1,218 @@
+"""Accounts: who waits for the messages of each durable filter, and what the filter has lost.
+
+    FILTER     name -> u64 id, u64 subscribers, u64 lost offset, u16 topic_bytes, lost topic,
+                       filter; checksum
+    POSITION   account id u64, position u64, consumer id u64 -> nothing
+    IN_FLIGHT  offset // BUCKET u64, consumer id u64 -> offset % BUCKET u16 of each delivery
+
+The last two have the consumers at rest, so an offline session costs no memory. Active ones are in
+``Account.active`` and in the journal.
+
+Rule 1. An entry is *needed* while it is in flight, or matches a filter above the position of that
+        filter's slowest subscriber.
+Rule 2. ``Account.lost`` is at least the highest entry that was deleted above that position. So a
+        subscriber at or above it has lost nothing, however many topics there were.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from struct import Struct
+from typing import Final
+
+from storage.api import Loss, Subscription
+from storage.engine.journal import Progress
+from storage.rows.blocks import Block
+from storage.rows.checksum import checked, with_crc
+from storage.rows.kv import MAX_OFFSET, U64, U64_U64, ReadTxn, Rows, Space, WriteTxn
+from storage.rows.meta import Ends, MetaDamaged
+from storage.rows.names import NameCache, is_shared, topic_key
+from storage.topics.filters import Filters
+
+BUCKET: Final = 512
+TOPICS_MAX: Final = 16_384
+TOPICS_BYTES_MAX: Final = 2 << 20
+"""Topics whose accounts are remembered until a filter comes or goes, and their bytes."""
+NO_LOSS: Final = Loss(b"", 0)
+
+_ACCOUNT: Final = Struct(">QQQH")
+_POSITION: Final = Struct(">QQQ")
+_U16: Final = Struct(">H")
+
+
+def needs(sub: Subscription) -> bool:
+    """Return whether a subscription makes its consumer need history: a shared one does not."""
+    return sub.qos > 0 and not is_shared(sub.filter)
+
+
+def start_of(sub: Subscription, position: int) -> int:
+    """Return the offset above which a consumer at ``position`` needs a subscription's entries."""
+    return sub.from_offset if sub.denied_ms or sub.from_offset > position else position
+
+
+@dataclass(slots=True, eq=False)
+class Account:
+    """A filter with QoS >= 1. active: its active subscribers.
+
+    resting, is_indexed: cache the lowest position of the others, and whether the index has rows of
+    this account. None = it must be read.
+    """
+
+    id: int
+    filter: bytes
+    subscribers: int = 0
+    lost: Loss = NO_LOSS
+    active: dict[Progress, Subscription] | None = None
+    resting: int | None = None
+    is_indexed: bool | None = None
+
+    @classmethod
+    def unpack(cls, raw: bytes) -> Account:
+        """Raises MetaDamaged: without its filter, messages would not enter the history."""
+        packed = checked(raw, 0, _ACCOUNT)
+        if packed is None:
+            raise MetaDamaged("a filter of its sessions is damaged")
+        number, subscribers, offset, topic_bytes = _ACCOUNT.unpack_from(packed)
+        names = packed[_ACCOUNT.size :]
+        lost = Loss(names[:topic_bytes], offset) if offset else NO_LOSS
+        return cls(number, names[topic_bytes:], subscribers, lost)
+
+    def write(self, txn: WriteTxn) -> None:
+        """Put its row."""
+        topic, offset = self.lost
+        packed = _ACCOUNT.pack(self.id, self.subscribers, offset, len(topic)) + topic + self.filter
+        txn.put(Space.FILTER, topic_key(txn, self.filter), with_crc(packed))
+
+    def lose(self, txn: WriteTxn, loss: Loss) -> None:
+        """Note that a matching entry was deleted."""
+        if loss.pruned_through > self.lost.pruned_through:
+            self.lost = loss
+            self.write(txn)
+
+    def join(self, progress: Progress, sub: Subscription) -> None:
+        """Add an active subscriber, or replace its subscription."""
+        if self.active is None:
+            self.active = {}
+        self.active[progress] = sub
+
+    def leave(self, progress: Progress) -> None:
+        """Remove an active subscriber, if it is one."""
+        if self.active is not None:
+            self.active.pop(progress, None)
+            self.active = self.active or None
+
+    def slowest_at_rest(self, txn: ReadTxn) -> int:
+        """Return the lowest position of its subscribers at rest, MAX_OFFSET = it has none."""
+        if self.active is not None and len(self.active) == self.subscribers:
+            return MAX_OFFSET
+        if self.resting is None:
+            row = next(txn.scan(Space.POSITION, U64.pack(self.id), U64.pack(self.id + 1)), None)
+            self.resting = MAX_OFFSET if row is None else int.from_bytes(row[0][8:16], "big")
+        return self.resting
+
+    def slowest(self, txn: ReadTxn) -> int:
+        """Return the offset up to which no subscriber needs its entries."""
+        lowest = self.slowest_at_rest(txn)
+        if self.active is not None:
+            for progress, sub in self.active.items():
+                lowest = min(lowest, start_of(sub, progress.position()))
+        return lowest
+
+
+def read_account(txn: ReadTxn, topic_filter: bytes) -> Account | None:
+    """Read the account of a filter, without its active subscribers. Raises MetaDamaged."""
+    raw = txn.get(Space.FILTER, topic_key(txn, topic_filter))
+    return None if raw is None else Account.unpack(raw)
+
+
+class Accounts:
+    """All accounts, in the memory of the writer."""
+
+    __slots__ = ("_matched", "_of_topic", "_shared", "by_id")
+
+    def __init__(self, accounts: Iterable[Account] = ()) -> None:
+        self.by_id: dict[int, Account] = {}
+        self._matched: Filters[Account] = Filters()
+        self._shared: Filters[Account] = Filters()
+        self._of_topic: NameCache[bytes, tuple[Account, ...]] = NameCache(
+            TOPICS_MAX, TOPICS_BYTES_MAX
+        )
+        for account in accounts:
+            self._add(account)
+
+    def _table(self, topic_filter: bytes) -> Filters[Account]:
+        return self._shared if is_shared(topic_filter) else self._matched
+
+    def _add(self, account: Account) -> Account:
+        self._of_topic.clear()
+        self.by_id[account.id] = self._table(account.filter)[account.filter] = account
+        return account
+
+    def get(self, topic_filter: bytes) -> Account | None:
+        """Return the account of a filter."""
+        return self._table(topic_filter).get(topic_filter)
+
+    def count(self, txn: WriteTxn, ends: Ends, topic_filter: bytes, change: int) -> Account:
+        """Add or remove a subscriber. An account lasts as long as it has one."""
+        account = self.get(topic_filter) or self._add(
+            Account(ends.take("account"), topic_filter, is_indexed=False)
+        )
+        account.subscribers += change
+        if account.subscribers > 0:
+            account.write(txn)
+        else:
+            self._of_topic.clear()
+            del self.by_id[account.id]
+            self._table(topic_filter).drop(topic_filter)
+            txn.delete(Space.FILTER, topic_key(txn, topic_filter))
+        return account
+
+    def of(self, subs: Iterable[Subscription]) -> Iterator[tuple[Account, Subscription]]:
+        """Yield the subscriptions that need history, with their accounts."""
+        for sub in subs:
+            if sub.qos and (account := self._matched.get(sub.filter)) is not None:
+                yield account, sub
+
+    def match(self, topic: bytes) -> list[Account]:
+        """Return the accounts of a topic. b"" stands for any topic."""
+        return self._matched.match(topic) if topic else list(self._matched.values())
+
+    def of_topics(self, topics: Collection[bytes]) -> list[tuple[Account, ...]]:
+        """Return the accounts of each topic."""
+        known = self._of_topic.get
+        return [known(topic) or self._remember(topic) for topic in topics]
+
+    def _remember(self, topic: bytes) -> tuple[Account, ...]:
+        found = tuple(self._matched.match(topic))
+        self._of_topic.keep(topic, found, len(topic) + 8 * len(found))
+        return found
+
+    def in_block(self, block: Block) -> dict[Account, list[int]]:
+        """Return the positions in a block of the entries of each account, in order."""
+        found: dict[Account, list[int]] = {}
+        by_topic = block.positions()
+        for positions, accounts in zip(by_topic.values(), self.of_topics(by_topic), strict=True):
+            for account in accounts:
+                found.setdefault(account, []).extend(positions)
+        for positions in found.values():
+            positions.sort()
+        return found
+
+    def waiting_rows(self, progress: Progress, subs: Iterable[Subscription]) -> Rows:
+        """Return the rows that say what a consumer at rest needs."""
+        position = progress.position()
+        rows: Rows = {
+            (Space.POSITION, _POSITION.pack(account.id, start_of(sub, position), progress.id)): b""
+            for account, sub in self.of(subs)
+        }
+        for offset in sorted(progress.in_flight()):
+            at = Space.IN_FLIGHT, U64_U64.pack(offset // BUCKET, progress.id)
+            rows[at] = rows.get(at, b"") + _U16.pack(offset % BUCKET)
+        return rows
+
+
+def in_flight_at_rest(txn: ReadTxn, bucket: int) -> set[int]:
+    """Return the offsets in a bucket that are in flight to consumers at rest."""
+    rows = {raw for _, raw in txn.scan(Space.IN_FLIGHT, U64.pack(bucket), U64.pack(bucket + 1))}
+    return {bucket * BUCKET + rest for raw in rows for (rest,) in _U16.iter_unpack(raw)}

@@ -1,0 +1,110 @@
+"""Retained messages that are on their way to a consumer: the store *holds* them for it.
+
+A large payload is not copied for each consumer: the retained message *lends* it. The held message
+then has no payload, but the number of the retained one. When the retained message is replaced, it
+moves to Space.LENT.
+
+    HELD  consumer id u64, number u64 -> message, with its payload or the number of the lender
+    LENT  number of the lender u64, consumer id u64, number u64 -> nothing
+          number of the lender u64 -> the lender, when it is not retained any more
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from storage.api import Entry
+from storage.encryption.cipher import is_sealed
+from storage.rows.blocks import Damage, decode_message, encode_message, number_of
+from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
+from storage.rows.names import topic_key
+
+LENT_BYTES_MIN: Final = 1024
+"""Smaller payloads are copied: that costs less than the rows in Space.LENT."""
+
+
+def hold(txn: WriteTxn, consumer_id: int, number: int, message: Entry) -> bool:
+    """Hold a message for a consumer. Its offset is the number of the retained message, 0 = none.
+    Returns whether its payload is lent."""
+    key = U64_U64.pack(consumer_id, number)
+    retained = message.offset
+    if len(message.payload) < LENT_BYTES_MIN or not (retained and _is_stored(txn, message)):
+        txn.put(Space.HELD, key, encode_message(message))
+        return False
+    txn.put(Space.LENT, U64.pack(retained) + key, b"")
+    txn.put(Space.HELD, key, encode_message(message._replace(payload=b""), retained))
+    return True
+
+
+def unhold(txn: WriteTxn, consumer_id: int, number: int) -> None:
+    """Delete a held message."""
+    key = U64_U64.pack(consumer_id, number)
+    raw = txn.get(Space.HELD, key)
+    if raw is None:
+        return
+    txn.delete(Space.HELD, key)
+    if retained := number_of(raw):
+        txn.delete(Space.LENT, U64.pack(retained) + key)
+        if not any(_borrowers(txn, retained)):
+            txn.delete(Space.LENT, U64.pack(retained))
+
+
+def held_by(txn: ReadTxn, consumer_id: int) -> dict[int, Entry]:
+    """Return number -> message. Raises Damage."""
+    rows = txn.scan(Space.HELD, U64.pack(consumer_id), U64.pack(consumer_id + 1))
+    return {int.from_bytes(key[8:], "big"): whole(txn, raw) for key, raw in list(rows)}
+
+
+def whole(txn: ReadTxn, raw: bytes) -> Entry:
+    """Decode a held message, and find its payload. Raises Damage."""
+    message = decode_message(raw)
+    if not message.offset:
+        return message
+    kept = txn.get(Space.LENT, U64.pack(message.offset))
+    if kept is None:
+        kept = txn.get(Space.RETAINED, topic_key(txn, message.topic))
+    lender = decode_message(kept or b"")
+    if lender.offset != message.offset:
+        raise Damage
+    return message._replace(offset=0, payload=lender.payload)
+
+
+def keep_lent(txn: WriteTxn, key: bytes) -> None:
+    """Keep the retained message at ``key``, which is replaced now, for the held ones that need
+    it."""
+    raw = txn.get(Space.RETAINED, key)
+    if raw is None:
+        return
+    number = number_of(raw)
+    if number and any(_borrowers(txn, number)):
+        txn.put(Space.LENT, U64.pack(number), raw)
+
+
+def _is_stored(txn: ReadTxn, message: Entry) -> bool:
+    """Return whether the retained message is still there: it may have been replaced just now."""
+    if any(_borrowers(txn, message.offset)):
+        return True
+    raw = txn.get(Space.RETAINED, topic_key(txn, message.topic))
+    return raw is not None and number_of(raw) == message.offset
+
+
+def _borrowers(txn: ReadTxn, retained: int) -> Iterator[bytes]:
+    """Return the keys of held messages that need a retained one."""
+    for key, _ in txn.scan(Space.LENT, U64.pack(retained) + b"\0", U64.pack(retained + 1)):
+        yield key[8:]
+
+
+def lent_faults(txn: ReadTxn) -> Iterator[str]:
+    """Compare the rows in Space.LENT with the held messages."""
+    if any(is_sealed(raw) for _, raw in txn.scan(Space.HELD)):
+        return
+    lent = {(key[8:], key[:8]) for key, _ in txn.scan(Space.LENT) if len(key) > 8}
+    borrowed = {
+        (key, U64.pack(number)) for key, raw in txn.scan(Space.HELD) if (number := number_of(raw))
+    }
+    if lent != borrowed:
+        yield f"{len(lent)} payloads are lent, {len(borrowed)} held messages have none"
+    kept = {key for key, _ in txn.scan(Space.LENT) if len(key) == 8}
+    if kept - {number for _, number in lent}:
+        yield "a payload is kept for nobody"

@@ -1,0 +1,484 @@
+"""The store of one node among several: its commits are records of a log that all nodes apply.
+
+A commit of the owner::
+
+    apply the batch to the own copy, in a transaction        what cannot be applied is never logged
+    append it to the log behind the last record applied      a majority has it, on disk
+    commit the transaction, with the number of the record    no fsync: the log has it
+    give out the outcomes                                    now a PUBACK may leave
+
+Rule 1. The log decides who writes. Whoever does not know its last record cannot append, and whoever
+        finds a record of somebody else in its place is *ousted*: it never writes again in this run.
+Rule 2. An answer that does not come says nothing. The node looks at the log until it knows whether
+        its record is there.
+Rule 3. A node takes over with one record, behind all others. It has applied them by then, so it
+        has every session, delivery and position of the owner before it.
+Rule 4. A replica that is empty, or only outdated, is replaced by a snapshot of the owner's. One
+        that may hold something that the cluster lacks is refused, and left as it is.
+
+Time is counted in beats, and a node hears its own: where it does not hear them it is cut off
+itself, and knows nothing of the silence of others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import uuid
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from threading import Event
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+
+from storage.api import Batch, Opened, Outcome, TakeOver
+from storage.api.errors import (
+    Ousted,
+    StoreError,
+    StoreUnavailable,
+)
+from storage.disk.store import DurableStore
+from storage.log.api import Log
+from storage.log.follower import UNFIT_LOOKS, Follower, Outdated, store_of
+from storage.log.heartbeats import SILENT_BEATS, VERSION, Beat, Node, Others, Profile, read_beat
+from storage.log.records import Head, digest, pack, read_head
+from storage.log.tasks import Tasks
+from storage.rows import meta
+from storage.rows.kv import WriteTxn
+from storage.rows.meta import Applied, read_applied
+from storage.system.clock import Clock
+
+T = TypeVar("T")
+
+BEAT_S: Final = 0.2
+CUT_OFF_LOOKS: Final = 3
+"""An owner that gets no answer of the log for so many looks, and hears none of the other nodes, is
+cut off: they may have taken over, so it lets go of its clients. A look comes every SILENT_BEATS."""
+WROTE_BEATS: Final = 2
+"""An owner that is not heard gets so many more beats when a record of it turns up. They are few,
+because after an election in NATS the last records of a dead owner turn up late."""
+FETCH_AGAIN_S_MAX: Final = 60.0
+STARTING: Final = "it is starting"
+AGAIN_S: Final = 0.05
+STUCK_S: Final = 1.5
+"""An append that takes longer is worth a line in the log."""
+
+log = logging.getLogger("amqtt_durable.cluster")
+
+
+class Copy:
+    """A Store (see storage.api) whose ``open`` returns when this node is the owner.
+
+    ousted: called once, when this node may not write any more, or cannot know whether it may.
+    moved: called when an operator wants another node to be the owner: ``close`` this one.
+    took_over: called right before ``open`` returns.
+    fetch: closes the replica, and replaces it with a snapshot of the owner's. Raises
+        StoreUnavailable. None = an outdated replica is refused.
+    """
+
+    def __init__(
+        self,
+        disk: DurableStore,
+        shared: Log,
+        clock: Clock,
+        node: str,
+        *,
+        ousted: Callable[[StoreError], None],
+        moved: Callable[[], None] = lambda: None,
+        took_over: Callable[[Opened], None] = lambda _: None,
+        fetch: Callable[[Beat], Awaitable[None]] | None = None,
+        address: tuple[str, int] = ("", 0),
+        beat_s: float = BEAT_S,
+    ) -> None:
+        self.disk, self.name = disk, disk.name
+        self.node = node
+        self.others = Others(node)
+        self.key = os.urandom(16)
+        """For connections of other nodes to this one."""
+        self.profile = Profile()
+        self.may_bootstrap = True
+        """Whether this node may begin a new log with an empty store."""
+        self.predecessor: Beat | None = None
+        """The last heartbeat of the latest other owner, if that was heard."""
+        self.owns = 0
+        """Number of the record that made this node the owner; 0 = it is not."""
+        self._owned = 0
+        """Number of the last record that made another node the owner."""
+        self._log = shared
+        self._clock = clock
+        self._ousted: Callable[[StoreError], None] | None = ousted
+        self._moved = moved
+        self._took_over = took_over
+        self._fetch = fetch
+        self._move = Beat("", b"", 0)
+        """The operator's request that this owner follows."""
+        self._trouble = STARTING
+        self._beat_trouble = ""
+        self._unheard = 0
+        """Heartbeats that this node has sent since it last heard itself."""
+        self._serials = count(1)
+        self.replica = Follower(disk, shared, node, beat_s, self._saw, self._report)
+        self._address = address
+        self._beat_s = beat_s
+        self._mark = os.urandom(8)
+        self._logged = 0
+        """Number of the last record that this node appended."""
+        self._committed = 0
+        """That of the last one that ended a batch."""
+        self._closing = Event()
+        self._is_appending = False
+        self._heard = asyncio.Event()
+        self._silence = 0
+        """Beats of this node since the owner was heard, or wrote something."""
+        self._owner_ms = 0
+        """The clock of the owner, less the monotonic one of this node; 0 = it was not heard."""
+        self._left = b""
+        """Mark of the last owner that said that it leaves."""
+        self._is_alone = True
+        """No other node was heard since the last look."""
+        self._tasks = Tasks(lambda: self._oust(Ousted("a part of the node has failed")))
+        self._loop = asyncio.get_running_loop()
+
+    def __getattr__(self, name: str) -> Any:
+        """Reads are those of the local replica."""
+        return getattr(self.disk, name)
+
+    @property
+    def trouble(self) -> str:
+        """Why this node cannot take over or, as the owner, cannot write; "" = it can."""
+        if self._unheard > SILENT_BEATS:
+            return self._beat_trouble or "NATS does not answer"
+        return self._trouble
+
+    @property
+    def applied(self) -> int:
+        """Number of the last record that this node has."""
+        return max(self.replica.at.sequence, self._committed)
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether it has caught up with another owner."""
+        return not (self.owns or self.trouble) and self.others.owner() is not None
+
+    # ------------------------------------------------------------------------- life cycle
+
+    async def open(self, *, now_ms: int = 0) -> Opened:
+        """Follow the log until nobody owns it, and take over: that may take for ever.
+
+        now_ms: is not used, since nobody knows how long ago it was.
+        Raises CopyUnfit, and what opening the copy raises.
+        """
+        del now_ms
+        await self.replica.open()
+        try:
+            await self._log.listen(self._hear)
+            self._tasks.spawn(self._beat_on())
+            opened = await self._succeed()
+        except BaseException as error:
+            self._trouble = str(error)
+            await self.close()
+            raise
+        self._took_over(opened)
+        self._tasks.spawn(self._watch())
+        return opened
+
+    async def close(self) -> None:
+        """Finish what was submitted, and say that another node may take over. Idempotent."""
+        if self._closing.is_set():
+            return
+        self._closing.set()
+        await self._tasks.cancel()
+        await self.disk.close()
+        with suppress(StoreUnavailable):
+            await self._log.beat(msgspec.msgpack.encode(self._beat(leaves=True)))
+        self.owns = 0
+        await self._log.close()
+
+    # -------------------------------------------------------------------------- following
+
+    async def _succeed(self) -> Opened:
+        """Follow the owner, and the one after it, until it is this node's turn."""
+        is_compared = False
+        while True:
+            self._heard.clear()
+            try:
+                if not is_compared:
+                    await self.replica.compare()
+                    is_compared = True
+                owner = self.others.owner()
+                await self.replica.catch_up(owner.applied if owner else None)
+                if owner is not None and self._silence >= WROTE_BEATS:
+                    await self.replica.peek()
+                if self._silence >= SILENT_BEATS:
+                    return await self._take_over()
+                self._trouble = ""
+            except Ousted:
+                self._trouble = ""  # another one was faster
+            except Outdated as why:
+                await self._replace(str(why))
+                is_compared = False
+            except StoreUnavailable as error:
+                self._report(f"waiting for the log: {error}")
+            await self._heard.wait()
+
+    def _report(self, trouble: str) -> None:
+        if trouble != self._trouble:
+            log.warning("%s", trouble)
+        self._trouble = trouble
+
+    def _saw(self, head: Head, taken_over_at: int) -> None:
+        """A record was read: its writer was alive not long ago."""
+        if taken_over_at:
+            self._owned = taken_over_at
+            if self.predecessor is not None and self.predecessor.owns < taken_over_at:
+                self.predecessor = None
+        if head.mark != self._left:
+            self._silence = min(self._silence, 0 if taken_over_at else SILENT_BEATS - WROTE_BEATS)
+
+    async def _replace(self, why: str) -> None:
+        """Fetch a snapshot, however long it takes (rule 4). Raises CopyUnfit."""
+        if self._fetch is None:
+            raise self.replica.unfit(why)
+        self._report(f"the replica waits for a snapshot from an owner: {why}")
+        pause_s = 1.0
+        while True:
+            self._heard.clear()
+            owner = self.others.owner()
+            if owner is None or owner.store_format < meta.FORMAT:
+                await self._heard.wait()
+                continue
+            if owner.store_format > meta.FORMAT:
+                raise self.replica.too_old(
+                    f"the store format is {meta.FORMAT}, not {owner.store_format}"
+                )
+            if self.replica.store not in ("", owner.store):
+                raise self.replica.unfit("the cluster began with another store")
+            try:
+                await self._fetch(owner)
+                break
+            except StoreUnavailable as error:
+                self._report(str(error))
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, FETCH_AGAIN_S_MAX)
+        await self.replica.open()
+
+    # ------------------------------------------------------------------------- taking over
+
+    async def _take_over(self) -> Opened:
+        """Raises Ousted if another node was faster."""
+        await self.replica.read_to_the_end()
+        if self._silence < SILENT_BEATS:
+            raise Ousted("another node was faster")
+        # the log may have lost a record, and got another one in its place
+        await self.replica.compare()
+        state = await self.disk.log()
+        generation, minted = state.generation, ""
+        if self.replica.at.sequence == 0:
+            is_store_near = any(node.beat.store for node in self.others.near())
+            if not self.replica.store and (is_store_near or not self.may_bootstrap):
+                raise StoreUnavailable(
+                    "it is empty; the node with the store or `bootstrap` begins it"
+                )
+            generation = uuid.uuid4().hex
+            minted = "a log begins with this store" if state.boot else "created"
+        if self._owner_ms:  # so that nothing expires because the clocks of two nodes differ
+            self._clock.go_on_from(self._owner_ms + int(self._clock.monotonic() * 1000))
+        op = TakeOver(
+            state.db_id,
+            generation,
+            state.boot + 1,
+            state.head,
+            self._clock.now_ms(),
+            self.disk.bytes_max(state),
+            minted,
+            self.node.encode(),
+        )
+        done: asyncio.Future[list[Outcome] | BaseException] = self._loop.create_future()
+        self.disk.submit(
+            Batch([], [op]),
+            partial(_settle, done),
+            partial(self._log_behind, self.replica.at, upgrades=self.replica.upgrades),
+        )
+        result = await done
+        if isinstance(result, BaseException):
+            raise result
+        self.owns, self.replica.store, self._trouble = self._logged, store_of(op), ""
+        return cast("Opened", result[0])
+
+    # ----------------------------------------------------------------------------- writing
+
+    def submit(self, batch: Batch, done: Callable[[list[Outcome] | BaseException], None]) -> None:
+        """See storage.api.Store."""
+        self.disk.submit(batch, done, self._log_it)
+
+    def _log_it(self, batch: Batch, txn: WriteTxn) -> None:
+        """Append a batch that was applied and is not committed. In the writer's thread."""
+        self._log_behind(read_applied(txn), batch, txn)
+
+    def _log_behind(
+        self, at: Applied, batch: Batch, txn: WriteTxn, *, upgrades: bool = False
+    ) -> None:
+        size, keyring = self._log.record_bytes_max, self.disk.keyring
+        for record in pack(batch, at.digest, self._mark, size, keyring, upgrades=upgrades):
+            at = self._append(at, record)
+        at.write(txn)
+        self._committed = at.sequence
+
+    def _append(self, at: Applied, record: bytes) -> Applied:
+        """Append a record behind another one, whatever answers are lost (rule 2). Raises Ousted."""
+        begun_s, is_told = self._clock.monotonic(), False
+        self._is_appending = True
+        self.disk.go_on()  # this thread is about to wait
+        while not self._log.append(at.sequence, record):
+            if not is_told and self._clock.monotonic() - begun_s > STUCK_S:
+                is_told = True
+                self._trouble = "the log takes no records"
+                log.error("the log takes no records: nothing is acknowledged until it does")
+            try:
+                found = self._log.look(at.sequence + 1)
+            except StoreUnavailable:
+                found = None
+            if found is None:
+                if self._closing.wait(AGAIN_S):
+                    raise StoreUnavailable("the store is closed")
+            elif found == record:
+                break
+            elif digest(found) == at.digest:  # the one before is there twice
+                at = Applied(at.sequence + 1, at.digest)
+            else:
+                is_ours = self._is_ours(found)
+                reason = "the store did not take what the log has"
+                error = Ousted(reason if is_ours else "another node writes to the log")
+                self._loop.call_soon_threadsafe(self._oust, error)
+                raise error
+        self._is_appending = False
+        if is_told:
+            self._trouble = ""
+            seconds = self._clock.monotonic() - begun_s
+            log.warning("the log takes records again after %.1f s", seconds)
+        self._logged = at.sequence + 1
+        return Applied(self._logged, digest(record))
+
+    def _is_ours(self, record: bytes) -> bool:
+        """Whether this run of this node has written a record."""
+        try:
+            return read_head(record).mark == self._mark
+        except ValueError:
+            return False  # it is damaged
+
+    def _oust(self, error: Ousted) -> None:
+        was_owner, self.owns = self.owns, 0
+        if was_owner and self._ousted is not None:
+            ousted, self._ousted = self._ousted, None
+            ousted(error)
+
+    # ------------------------------------------------------------------------------- beats
+
+    def _beat(self, *, leaves: bool = False) -> Beat:
+        return Beat(
+            self.node,
+            self._mark,
+            self.applied,
+            self.owns,
+            leaves,
+            self._address,
+            self.key,
+            heir=self._move.heir,
+            trouble=self.trouble,
+            now_ms=self._clock.now_ms(),
+            version=VERSION,
+            serial=next(self._serials),
+            store=self.replica.store,
+            store_format=meta.FORMAT,
+            applies_limits=self._move.applies_limits,
+            profile=self.profile,
+        )
+
+    async def _beat_on(self) -> None:
+        while True:
+            self._unheard += 1
+            try:
+                await self._log.beat(msgspec.msgpack.encode(self._beat()))
+                self._beat_trouble = ""
+            except StoreUnavailable as error:
+                self._beat_trouble = str(error)
+            await asyncio.sleep(self._beat_s)
+
+    def _hear(self, said: bytes) -> None:
+        """A beat of any node."""
+        try:
+            beat = read_beat(said)
+        except (msgspec.DecodeError, ValueError):
+            return
+        if not self.others.is_new(beat):
+            return
+        if beat.mark == self._mark:
+            self._unheard = 0
+            self._silence += 1
+            self.others.age()
+            self._heard.set()
+            return
+        if not beat.node:
+            is_meant = self.owns and beat.owns in (0, self.owns)  # or it comes late
+            if is_meant and not self._move.heir and beat.heir != self.node:
+                self._move = beat
+                self._moved()
+            return
+        self.others.hear(beat)
+        self._is_alone = False
+        if 0 < self.owns < beat.owns and beat.store == self.replica.store:
+            # the log would say so too, but only after a write on a dead connection has timed out
+            self._oust(Ousted(f"node {beat.node} has taken over"))
+        if beat.owns and beat.owns >= self._owned:  # a former owner may not know that it is none
+            self._silence = SILENT_BEATS if beat.leaves and beat.heir in ("", self.node) else 0
+            self.predecessor = beat
+            owner_ms = beat.now_ms - int(self._clock.monotonic() * 1000)
+            self._owner_ms = max(self._owner_ms, owner_ms)  # of the beat that came fastest
+            if beat.leaves:
+                self._left = beat.mark
+            self._heard.set()
+
+    async def move(self, node: str, *, applies_limits: bool = False) -> None:
+        """Ask the owner to hand over to a node. Raises StoreUnavailable."""
+        owns = max(one.beat.owns for one in self.known())
+        request = Beat("", b"", 0, owns, heir=node, version=VERSION, applies_limits=applies_limits)
+        await self._log.beat(msgspec.msgpack.encode(request))
+
+    def known(self) -> list[Node]:
+        """This node, the others that are there or were a moment ago, and those in trouble."""
+        others = [Node(one.beat, max(one.silent, self._unheard)) for one in self.others.near()]
+        return [Node(self._beat()), *others]
+
+    async def _watch(self) -> None:
+        """As the owner: look whether this node still is, and whether it can know."""
+        unanswered = lost = 0
+        while True:
+            self._is_alone = True
+            logged = self._logged
+            await asyncio.sleep(self._beat_s * SILENT_BEATS)
+            is_stuck = self._is_appending and self._logged == logged
+            logged = self._logged
+            try:
+                last = (await self._log.ends()).last
+                found = await self._log.entry(logged + 1) if last > logged else None
+            except StoreUnavailable:
+                last, found, is_stuck = logged, None, True
+            # an answer alone proves nothing: a member that is cut off, too, may have given it
+            unanswered = unanswered + 1 if is_stuck and self._is_alone else 0
+            has_others = any(not node.beat.leaves for node in self.others.near())
+            if unanswered >= CUT_OFF_LOOKS and has_others:
+                self._oust(Ousted("this node is cut off from the log, and from all others"))
+            lost = lost + 1 if last < logged else 0
+            if lost * SILENT_BEATS >= UNFIT_LOOKS:
+                self._oust(Ousted(f"the log ends with record {last}, and {logged} was in it"))
+            if found is not None and not self._is_ours(found):
+                self._oust(Ousted("another node has taken over"))
+
+
+def _settle(future: asyncio.Future[T], result: T) -> None:
+    if not future.done():
+        future.set_result(result)

@@ -1,0 +1,203 @@
+"""Transactions over ordered keys and values: what a kind of database has to offer.
+
+Every operation of the store is written once, over these few calls. So each promise has one
+implementation.
+
+Rule 1. A key has 1 to KEY_BYTES_MAX bytes. Keys sort as bytes; numbers in them are big-endian.
+Rule 2. A scan ends before its space is written to.
+Rule 3. A transaction is used in the thread that made it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from enum import IntEnum, unique
+from struct import Struct
+from typing import Final, Protocol, TypeAlias, TypeVar
+
+T = TypeVar("T")
+
+Rows: TypeAlias = dict[tuple["Space", bytes], bytes]
+"""(space, key) -> value."""
+
+KEY_BYTES_MAX: Final = 510
+"""One less than LMDB takes: a byte stands before some keys (storage.disk.trees)."""
+
+MAX_OFFSET: Final = (1 << 63) - 1
+
+U64: Final = Struct(">Q")
+U64_U64: Final = Struct(">QQ")
+U64_U16: Final = Struct(">QH")
+
+
+@unique
+class Space(IntEnum):
+    """The key spaces, with key -> value of each. Their numbers are stored.
+
+    A *name* is a topic, client id or filter as ``storage.rows.names.key_of`` shortens it.
+    """
+
+    META = 0
+    """b"format", b"identity", b"ends" -> see storage.rows.meta"""
+    HISTORY = 1
+    """first offset u64 -> block (storage.rows.blocks)"""
+    FILTER_INDEX = 2
+    """account id u64, last offset u64 -> its entries in that block (storage.engine.index)"""
+    IN_FLIGHT = 3
+    """deliveries of consumers at rest, by offset (storage.engine.filter_state)"""
+    JOURNAL = 4
+    """number u64 -> progress of active consumers (storage.engine.journal)"""
+    MARK = 5
+    """offset u64 -> last deleted offsets of some topics (storage.engine.marks)"""
+    CHORE = 6
+    """work that retention has yet to do (storage.engine.index)"""
+    CLIENT = 7
+    """name -> consumer id u64"""
+    CONSUMER = 8
+    """consumer id u64 -> record (storage.rows.records)"""
+    SUBSCRIPTION = 9
+    """consumer id u64, hash of the filter -> subscription"""
+    FILTER = 10
+    """name -> account of a filter with QoS >= 1 (storage.engine.filter_state)"""
+    CLAIM = 11
+    """consumer id u64, claim number u64 -> deliveries"""
+    HELD = 12
+    """consumer id u64, number u64 -> message"""
+    INBOUND = 13
+    """consumer id u64, packet id u16 -> nothing"""
+    POSITION = 14
+    """account id u64, position u64, consumer id u64 -> nothing: subscribers at rest"""
+    EXPIRY = 15
+    """deadline_ms u64, consumer id u64 -> nothing: detached consumers that expire"""
+    ATTACHED = 16
+    """consumer id u64 -> nothing: consumers that have an owner"""
+    RETAINED = 17
+    """name -> message"""
+    WILL = 18
+    """incarnation -> will"""
+    OUTBOX = 19
+    """message id u64 -> row (storage.outbox.rows)"""
+    OUTBOX_BODY = 20
+    """message id u64 -> message, while it may be sent or reissued"""
+    OUTBOX_QUEUE = 21
+    """b"n", name of a queue -> its number u64; b"q", number u64 -> its figures"""
+    OUTBOX_DUE = 22
+    """queue u64, due_ms u64, message id u64 -> nothing: waiting"""
+    OUTBOX_LEASE = 23
+    """until_ms u64, message id u64 -> nothing: claimed"""
+    OUTBOX_ENDED = 24
+    """queue u64, u8 1 = dead, ended_ms u64, message id u64 -> nothing"""
+    OUTBOX_KEY = 25
+    """queue u64, b"i" or b"s", hash of the key -> message id u64: who has the idempotency key; the
+    live one of a supersede key"""
+    AUDIT = 26
+    """number u64 -> audit record (storage.outbox.rows)"""
+    LENT = 27
+    """payloads of retained messages that held ones need (storage.engine.retained_copies)"""
+    LOSS = 28
+    """number u64 -> lost backlog (storage.engine.losses)"""
+
+
+MESSAGE_SPACES: Final = frozenset(
+    {
+        Space.HISTORY,
+        Space.HELD,
+        Space.RETAINED,
+        Space.WILL,
+        Space.OUTBOX_BODY,
+        Space.LENT,
+        Space.MARK,
+        Space.LOSS,
+    }
+)
+"""Spaces whose rows hold messages, or many topics. These rows are large, and they are sealed."""
+
+TOPIC_SPACES: Final = {Space.RETAINED: 0, Space.FILTER: 0, Space.SUBSCRIPTION: 8}
+"""Spaces whose keys are made of a topic or a filter, from this byte on. See ``blinded``."""
+
+NUMBERED_SPACES: Final = frozenset({Space.HISTORY, Space.JOURNAL, Space.MARK, Space.LOSS})
+"""Spaces whose keys are one u64, up to MAX_OFFSET."""
+
+
+class ReadTxn(Protocol):
+    """The database as it was when the transaction began."""
+
+    def get(self, space: Space, key: bytes) -> bytes | None:
+        """Return the value at ``key``, or None."""
+        ...
+
+    def scan(
+        self, space: Space, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Return rows with start <= key < stop, in key order or reversed."""
+        ...
+
+    def is_in_order(self) -> bool:
+        """Whether the keys of spaces that share a tree are in order. If not, the disk wrote a page
+        to the place of another one, and any of their rows may be missing."""
+        ...
+
+
+class WriteTxn(ReadTxn, Protocol):
+    """Changes that are committed together. Its own reads see them at once."""
+
+    def put(self, space: Space, key: bytes, value: bytes) -> None:
+        """Insert or replace."""
+        ...
+
+    def delete(self, space: Space, key: bytes) -> bool:
+        """Delete a row. Returns whether it was there."""
+        ...
+
+
+class Database(Protocol):
+    """An open database file. ``write`` is called in one thread, ``read`` in another."""
+
+    def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
+        """Run ``work`` in a transaction and commit it. If anything raises, nothing changes.
+
+        ``work`` may run again from the start, in a new transaction (LMDB grows its map so).
+        frees: ``work`` makes room, so it may use space that is kept back for that.
+        Raises StoreFull, StoreUnavailable, and the exceptions of ``work``.
+        """
+        ...
+
+    def read(self, work: Callable[[ReadTxn], T]) -> T:
+        """Run ``work`` in a transaction that reads. Raises StoreUnavailable, and its exceptions."""
+        ...
+
+    def sync(self) -> None:
+        """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
+        ...
+
+    def scrub(self) -> None:
+        """Remove the remains of deleted rows from the file, as far as possible. Called in the
+        thread that writes."""
+        ...
+
+    def close(self) -> None:
+        """Close the file, when no transaction runs."""
+        ...
+
+
+def blinded(txn: ReadTxn, key: bytes) -> bytes:
+    """Return a key that is made of a topic as the database has it: a keyed hash of it, if topics
+    are encrypted (storage.encryption.database). Then such rows are in no useful order."""
+    blind: Callable[[bytes], bytes] | None = getattr(txn, "blind", None)
+    return key if blind is None else blind(key)
+
+
+def get_u64(txn: ReadTxn, space: Space, key: bytes) -> int | None:
+    """Return the number at ``key``, or None."""
+    value = txn.get(space, key)
+    return None if value is None else int.from_bytes(value, "big")
+
+
+def replace_rows(txn: WriteTxn, before: Rows, after: Rows) -> None:
+    """Delete the rows that only ``before`` has, and write those that only ``after`` has."""
+    for at in before:
+        if at not in after:
+            txn.delete(*at)
+    for at, value in after.items():
+        if at not in before:
+            txn.put(*at, value)

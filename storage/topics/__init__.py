@@ -1,0 +1,1 @@
+"""Topic matching, for the store and the broker alike. Pure."""

@@ -1,0 +1,490 @@
+"""The site for operators: who may ask for what, and what it answers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import socket
+import stat
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from broker_ext.admin.health import Health
+from broker_ext.admin.listener import Site, check_site
+from broker_ext.admin.operations import OPERATIONS, WRITES, Operations
+from broker_ext.admin.updates import SHOWN, CachedAnswer
+from broker_ext.config.settings import AdminSettings, read_settings
+from tests.broker_ext.admin.test_control import TABLE
+from tests.broker_ext.mqtt import Broker
+
+PATIENCE_S = 20
+
+
+class Operator:
+    """Asks a site. token: what it presents, "" = none."""
+
+    def __init__(self, site: Site, session: aiohttp.ClientSession, token: str) -> None:
+        self.site = site
+        self.session = session
+        self.token = token
+
+    async def ask(
+        self, method: str, path: str, *, token: str = "", given: Any = None, **headers: str
+    ) -> tuple[int, Any]:
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
+        async with self.session.request(
+            method, self.site.url + path, json=given, headers=headers
+        ) as answer:
+            return answer.status, await answer.json()
+
+    async def call(self, name: str, *, token: str = "", **arguments: Any) -> tuple[int, Any]:
+        return await self.ask("POST", f"/api/{name}", token=token, given=arguments)
+
+
+@asynccontextmanager
+async def site_of(
+    broker: Broker, folder: Path, reserved=(), **options: Any
+) -> AsyncIterator[Operator]:
+    operations = Operations(broker.hub, OPERATIONS | TABLE)
+    settings = AdminSettings(**{"bind": "127.0.0.1:0", **options})
+    site = Site(operations, Health(broker.hub, folder, lambda: True), settings, folder, reserved)
+    site.start()
+    try:
+        async with aiohttp.ClientSession() as session:
+            yield Operator(site, session, (folder / "admin.token").read_text().strip())
+    finally:
+        await site.stop()
+
+
+async def test_on_loopback_everybody_may_read_and_the_token_may_write(
+    broker: Broker, tmp_path: Path
+) -> None:
+    await broker.subscriber(b"c", b"a")
+    async with site_of(broker, tmp_path) as operator:
+        status, answer = await operator.call("sessions")
+        assert (status, answer["result"]["sessions"][0]["client_id"]) == (200, "c")
+        assert (await operator.call("kick", client_id="c"))[0] == 401
+        assert broker.hub.registry.owners
+        status, answer = await operator.call("kick", token=operator.token, client_id="c")
+        assert (status, answer) == (200, {"result": {"kicked": True}})
+
+
+async def test_a_payload_needs_the_token(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.call("outbox_show", message_id=1))[0] == 404
+        assert (await operator.call("outbox_show", message_id=1, payload=True))[0] == 401
+
+
+async def test_a_wrong_token_may_not_even_read(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        guess = "guess"
+        assert (await operator.call("sessions", token=guess))[0] == 401
+
+
+async def test_a_token_that_is_no_text_is_a_wrong_one(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        _, port = operator.site.url.rsplit(":", 1)
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
+        writer.write(
+            b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer \xff\r\n\r\n"
+        )
+        assert b" 401 " in await reader.readline()
+        writer.close()
+
+
+async def test_where_others_can_connect_everything_needs_the_token(
+    broker: Broker, tmp_path: Path
+) -> None:
+    async with site_of(broker, tmp_path, behind_proxy=True) as operator:
+        assert (await operator.call("sessions"))[0] == 401
+        assert (await operator.ask("GET", "/openapi.json"))[0] == 401
+        assert (await operator.call("sessions", token=operator.token))[0] == 200
+        assert (await operator.ask("GET", "/health/live"))[0] == 200
+        host = {"Host": "broker.example.org", "Origin": "https://broker.example.org"}
+        path, token = "/api/sessions", operator.token
+        assert (await operator.ask("POST", path, token=token, **host))[0] == 200
+
+
+@pytest.mark.parametrize(
+    "origin", ["http://evil.example", "null", "http://127.0.0.1:1", "http://", "http://["]
+)
+async def test_a_page_of_another_origin_may_not_ask(
+    broker: Broker, tmp_path: Path, origin: str
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        for token in ("", operator.token):
+            status, _ = await operator.ask("POST", "/api/sessions", token=token, Origin=origin)
+            assert status == 403
+        status, _ = await operator.ask("POST", "/api/sessions", Origin=operator.site.url)
+        assert status == 200
+
+
+@pytest.mark.parametrize(
+    ("site", "dest", "status"),
+    [
+        ("cross-site", "image", 403),
+        ("same-site", "iframe", 403),
+        ("cross-site", "document", 200),
+        ("same-origin", "empty", 200),
+        ("none", "document", 200),
+    ],
+)
+async def test_a_page_of_another_origin_may_not_embed_an_answer(
+    broker: Broker, tmp_path: Path, site: str, dest: str, status: int
+) -> None:
+    """For an image the browser does not name the origin. A link may lead here."""
+    fetched = {"Sec-Fetch-Site": site, "Sec-Fetch-Dest": dest}
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.ask("GET", "/openapi.json", **fetched))[0] == status
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [
+        ("evil.example", 403),
+        ("evil.example:8080", 403),
+        ("localhost.evil.example", 403),
+        ("[", 403),
+        ("localhost:1234", 200),
+        ("127.0.0.1", 200),
+        ("[::1]:8080", 200),
+    ],
+)
+async def test_a_name_that_somebody_points_to_this_machine_is_refused(
+    broker: Broker, tmp_path: Path, host: str, status: int
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.ask("POST", "/api/sessions", Host=host))[0] == status
+
+
+async def test_no_answer_may_be_framed_or_load_from_elsewhere(
+    broker: Broker, tmp_path: Path
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        for path in ("/health/live", "/nowhere"):
+            async with operator.session.get(operator.site.url + path) as answer:
+                assert "default-src 'none'" in answer.headers["Content-Security-Policy"]
+                assert "frame-ancestors 'none'" in answer.headers["Content-Security-Policy"]
+                assert answer.headers["X-Content-Type-Options"] == "nosniff"
+
+
+async def test_a_request_that_is_too_large_is_refused(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        url = operator.site.url + "/api/echo"
+        async with operator.session.post(url, data=b"x" * (1 << 20)) as answer:
+            assert answer.status == 413
+            assert (await answer.json())["error"]["code"] == 413
+
+
+async def test_every_refusal_is_json(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        for method, path, status in (
+            ("GET", "/nowhere", 404),
+            ("GET", "/page/../site.py", 404),
+            ("GET", "/page/%2e%2e/site.py", 404),
+            ("GET", "/page/", 403),
+            ("GET", "/api/sessions", 405),
+        ):
+            found, answer = await operator.ask(method, path)
+            assert (found, answer["error"]["code"]) == (status, status)
+
+
+async def test_what_is_no_http_leaves_nothing_in_the_log(
+    broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        _, port = operator.site.url.rsplit(":", 1)
+        for sent in (b"\x00\xff\r\n\r\n", b"GET / HTTP/1.1\r\nX: " + b"x" * 100_000 + b"\r\n\r\n"):
+            reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
+            writer.write(sent)
+            assert b" 400 " in await reader.readline()
+            writer.close()
+    assert [one for one in caplog.records if one.levelno > logging.INFO] == []
+
+
+@pytest.mark.parametrize("after", ["x", "uu", "u" + "9" * 5000, "9" * 30 + "-1", "1-" + "9" * 30])
+async def test_a_place_in_a_list_that_no_page_named_is_refused(
+    broker: Broker, tmp_path: Path, after: str
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.call("sessions", after=after))[0] == 400
+        assert (await operator.call("outbox_dead_letters", queue="q", after=after))[0] == 400
+
+
+async def test_a_kind_of_event_that_there_is_not_is_refused(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        status, answer = await operator.call("events", kind="rest")
+        assert status == 400
+        assert "reset" in answer["error"]["message"]
+
+
+async def test_a_request_that_takes_too_long_is_given_up(
+    broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker_ext.admin.routes.ANSWER_S", 0.01)
+    async with site_of(broker, tmp_path) as operator:
+        _, port = operator.site.url.rsplit(":", 1)
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
+        writer.write(b"POST /api/echo HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{")
+        assert b" 503 " in await reader.readline()
+        writer.close()
+
+
+async def test_connections_beyond_the_limit_are_closed(
+    broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker_ext.admin.routes.CONNECTIONS_MAX", 1)
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.ask("GET", "/health/live"))[0] == 200  # its connection stays open
+        _, port = operator.site.url.rsplit(":", 1)
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
+        assert await reader.read() == b""
+        writer.close()
+        assert (await operator.ask("GET", "/health/live"))[0] == 200
+
+
+async def event(answer: aiohttp.ClientResponse) -> dict[str, Any]:
+    """The next one."""
+    line = await answer.content.readline()
+    await answer.content.readline()
+    told: dict[str, Any] = json.loads(line.removeprefix(b"data: "))
+    return told
+
+
+async def test_who_watches_is_told_everything_and_then_what_has_changed(
+    broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0)
+    async with site_of(broker, tmp_path) as operator:
+        answer = await operator.session.get(operator.site.url + "/updates")
+        assert (await event(answer)).keys() == {"at_ms", "looked_ms", *SHOWN}
+        await broker.sleeper(b"c", b"a")
+        while "sessions" not in (news := await event(answer)):
+            broker.clock.advance(ms=1000)  # if it went on while they were looked at, that took long
+        assert "hour" not in news
+        assert news["sessions"]["sessions"][0]["client_id"] == "c"
+    answer.close()
+
+
+async def test_who_stops_watching_leaves_no_line_in_the_log(
+    broker: Broker,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0)
+    monkeypatch.setattr("broker_ext.admin.routes.WATCHERS_MAX", 1)
+    async with site_of(broker, tmp_path) as operator:
+        for _ in range(3):
+            async with asyncio.timeout(PATIENCE_S):
+                while (
+                    answer := await operator.session.get(operator.site.url + "/updates")
+                ).status != 200:
+                    answer.close()
+            await event(answer)
+            answer.close()
+    assert [r.message for r in caplog.records if r.levelno >= logging.WARNING] == []
+
+
+async def test_too_many_may_not_watch_and_a_stop_ends_them_at_once(
+    broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker_ext.admin.routes.WATCHERS_MAX", 1)
+    monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 1000)
+    monkeypatch.setattr("broker_ext.admin.routes.GRACE_S", 1000)
+    async with site_of(broker, tmp_path) as operator:
+        answer = await operator.session.get(operator.site.url + "/updates")
+        await event(answer)
+        assert (await operator.ask("GET", "/updates"))[0] == 503
+    answer.close()
+
+
+async def test_what_takes_long_is_asked_less_often(broker: Broker) -> None:
+    asked: list[int] = []
+
+    async def ask() -> int:
+        broker.clock.advance(ms=1000)
+        asked.append(broker.clock.now_ms())
+        return len(asked)
+
+    latest = CachedAnswer(broker.clock, ask)
+    answers = []
+    for _ in range(5):
+        answers.append(await latest.get(PATIENCE_S))
+        broker.clock.advance(ms=10_000)
+    assert answers == [1, 1, 2, 2, 3]
+    assert [then - asked[0] for then in asked] == [0, 21_000, 42_000]
+
+
+async def test_nobody_waits_for_what_takes_too_long(broker: Broker) -> None:
+    gate = asyncio.Event()
+
+    async def ask() -> str:
+        await gate.wait()
+        return "there"
+
+    latest = CachedAnswer(broker.clock, ask)
+    assert await latest.get(0) is None
+    gate.set()
+    assert await latest.get(PATIENCE_S) == "there"
+
+
+# ----------------------------------------------------------------------------- its start
+
+
+async def test_the_token_is_made_for_the_user_of_the_broker_only(
+    broker: Broker, tmp_path: Path
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        assert len(operator.token) >= 32
+        assert stat.S_IMODE((tmp_path / "admin.token").stat().st_mode) == 0o600
+    async with site_of(broker, tmp_path) as again:
+        assert again.token == operator.token
+
+
+async def test_a_port_that_is_taken_does_not_keep_the_page_from_opening(
+    broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        async with site_of(broker, tmp_path, bind=f"127.0.0.1:{port}") as operator:
+            assert operator.site.url != f"http://127.0.0.1:{port}"
+            assert (await operator.ask("GET", "/health/live"))[0] == 200
+    assert f"port {port} is taken" in caplog.text
+
+
+async def test_the_dashboard_leaves_its_port_to_a_listener(broker, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    async with site_of(broker, tmp_path, {port}, bind=f"127.0.0.1:{port}") as operator:
+        assert not operator.site.url.endswith(f":{port}")
+        assert (await operator.ask("GET", "/health/live"))[0] == 200
+
+
+@pytest.mark.parametrize("form", ["\ufeff{}", "{}\r\n", "\ufeff\r\n  {} \t\r\n\r\n"])
+async def test_a_token_file_is_read_as_editors_save_it(broker, tmp_path, form):
+    token = "t" * 20
+    (tmp_path / "admin.token").write_bytes(form.format(token).encode())
+    async with site_of(broker, tmp_path) as operator:
+        assert (await operator.call("kick", token=token, client_id="c"))[0] == 200
+
+
+def test_a_check_names_an_unusable_token_file_and_creates_none(tmp_path):
+    file = tmp_path / "secrets" / "token"
+    settings = AdminSettings(token_file=str(file))
+    with pytest.raises(ValueError, match="does not exist"):
+        check_site(settings)
+    file.parent.mkdir()
+    check_site(settings)
+    assert not file.exists()
+    for content, why in ((b"# ours\n" + b"t" * 20, "one line"), (b"\xe9" * 20, "UTF-8")):
+        file.write_bytes(content)
+        with pytest.raises(ValueError, match=why):
+            check_site(settings)
+
+
+async def test_a_new_token_counts_when_it_is_read_again(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        (tmp_path / "admin.token").write_text("short")
+        operator.site.reload()
+        assert (await operator.call("sessions", token=operator.token))[0] == 200
+        fresh = "n" * 20
+        (tmp_path / "admin.token").write_text(fresh)
+        operator.site.reload()
+        assert (await operator.call("sessions", token=operator.token))[0] == 401
+        assert (await operator.call("sessions", token=fresh))[0] == 200
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"bind": "192.0.2.1:8080", "behind_proxy": True}, id="address"),
+        pytest.param({"token_file": "short"}, id="token"),
+        pytest.param({"cert_file": "short", "key_file": "short"}, id="certificate"),
+    ],
+)
+async def test_what_cannot_be_opened_is_logged_and_the_broker_starts(
+    broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture, options: dict[str, Any]
+) -> None:
+    (tmp_path / "short").write_text("short")
+    files = {name: str(tmp_path / "short") for name in options if name.endswith("_file")}
+    (tmp_path / "admin.token").write_text("x" * 20)
+    async with site_of(broker, tmp_path, **options | files) as operator:
+        assert operator.site.url == ""
+    assert [r.levelno for r in caplog.records] == [logging.WARNING]
+    assert caplog.records[0].message.startswith("no dashboard at ")
+
+
+@pytest.mark.parametrize(
+    ("given", "why"),
+    [
+        ({"bind": "0.0.0.0:8080"}, "others can connect to 0.0.0.0:8080"),
+        ({"bind": ":8080"}, "give cert_file and key_file, or behind_proxy: true"),
+        ({"bind": "::1:8080"}, "in brackets"),
+        ({"cert_file": "a"}, "needs a cert_file and a key_file"),
+        ({"port": 1}, "no option 'port'"),
+        ({"bind": 8080}, "must be text"),
+        ("yes", "must be a mapping, on or off"),
+    ],
+)
+def test_settings_that_cannot_be_meant_are_refused(given: Any, why: str) -> None:
+    with pytest.raises(ValueError, match=why):
+        read_settings({"admin": given})
+
+
+def test_settings_may_be_on_or_off() -> None:
+    assert read_settings({"admin": True}).admin == AdminSettings()
+    assert read_settings({"admin": False}).admin is None
+    assert read_settings({}).admin is None
+
+
+# ----------------------------------------------------------------------- what it answers
+
+
+async def test_the_health_says_what_fails_and_why(broker: Broker, tmp_path: Path) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        status, told = await operator.ask("GET", "/health/ready")
+        assert (status, told["ready"]) == (200, True)
+        assert {one["name"] for one in told["checks"]} == {
+            *("listeners", "store", "disk", "sessions", "sinks"),
+        }
+        broker.hub.committer.failing_since = broker.clock.monotonic()
+        broker.clock.advance(ms=7000)
+        status, told = await operator.ask("GET", "/health/ready")
+        assert (status, told["ready"]) == (503, False)
+        reasons = {one["name"]: one["reason"] for one in told["checks"]}
+        assert reasons["store"] == "the store has not written for 7 s: the log says why"
+
+
+async def test_the_description_has_every_operation_with_its_arguments(
+    broker: Broker, tmp_path: Path
+) -> None:
+    async with site_of(broker, tmp_path) as operator:
+        _, told = await operator.ask("GET", "/openapi.json")
+    assert told["paths"].keys() == {f"/api/{name}" for name in OPERATIONS | TABLE}
+    show = told["paths"]["/api/outbox_show"]["post"]
+    schema = show["requestBody"]["content"]["application/json"]["schema"]
+    assert schema["properties"] == {
+        "message_id": {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},
+        "payload": {"type": "boolean", "default": False},
+    }
+    assert schema["required"] == ["message_id"]
+    assert show["summary"] == "Get one message. Its payload needs the token."
+    kick = told["paths"]["/api/kick"]["post"]
+    assert kick["security"] == [{"token": []}]
+
+
+def test_what_reads_is_known() -> None:
+    """An operation that is new stands in WRITES, or here."""
+    assert OPERATIONS.keys() - WRITES == {
+        *("sessions", "session", "trace", "events", "groups", "figures", "retained"),
+        *("history", "hour", "cluster", "losses"),
+        *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit"),
+    }

@@ -1,0 +1,174 @@
+"""The options in YAML: every value that is refused, and what it is told."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from amqtt.broker import Broker
+from amqtt.errors import PluginError
+
+from broker_ext.config.settings import OPTIONS, read_settings
+from tests.broker_ext.plugin.amqtt_broker import configuration, running
+
+TYPES: Final = {name: str(one.type).removesuffix(" | None") for name, one in OPTIONS.items()}
+WORDS: Final = {name: re.findall(r"\w+", text)[1:] for name, text in TYPES.items() if "Lit" in text}
+NUMBERS: Final = {
+    name: (one.metadata["low"], one.metadata["high"])
+    for name, one in OPTIONS.items()
+    if TYPES[name] in {"int", "float", "Seconds", "WholeSeconds", "Bytes"}
+}
+SECONDS: Final = [name for name, text in TYPES.items() if text in {"float", "Seconds"}]
+
+
+def refused(tmp_path: Path, **options: Any) -> BaseException:
+    """Why amqtt makes no broker of it: what `amqtt -c` tells in one line, as a PluginError."""
+    with pytest.raises(PluginError, match=r"^broker_ext\.DurableSessionPlugin: ") as raised:
+        Broker(configuration(tmp_path, options=options))
+    assert str(raised.value).endswith(f": {raised.value.__cause__}")
+    return raised.value.__cause__ or raised.value
+
+
+def test_every_number_has_a_range() -> None:
+    assert not [name for name, (low, _) in NUMBERS.items() if low is None]
+
+
+@pytest.mark.parametrize("name", WORDS)
+async def test_a_word_that_is_none_of_those_is_refused(tmp_path: Path, name: str) -> None:
+    error = refused(tmp_path, **{name: "hope"})
+    assert str(error) == f"{name} is 'hope'; it must be one of {', '.join(WORDS[name])}"
+    for word in WORDS[name]:
+        read_settings({name: word})
+
+
+@pytest.mark.parametrize("name", NUMBERS)
+async def test_a_number_out_of_range_is_refused(tmp_path: Path, name: str) -> None:
+    low, high = NUMBERS[name]
+    wanted = f"at least {low}" if high is None else f"{low} to {high}"
+    bad = [low - 1] if high is None else [low - 1, high + 1]
+    for value in bad:
+        given = float(value) if name in SECONDS else value
+        error = refused(tmp_path, **{name: given})
+        assert str(error) == f"{name} is {given}; it must be {wanted}"
+    kind: Any = float if name in SECONDS else int
+    read_settings({name: kind(low)})
+    if high is not None:
+        read_settings({name: kind(high)})
+
+
+@pytest.mark.parametrize("name", SECONDS)
+@pytest.mark.parametrize("value", [float("nan"), float("inf")])
+async def test_a_time_that_is_no_number_is_refused(tmp_path: Path, name: str, value: float) -> None:
+    assert str(refused(tmp_path, **{name: value})).startswith(f"{name} is {value}; it must be ")
+
+
+@pytest.mark.parametrize("name", NUMBERS)
+async def test_yes_is_no_number(tmp_path: Path, name: str) -> None:
+    assert str(refused(tmp_path, **{name: True})).startswith(f"{name} is True; it must be ")
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+async def test_a_wrong_type_is_refused(tmp_path: Path, name: str) -> None:
+    wrong = {"a": "m4p"} if name != "history_filters" else 1
+    error = str(refused(tmp_path, **{name: wrong}))
+    assert name in error
+    assert "m4p" not in error
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ({"max_inflight": "x"}, "max_inflight is 'x'; it must be a whole number"),
+        ({"max_inflight": 3.5}, "max_inflight is 3.5; it must be a whole number"),
+        ({"max_inflight": None}, "max_inflight is empty; it must be a whole number"),
+        (
+            {"retain_for": "5 sec"},
+            "retain_for is '5 sec'; it must be seconds, or a time such as 90s, 15m, 12h, 7d",
+        ),
+        (
+            {"max_bytes": "10G"},
+            "max_bytes is '10G'; it must be bytes, or a size such as 64KiB, 10GB",
+        ),
+        ({"max_age": "0.5s"}, "max_age is 0.5; it must be at least 1"),
+        ({"queue_qos0": "yes"}, "queue_qos0 is 'yes'; it must be true or false"),
+        ({"data": 5}, "data is 5; it must be text: put it in quotes"),
+        ({"store": "x" * 100}, "store is a long text; it must be one of lmdb, sqlite"),
+        ({"store": "QUJD" * 10 + "QUI="}, "store is a long text; it must be one of lmdb, sqlite"),
+        ({"history_filters": "a/#"}, "history_filters is 'a/#'; it must be a list of texts"),
+        ({"filters": ["a"]}, "filters is a list; it must be a mapping"),
+        ({"max-inflight": 1}, "there is no option 'max-inflight'; did you mean 'max_inflight'?"),
+        ({"max_inflght": 1}, "there is no option 'max_inflght'; did you mean 'max_inflight'?"),
+        ({"password": "pst"}, "there is no option 'password'; see `amqtt-durable docs`"),
+    ],
+)
+async def test_what_is_wrong_is_told_in_words(
+    tmp_path: Path, options: dict[str, Any], told: str
+) -> None:
+    assert str(refused(tmp_path, **options)) == told
+
+
+@pytest.mark.parametrize(
+    ("options", "setting", "value"),
+    [
+        ({"retain_for": "1h"}, "retain_for_s", 3600),
+        ({"max_age": "1.5 d"}, "max_age_s", 129_600),
+        ({"max_keep_alive": "20 min"}, "max_keep_alive_s", 1200),
+        ({"max_bytes": "10GB"}, "max_bytes", 10_000_000_000),
+        ({"max_bytes": "1.1 gb"}, "max_bytes", 1_100_000_000),
+        ({"max_packet_bytes": "256 KiB"}, "max_packet_bytes", 262_144),
+    ],
+)
+def test_times_and_sizes_may_have_a_unit(
+    options: dict[str, Any], setting: str, value: float
+) -> None:
+    assert getattr(read_settings(options), setting) == value
+
+
+def test_so_may_those_of_rules_and_sinks() -> None:
+    rule = {"a/#": {"expire_after": "2m"}}
+    hook = {"type": "webhook", "filters": ["a"], "url": "http://h", "retry": [5, "10m"]}
+    settings = read_settings({"filters": rule, "sinks": {"hook": {**hook, "timeout": "1m"}}})
+    assert settings.filters[0].expire_after_ms == 120_000
+    assert (settings.sinks[0].timeout, settings.sinks[0].retry) == (60, (5, 600))
+
+
+async def test_options_that_are_no_mapping_are_refused(tmp_path: Path) -> None:
+    config = configuration(tmp_path)
+    config["plugins"]["broker_ext.DurableSessionPlugin"] = ["data"]
+    with pytest.raises(PluginError, match="its options are a list, not a mapping"):
+        Broker(config)
+
+
+@pytest.mark.parametrize("name", SECONDS)
+async def test_seconds_may_be_whole(tmp_path: Path, name: str) -> None:
+    async with running(tmp_path, options={name: 2}):
+        pass
+
+
+async def test_the_data_directory_has_a_name(tmp_path: Path) -> None:
+    error = refused(tmp_path, data="")
+    assert str(error) == "data is empty; it must name a directory"
+
+
+async def test_a_filter_that_is_none_is_refused(tmp_path: Path) -> None:
+    error = refused(tmp_path, history_filters=["a/#", "a#"])
+    assert str(error).startswith("history_filters has 'a#', which is no topic filter")
+
+
+@pytest.mark.parametrize("name", ["max-inflight", "max_inflght", "lease"])
+async def test_an_unknown_option_is_refused_by_name(tmp_path: Path, name: str) -> None:
+    assert name in str(refused(tmp_path, **{name: 1}))
+
+
+async def test_every_option_is_the_setting_of_its_name(tmp_path: Path) -> None:
+    given: dict[str, Any] = {name: max(low, 1) for name, (low, _) in NUMBERS.items()}
+    given |= {name: words[-1] for name, words in WORDS.items()}
+    given |= {name: False for name, text in TYPES.items() if text == "bool"}
+    given |= {"history_filters": ["a"], "response_information": "r"}
+    async with running(tmp_path, options=given) as instance:
+        told = instance.hub.settings
+        for name in given.keys() - {"history_filters"}:
+            assert getattr(told, OPTIONS[name].name) == given[name]
+        assert told.history_filters == ("a",)

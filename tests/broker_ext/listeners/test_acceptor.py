@@ -1,0 +1,65 @@
+"""How clients are accepted, on both event loops."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from broker_ext.listeners import acceptor
+from broker_ext.listeners.acceptor import Entrance
+from tests.broker_ext.mqtt import open_connection
+from tests.broker_ext.plugin.amqtt_broker import running
+from tests.broker_ext.plugin.conftest import Certificate
+from tests.broker_ext.plugin.test_listeners import TCP
+from tests.programs import HOST
+
+
+class Short(socket.socket):
+    """A listening socket of a process that has no file descriptor left, the first time."""
+
+    was_asked = False
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        if not self.was_asked:
+            self.was_asked = True
+            raise OSError(errno.EMFILE, "Too many open files")
+        return super().accept()
+
+
+async def test_a_client_that_cannot_be_accepted_now_is_accepted_later(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(acceptor, "AGAIN_S", 0.01)
+    met: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
+
+    async def welcome(client: socket.socket) -> None:
+        met.set_result(client)
+
+    at = Short(socket.AF_INET)
+    at.bind((HOST, 0))
+    opened = Entrance([at], welcome)
+    _, writer = await open_connection(at.getsockname()[1])
+    (await asyncio.wait_for(met, 30)).close()
+    assert "no client can be accepted: [Errno 24] Too many open files" in caplog.text
+    writer.close()
+    opened.close()
+    await opened.wait_closed()
+
+
+async def test_a_client_that_never_finishes_its_tls_handshake_is_let_go(
+    tmp_path: Path, certificate: Certificate
+) -> None:
+    tls = {"ssl": True, "certfile": certificate.certfile, "keyfile": certificate.keyfile}
+    listeners = {"default": {**TCP, **tls}}
+    async with running(tmp_path, listeners=listeners, options={"connect_timeout": 0.1}) as broker:
+        reader, writer = await open_connection(broker.port())
+        assert await asyncio.wait_for(reader.read(), 30) == b""
+        writer.close()
+        async with asyncio.timeout(30):
+            while broker.broker._servers["default"].conn_count:  # noqa: ASYNC110 - no event for it
+                await asyncio.sleep(0.001)

@@ -1,0 +1,219 @@
+"""TCP, TLS, WebSocket and the streams of another server behave alike."""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import struct
+from contextlib import asynccontextmanager
+
+import pytest
+from amqtt.adapters import StreamReaderAdapter, StreamWriterAdapter
+from websockets.client import ClientProtocol
+from websockets.frames import Frame, Opcode
+from websockets.uri import parse_uri
+
+from broker_ext.connections.channel import Pause
+from broker_ext.listeners import websocket
+from broker_ext.wire import Disconnect, Puback, Publish
+from tests.broker_ext.mqtt import PATIENCE_S, Client, open_connection, will
+from tests.broker_ext.plugin.amqtt_broker import running
+
+KINDS = ["tcp", "tls", "ws", "wss", "external"]
+TCP = {"type": "tcp", "bind": "127.0.0.1:0"}
+
+
+class Framed:
+    """A WebSocket as a pair of streams. It answers no ping."""
+
+    def __init__(self, reader, writer):
+        self.reader, self.writer = reader, writer
+        self.transport, self.get_extra_info = writer.transport, writer.get_extra_info
+        self.close, self.drain = writer.close, writer.drain
+        self.protocol = ClientProtocol(
+            parse_uri("ws://localhost"), subprotocols=["mqtt"], max_size=None
+        )
+        self.pings = 0
+
+    async def open(self):
+        self.protocol.send_request(self.protocol.connect())
+        self.writer.write(b"".join(self.protocol.data_to_send()))
+        self.protocol.receive_data(await self.reader.readuntil(b"\r\n\r\n"))
+        assert self.protocol.events_received()[0].status_code == 101
+
+    def write(self, data, opcode=Opcode.BINARY, *, fin=True):
+        self.writer.write(Frame(opcode, data, fin).serialize(mask=True))
+
+    async def read(self, size):
+        while data := await self.reader.read(size):
+            self.protocol.receive_data(data)
+            frames = self.protocol.events_received()
+            self.pings += sum(one.opcode is Opcode.PING for one in frames)
+            if payload := b"".join(one.data for one in frames if one.opcode is Opcode.BINARY):
+                return payload
+        return b""
+
+
+@pytest.fixture
+def serving(tmp_path, certificate):
+    """Makes a broker, and a client ``device`` on one kind of transport."""
+
+    @asynccontextmanager
+    async def serve(kind, options=None, **connect):
+        listener = {**TCP, "type": {"tls": "tcp", "wss": "ws"}.get(kind, kind)}
+        tls = {}
+        if kind in ("tls", "wss"):
+            listener.update(ssl=True, certfile=certificate.certfile, keyfile=certificate.keyfile)
+            tls = {"ssl": certificate.client}
+        listeners = {"default": TCP, "it": listener}
+        async with contextlib.AsyncExitStack() as stack:
+            served = await stack.enter_async_context(asyncio.TaskGroup())
+            broker = await stack.enter_async_context(
+                running(tmp_path, listeners=listeners, options=options)
+            )
+
+            def accept(reader, writer):
+                streams = StreamReaderAdapter(reader), StreamWriterAdapter(writer)
+                served.create_task(broker.broker.external_connected(*streams, "it"))
+
+            if kind == "external":
+                server = await asyncio.start_server(accept, "127.0.0.1", 0)
+                stack.callback(server.close)
+                port = server.sockets[0].getsockname()[1]
+            else:
+                port = broker.port("it")
+            reader, writer = await open_connection(port, **tls)
+            if kind in ("ws", "wss"):
+                reader = writer = Framed(reader, writer)
+                await writer.open()
+            device = Client(broker, reader, writer)
+            broker.clients.append(device)
+            assert (await device.connect(b"device", **connect)).reason == 0
+            yield broker, device
+
+    return serve
+
+
+def connection_of(broker):
+    return broker.hub.registry.owners[b"device"].peer
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("sizes", [[400_000, 5], [30_000] * 30], ids=["behind", "burst"])
+async def test_a_client_that_reads_gets_a_burst_of_qos_0(serving, kind, sizes):
+    async with serving(kind, clean=True) as (broker, device):
+        await device.subscribe((b"a", 0))
+        for size in sizes:  # all in one turn of the loop
+            await broker.context.broadcast_message("a", bytes(size), 0)
+        assert broker.hub.figures.dropped_qos0 == 0
+        assert list(map(len, await device.payloads(len(sizes)))) == sizes
+
+
+@pytest.mark.promise("P12")
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_client_that_does_not_read_misses_what_is_counted(serving, kind):
+    async with serving(kind, clean=True) as (broker, device):
+        await device.subscribe((b"a", 0))
+        for _ in range(100):
+            await broker.context.broadcast_message("a", bytes(300_000), 0)
+        dropped = broker.hub.figures.dropped_qos0
+        assert dropped > 50
+        assert len(await device.until_ping()) == 100 - dropped
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_the_announced_packet_size_is_the_limit(serving, kind):
+    async with serving(kind, {"max_packet_bytes": 2 << 20}, version=5) as (_, device):
+        await device.deliver(b"a", bytes((2 << 20) - 20))
+        device.publish(b"a", bytes(2 << 20))
+        assert (await device.next(Disconnect)).reason == 0x95
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_publish_disconnect_and_close_at_once(serving, kind):
+    async with serving(kind, will=will(b"a")) as (broker, device):
+        reader = await broker.subscriber(b"reader", (b"a", 0), clean=True)
+        device.send_subscribe(b"commands")
+        device.send(Publish(0, b"a", 0, b"value"), Disconnect())
+        await device.close()
+        await broker.left(b"device")
+        await broker.hub.wills.settle()
+        assert [one.payload for one in await reader.until_ping()] == [b"value"]
+
+
+@pytest.mark.parametrize("kind", ["tcp", "tls", "ws", "wss"])
+async def test_a_write_that_meets_a_reset_does_not_discard_what_was_sent(serving, kind):
+    """A client that closes with unread deliveries resets the connection."""
+    async with serving(kind, will=will(b"a"), clean=True) as (broker, device):
+        reader = await broker.subscriber(b"reader", (b"a", 0), clean=True)
+        await device.subscribe((b"commands", 0))
+        connection_of(broker).channel.pause(Pause.STORE)  # so that the write comes first
+        device.send(Publish(0, b"a", 0, b"value"), Disconnect())
+        await reader.quiet()
+        no_linger = socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        device._writer.get_extra_info("socket").setsockopt(*no_linger)
+        device.abort()
+        await asyncio.sleep(0.01)
+        await broker.context.broadcast_message("commands", b"x", 0)
+        await broker.left(b"device")
+        await broker.hub.wills.settle()
+        assert [one.payload for one in await reader.until_ping()] == [b"value"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_what_is_sent_during_a_pause_is_handled_after_the_last_reason_ends(serving, kind):
+    async with serving(kind) as (broker, device):
+        connection = connection_of(broker)
+        connection.channel.pause(Pause.STORE)
+        connection.channel.pause(Pause.COMMIT)
+        number = device.publish(b"a")
+        connection.channel.resume(Pause.COMMIT)
+        await (await broker.connect(b"other")).quiet()
+        assert connection.published == 0
+        connection.channel.resume(Pause.STORE)
+        assert await device.next(Puback) == Puback(number)
+
+
+@pytest.mark.parametrize("kind", ["tcp", "tls", "ws", "wss"])
+async def test_a_client_that_closes_its_side_and_does_not_read_is_gone(serving, kind):
+    async with serving(kind, will=will(b"w"), clean=True) as (broker, device):
+        reader = await broker.subscriber(b"reader", (b"w", 0), clean=True)
+        await device.subscribe((b"a", 0))
+        device._writer.transport.pause_reading()
+        await broker.context.broadcast_message("a", bytes(15 << 20), 0)
+        with device._writer.get_extra_info("socket").dup() as same:
+            same.shutdown(socket.SHUT_WR)
+        assert await reader.payloads(1) == [b"gone"]
+
+
+async def test_a_damaged_tls_record_ends_the_connection_after_the_sound_ones(serving):
+    async with serving("tls", will=will(b"a", qos=0)) as (broker, device):
+        reader = await broker.subscriber(b"reader", (b"a", 0), clean=True)
+        device.publish(b"a", b"value", 0)
+        with device._writer.get_extra_info("socket").dup() as same:
+            same.send(b"\x17\x03\x03\x00\x20" + bytes(32))
+        assert await reader.payloads(2) == [b"value", b"gone"]
+
+
+async def test_websocket_pings_need_no_answer(serving, monkeypatch):
+    monkeypatch.setattr(websocket, "PING_S", 0.005)
+    async with serving("ws", keep_alive=600) as (_, device), asyncio.timeout(PATIENCE_S):
+        while device._writer.pings < 5:
+            await device.quiet()
+
+
+async def test_a_websocket_message_may_come_in_fragments(serving):
+    async with serving("ws") as (_, device):
+        device._writer.write(b"\x32\x05\x00", fin=False)
+        device._writer.write(b"", Opcode.PING)
+        device._writer.write(b"\x01a\x00\x07", Opcode.CONT)
+        assert await device.next(Puback) == Puback(7)
+
+
+@pytest.mark.promise("P13")
+async def test_websocket_frames_are_not_logged(serving, caplog):
+    caplog.set_level(logging.INFO, "websockets.client")
+    caplog.set_level(logging.DEBUG)
+    async with serving("ws") as (_, device):
+        await device.deliver(b"a", b"secret")
+    assert b"secret".hex(" ") not in caplog.text

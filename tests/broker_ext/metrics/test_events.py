@@ -1,0 +1,170 @@
+"""Events: what is recorded and logged of clients and of the store, and what is kept."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from broker_ext.metrics.events import EVENTS_MAX, LEVELS, LINES_MAX, OF_ONE_MAX, Events
+from broker_ext.wire import Connack
+from storage.api.errors import StoreFull
+from tests.broker_ext.mqtt import Broker, running
+from tests.clock import ManualClock
+
+
+def told(broker: Broker, client_id: str = "") -> list[tuple[str, dict[str, Any]]]:
+    return [(event.kind, event.about) for event in broker.hub.events.after(0, client_id)]
+
+
+async def test_the_life_of_a_session_is_told(broker: Broker) -> None:
+    client = await broker.subscriber(b"dev", b"a", user=b"ann")
+    broker.clock.advance(ms=90_000)
+    client.publish(b"b", qos=0)
+    client.publish(b"a", b"1")
+    await client.any()
+    await client.any()
+    await client.disconnect()
+    await broker.connect(b"dev", user=b"ann")
+    newer = await broker.connect(b"dev", user=b"ann")
+    assert await broker.hub.forget(b"dev")
+    await newer.closed()
+    assert told(broker, "dev") == [
+        ("connected", {"session": "new"}),
+        (
+            "disconnected",
+            {"reason": "disconnect", "seconds": 90, "published": 2, "delivered": 1},
+        ),
+        ("connected", {"session": "resumed"}),
+        ("disconnected", {"reason": "taken over", "seconds": 0, "published": 0, "delivered": 1}),
+        ("connected", {"session": "resumed"}),
+        (
+            "disconnected",
+            {
+                "reason": "forgotten",
+                "seconds": 0,
+                "published": 0,
+                "delivered": 1,
+                "why": "an operator has deleted the session",
+            },
+        ),
+        ("forgotten", {}),
+    ]
+    first = broker.hub.events.after()[0]
+    assert (first.user, first.version) == ("ann", 4)
+    assert first.address.startswith("127.0.0.1:")
+
+
+async def test_a_refusal_says_who_and_why(broker: Broker) -> None:
+    for user, version in ((b"nobody", 4), (b"nobody", 5)):
+        client = await broker.dial()
+        assert (await client.connect(b"dev", user=user, version=version)).reason
+    stranger = await broker.dial()
+    stranger.send_bytes(b"\x00\x00")
+    await stranger.closed()
+    refused = broker.hub.events.after()
+    assert [(e.kind, e.client_id, e.user, e.about["code"]) for e in refused] == [
+        ("refused", "dev", "nobody", 0x86),
+        ("refused", "dev", "nobody", 0x86),
+        ("refused", "", "", 0x82),
+    ]
+    assert refused[0].about["why"] == "bad user name or password"
+
+
+async def test_what_takes_a_session_away_is_told() -> None:
+    async with running(max_messages=1, retain_for_s=0) as broker:
+        await broker.sleeper(b"dev", b"a")
+        publisher = await broker.connect(b"p", clean=True)
+        await publisher.deliver(b"a", b"1")
+        await publisher.deliver(b"a", b"2")
+        await broker.hub.committer.drain()
+        await broker.hub.retention.prune()
+        again = await broker.connect(b"dev")
+        assert not again.connack.session_present
+        kinds = [kind for kind, _ in told(broker, "dev")]
+        assert kinds == ["connected", "disconnected", "reset", "connected"]
+        (about,) = (about for kind, about in told(broker, "dev") if kind == "reset")
+        assert (about["code"], about["reason"]) == (410, "max_messages")
+
+
+async def test_the_store_that_stops_and_goes_on_is_told(broker: Broker) -> None:
+    publisher = await broker.subscriber(b"p", b"a")
+    broker.store.fail_submit(StoreFull("no space"))
+    publisher.publish(b"a")
+    await broker.turns(lambda: told(broker)[-1][0] == "store_stopped")
+    assert told(broker)[-1] == ("store_stopped", {"why": "no space"})
+    await broker.turns(lambda: told(broker)[-1][0] == "store_writes")
+
+
+# ------------------------------------------------------------------------------ what is kept
+
+
+def events() -> Events:
+    return Events(ManualClock())
+
+
+def test_a_flood_of_refusals_or_of_one_client_pushes_nobody_out() -> None:
+    kept = events()
+    kept.add("connected", b"quiet")
+    for number in range(EVENTS_MAX + 1):
+        kept.add("refused", b"guess-%d" % number, address="6.6.6.6:1")
+        kept.add("connected", b"flapping")
+    assert len(kept.after(0, "quiet")) == 1
+    assert len(kept.after(0, "flapping")) == OF_ONE_MAX
+    assert len(kept.after()) == 2 * OF_ONE_MAX + 1
+
+
+def test_the_newest_of_all_are_kept_in_order() -> None:
+    kept = events()
+    for number in range(EVENTS_MAX + 10):
+        kept.add("connected", b"%d" % number)
+    found = kept.after()
+    assert [found[0].client_id, found[-1].client_id] == ["10", str(EVENTS_MAX + 9)]
+    assert len(kept._of) == len(found) == EVENTS_MAX
+    assert all(after.number == before.number + 1 for before, after in pairwise(found))
+    assert kept.after(found[-2].number) == found[-1:]
+
+
+async def test_a_reader_waits_for_the_next() -> None:
+    kept = events()
+    readers = [asyncio.ensure_future(kept.next()) for _ in range(2)]
+    await asyncio.sleep(0)
+    readers[0].cancel()
+    kept.add("expired", b"dev")
+    await readers[1]
+
+
+def test_a_client_that_flaps_does_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    clock = ManualClock()
+    kept = Events(clock)
+    for _ in range(10 * LINES_MAX):
+        kept.add("connected", b"flapping")
+    assert len(caplog.records) == LINES_MAX + 9
+    kept.add("connected", b"other")
+    clock.advance(ms=60_000)
+    kept.add("connected", b"flapping")
+    assert len(caplog.records) == LINES_MAX + 11
+
+
+def test_a_name_is_no_line_of_its_own(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    events().add("connected", b"dev\nERROR forged \xff", version=5, session="new")
+    assert caplog.messages == [
+        r"connected client='dev\nERROR forged \\xff' version=5 session='new'"
+    ]
+    assert caplog.records[0].levelno == LEVELS["connected"]
+
+
+async def test_long_names_of_strangers_are_cut(broker: Broker) -> None:
+    broker.hub.events.add("refused", b"x" * 65_535, user=b"y" * 65_535)
+    assert len(str(broker.hub.events.after()[-1])) < 500
+
+
+async def test_the_version_of_a_refused_client_is_told(broker: Broker) -> None:
+    client = await broker.dial()
+    assert isinstance(await client.connect(b"x" * 2000, version=5), Connack)
+    assert broker.hub.events.after()[0].version == 5

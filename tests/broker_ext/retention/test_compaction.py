@@ -1,0 +1,89 @@
+"""Retention under load: it keeps up without its timer, and resets nobody for an old count."""
+
+import asyncio
+
+import pytest
+
+from broker_ext.retention import compaction
+from broker_ext.wire import Puback
+from storage.api import Retain
+from storage.engine import batch
+from tests.broker_ext.mqtt import running
+from tests.resume.test_caps import backend, prune, publish, resumes  # noqa: F401
+
+# ruff: noqa: F811 - the fixture is imported
+
+
+async def test_traffic_of_many_times_max_bytes_resets_nobody(backend, monkeypatch):
+    monkeypatch.setattr(compaction, "STEP_BYTES_MIN", 10_000)
+    async with running(backend, max_bytes=100_000, prune_interval_s=3600) as broker:
+        await broker.sleeper(b"device", b"f/1/cmd/#")
+        await publish(broker, b"f/1/cmd/set", 1)
+        reader = await broker.subscriber(b"backend", b"f/+/up")
+        gateway = await broker.connect(b"gateway")
+        for number in range(100):
+            broker.clock.advance(ms=1)
+            await gateway.deliver(b"f/%d/up" % number, *[bytes(1000)] * 5)
+            await reader.payloads(5)
+            assert (await broker.store.log()).bytes <= 100_000
+        assert not broker.hub.figures.resets
+        assert await resumes(broker, b"device", 1)
+
+
+async def test_publishers_wait_at_max_bytes_while_retention_is_behind(backend, monkeypatch):
+    monkeypatch.setattr(compaction, "STEP_BYTES_MIN", 10_000)
+    async with running(backend, max_bytes=45_000) as broker:
+        reader = await broker.subscriber(b"backend", b"a")
+        gateway = await broker.connect(b"gateway")
+        async with broker.hub.retention._pruning:
+            for _ in range(5):
+                await gateway.deliver(b"a", bytes(10_000))
+                await reader.payloads(1)
+            gateway.publish(b"a", b"waits")
+            await reader.quiet()
+            await broker.hub.committer.drain()
+            assert broker.hub.committer.last == 5
+        await gateway.next(Puback)
+        assert await reader.payloads(1) == [b"waits"]
+        assert not broker.hub.figures.resets
+
+
+@pytest.mark.parametrize("option", ["max_messages", "max_held_messages"])
+async def test_a_session_that_caught_up_since_the_census_is_not_reset(backend, option):
+    async with running(backend, **{option: 20}) as broker:
+        await broker.sleeper(b"hog", b"b")
+        await broker.sleeper(b"backend", b"a")
+        await publish(broker, b"a", 60)
+        await publish(broker, b"b", 25)
+        retention = broker.hub.retention
+        take_census, left = retention._take_census, 1 if option == "max_messages" else 2
+
+        async def overtaken(skipped):
+            nonlocal left
+            found = await take_census(skipped)
+            left -= 1
+            if not left:  # it is the census that decides
+                assert await resumes(broker, b"backend", 60)
+                await broker.hub.committer.drain()
+            return found
+
+        retention._take_census = overtaken
+        await prune(broker)
+        assert broker.hub.figures.resets == {option: 1}
+        assert await resumes(broker, b"backend", 0)
+
+
+@pytest.mark.promise("P1")
+async def test_a_retained_message_is_not_acknowledged_while_its_write_fails(backend, monkeypatch):
+    retried = asyncio.Event()
+    async with running(backend) as broker:
+        publisher = await broker.connect(b"publisher")
+        broker.hub.committer.on_health = lambda _: retried.set()
+        with monkeypatch.context() as patch:
+            patch.setitem(batch._OPERATIONS, Retain, lambda *_: 1 / 0)
+            publisher.publish(b"state", b"on", retain=True)
+            answer = asyncio.ensure_future(publisher.next(Puback))
+            await asyncio.wait_for(retried.wait(), 20)
+            assert not (await asyncio.wait([answer], timeout=0.1))[0]
+        await answer
+        assert [one.payload for one in await broker.store.retained()] == [b"on"]

@@ -1,0 +1,120 @@
+"""Who holds how much of the history, and erasing what nobody needs out of its middle."""
+
+from __future__ import annotations
+
+import pytest
+
+from storage.api import Advance, Claim, Delivery, Erase, Holder, Loss
+from storage.api.errors import EntryGone
+from storage.rows.blocks import ONE_MESSAGE
+from tests.storage.harness import A, Database, matching, message
+
+
+async def payloads(db: Database, topic: bytes) -> list[bytes]:
+    return [entry.payload for entry in await db.read_all(0, matching(topic))]
+
+
+async def amounts(db: Database, limit: int = 1000) -> dict[bytes, dict[int, tuple[int, int]]]:
+    """Topic -> first offset of a block -> messages and bytes of the topic in it."""
+    found: dict[bytes, dict[int, tuple[int, int]]] = {}
+    after = b""
+    while True:
+        page, after = await db.store.sizes(after, limit)
+        for topic, blocks, _ in page:
+            sizes = {first: divmod(size, ONE_MESSAGE) for first, size in blocks}
+            found.setdefault(topic, {}).update(sizes)
+        if not after:
+            return found
+
+
+# -------------------------------------------------------------------------------- how much
+
+
+@pytest.mark.parametrize("limit", [1, 2, 1000])
+async def test_sizes_are_told_by_topic_and_block(db: Database, limit: int) -> None:
+    await db.subscriber(b"dev", b"a", b"b")
+    await db.append_each(message(b"a", bytes(10)), message(b"b"), message(b"a", bytes(20)))
+    expected = {b"a": {1: (1, 23), 3: (1, 33)}, b"b": {2: (1, 14)}}
+    assert await amounts(db, limit) == expected
+    await db.do(Erase([]))
+    await db.prune(through=1)  # the index is brought up to date for that
+    del expected[b"a"][1]
+    assert await amounts(db, limit) == expected
+    await db.append_each(message(b"a", bytes(30)))
+    expected[b"a"][4] = (1, 43)
+    assert await amounts(db, limit) == expected
+
+
+async def test_holders_are_told_in_the_order_of_their_ids(db: Database) -> None:
+    slow = await db.subscriber(b"slow", b"a", b"b/#")
+    await db.subscriber(b"nothing", b"a", qos=0)
+    fast = await db.subscriber(b"fast", b"a")
+    await db.append_each(*(message(b"a") for _ in range(5)))
+    await db.move(fast, 4)
+    under_way = Claim(1, (Delivery(2, 1, 1), Delivery(4, 2, 1)))
+    await db.do(Advance(slow.id, A, cursor=4, claims=[under_way], checkpoint=True))
+
+    def told(holder: Holder) -> tuple[object, ...]:
+        return holder.position, holder.client_id, holder.after, holder.filters, holder.under_way
+
+    found = await db.store.holders()
+    assert [told(holder) for holder in found] == [
+        (1, b"slow", 1, ((b"a", 0), (b"b/#", 0)), (2, 4)),
+        (4, b"fast", 4, ((b"a", 0),), ()),
+    ]
+    assert await db.store.holders(limit=1) == found[:1]
+    assert await db.store.holders(after=found[0][:2]) == found[1:]
+
+
+# ----------------------------------------------------------------------------------- erasing
+
+
+async def test_what_is_erased_is_gone_and_the_others_keep_their_offsets(db: Database) -> None:
+    topics = (b"a", b"b", b"a", b"b", b"a")
+    await db.append(*(message(topic, b"%d" % n) for n, topic in enumerate(topics, 1)))
+    before = await db.store.log()
+    assert await db.do(Erase((2, 3, 99))) == 2
+    assert await db.do(Erase((2, 3))) == 0
+    log = await db.store.log()
+    assert (log.head, log.floor, log.messages) == (5, 0, 3)
+    assert log.bytes < before.bytes + 99
+    assert await payloads(db, b"a") == [b"1", b"5"]
+    assert await payloads(db, b"b") == [b"4"]
+    with pytest.raises(EntryGone):
+        await db.store.fetch([2])
+    assert (await db.store.fetch([4]))[0].payload == b"4"
+    await db.append(message(b"a", b"6"))
+    assert await payloads(db, b"a") == [b"1", b"5", b"6"]
+
+
+async def test_a_topic_that_is_erased_whole_leaves_nothing(db: Database) -> None:
+    await db.append_each(message(b"a"), message(b"flood", bytes(1000)), message(b"a"))
+    await db.do(Erase((2,)))
+    assert b"flood" not in await amounts(db)
+    await db.reopen()
+    assert await payloads(db, b"flood") == []
+    await db.append(message(b"flood", b"again"))
+    assert await payloads(db, b"flood") == [b"again"]
+
+
+async def test_only_marked_topics_tell_that_they_lost_something(db: Database) -> None:
+    await db.subscriber(b"a", b"a")
+    await db.subscriber(b"b", b"b")
+    await db.append_each(message(b"a"), message(b"b"), message(b"b"))
+    await db.do(Erase((1,)))
+    await db.do(Erase((2,), is_marked=True))
+    assert (await db.snapshot(b"a")).loss is None
+    assert (await db.snapshot(b"b")).loss == Loss(b"b", 2)
+
+
+async def test_pruning_passes_what_was_erased(db: Database) -> None:
+    await db.subscriber(b"late", b"a")
+    await db.append(*(message(b"a") for _ in range(4)))
+    await db.append_each(*(message(b"b") for _ in range(4)))
+    await db.do(Erase((2, 4, 5, 6)))
+    assert (await db.store.log()).messages == 4
+    await db.prune(through=3)
+    assert (await db.store.log()).messages == 2
+    await db.prune(through=7)
+    assert (await db.store.log()).messages == 1
+    assert (await db.snapshot(b"late")).loss == Loss(b"a", 3)

@@ -1,0 +1,117 @@
+"""One process at a time."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from storage.api.errors import StoreLocked
+from storage.disk.lock import DirectoryLock
+from tests.storage.engine.raw import Files
+from tests.storage.harness import NOW_MS
+
+HOLD = """
+import asyncio, sys
+from pathlib import Path
+from storage import open_store
+
+async def main():
+    store = open_store(sys.argv[1], Path(sys.argv[2]))
+    await store.open(now_ms=1)
+    print("open", flush=True)
+    sys.stdin.readline()
+
+asyncio.run(main())
+"""
+
+
+async def test_another_process_gets_the_pid_of_the_one_that_has_it(files: Files) -> None:
+    with subprocess.Popen(  # noqa: ASYNC220 - nothing else runs in this loop
+        [sys.executable, "-c", HOLD, files.kind, str(files.directory)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    ) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == b"open\n"
+        db = files.database()
+        with pytest.raises(StoreLocked) as refused:
+            await db.open()
+        assert refused.value.pid == holder.pid
+        assert str(holder.pid) in str(refused.value)
+        holder.kill()
+    opened = await db.open()
+    assert (opened.minted, opened.log.boot) == ("", 2)
+    await db.stop()
+
+
+async def test_a_second_store_in_this_process_is_refused_and_the_first_goes_on(
+    files: Files,
+) -> None:
+    db = files.database()
+    await db.open()
+    with pytest.raises(StoreLocked) as refused:
+        await files.start().open(now_ms=NOW_MS)
+    assert refused.value.pid == os.getpid()
+    await db.acquire()
+    await db.stop()
+
+
+@pytest.mark.parametrize(
+    ("directory", "file"), [(0o755, 0o600), (0o777, 0o600), (0o750, 0o640), (0o770, 0o660)]
+)
+async def test_nobody_else_can_open_a_file_of_a_directory_that_was_there(
+    files: Files, directory: int, file: int
+) -> None:
+    files.directory.mkdir()
+    files.directory.chmod(directory)
+    before = os.umask(0)
+    try:
+        for _ in range(2):  # and what an earlier version left open
+            db = files.database()
+            await db.open()
+            modes = {path.name: path.stat().st_mode & 0o777 for path in files.directory.iterdir()}
+            assert modes == dict.fromkeys(modes, file)
+            assert modes.keys() > {"lock", files.file.name, files.sidecar.name}
+            await db.store.close()
+            for path in files.directory.iterdir():
+                path.chmod(0o666)
+    finally:
+        os.umask(before)
+
+
+def test_a_lock_that_somebody_holds_who_left_no_pid_names_no_dead_process(tmp_path: Path) -> None:
+    dead = subprocess.Popen(["true"])
+    dead.wait()
+    with (tmp_path / "lock").open("w") as stranger:
+        stranger.write(f"{dead.pid}\n")
+        stranger.flush()
+        fcntl.flock(stranger, fcntl.LOCK_EX)
+        with pytest.raises(StoreLocked, match="a process that did not leave its pid") as refused:
+            DirectoryLock(tmp_path).acquire()
+    assert refused.value.pid == 0
+
+
+async def test_a_store_that_could_not_be_opened_leaves_no_lock(files: Files) -> None:
+    files.directory.mkdir()
+    files.file.write_bytes(b"")
+    for _ in range(2):
+        with pytest.raises(Exception, match="empty"):
+            await files.start().open(now_ms=NOW_MS)
+    DirectoryLock(files.directory).acquire()
+
+
+def test_a_lock_file_without_a_pid_is_told_as_nobody(tmp_path: Path) -> None:
+    first = DirectoryLock(tmp_path)
+    first.acquire()
+    (tmp_path / "lock").write_text("")
+    with pytest.raises(StoreLocked) as refused:
+        DirectoryLock(tmp_path).acquire()
+    assert refused.value.pid == 0
+    first.release()
+    first.release()
+    DirectoryLock(tmp_path).acquire()

@@ -1,0 +1,270 @@
+"""Rotation: everything is sealed with the new key beside traffic, and the old one is not needed."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from storage.api import Retain, StoreWill, Will
+from storage.api.errors import SealKeyMissing, SealKeyWrong
+from storage.disk.lmdb import LmdbDatabase
+from storage.disk.sqlite import SqliteDatabase
+from storage.disk.store import DurableStore
+from storage.encryption.cipher import is_sealed, number_in
+from storage.encryption.database import key_ids
+from storage.encryption.keys import Key, Keyring
+from storage.encryption.rekey import Resealing
+from storage.rows.kv import MESSAGE_SPACES, ReadTxn
+from tests.storage.encryption.conftest import BOTH, NEW, OLD, OTHER
+from tests.storage.encryption.test_rows import raw_bytes
+from tests.storage.harness import A, Database, Dump, message
+from tests.storage.maintenance.stores import Files, content, populate
+
+
+def sealing(store: Database) -> DurableStore:
+    assert isinstance(store.store, DurableStore)
+    return store.store
+
+
+async def to_the_end(store: Database) -> list[Resealing]:
+    steps = [await sealing(store).reseal()]
+    while not steps[-1].is_done:
+        steps.append(await sealing(store).reseal())
+    return steps
+
+
+def in_order(dump: Dump) -> Dump:
+    """Retained messages in topic order, whatever the store's."""
+    return content(replace(dump, retained=sorted(dump.retained)))
+
+
+def sealed_with(files: Files) -> set[int]:
+    """Numbers of the keys of all rows that must be sealed; 0 = not sealed."""
+    found: set[int] = set()
+
+    def work(txn: ReadTxn) -> None:
+        for space in MESSAGE_SPACES:
+            for _, raw in txn.scan(space):
+                found.add(number_in(raw) if is_sealed(raw) else 0)
+
+    files.read(work)
+    return found
+
+
+def ids(files: Files) -> list[str]:
+    found: list[str] = []
+    files.read(lambda txn: found.extend(key_ids(txn)))
+    return found
+
+
+@pytest.fixture(autouse=True)
+def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("storage.encryption.rekey.STEP_ROWS", 7)
+
+
+async def test_what_is_sealed_with_a_key_that_comes_just_before_it_is_read_is_no_damage(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = files.store()
+    await store.open()
+    loop = asyncio.get_running_loop()
+    kind = SqliteDatabase if files.kind == "sqlite" else LmdbDatabase
+    original = kind.read
+    rotations = [BOTH]
+
+    async def rotate(keyring: Keyring) -> None:
+        await sealing(store).seal_with(keyring)
+        await store.write(entries=[message(b"t", b"new")._replace(offset=1)])
+
+    def read(database: Any, work: Any) -> Any:
+        if rotations and threading.current_thread() is not threading.main_thread():
+            asyncio.run_coroutine_threadsafe(rotate(rotations.pop()), loop).result(10)
+        return original(database, work)
+
+    monkeypatch.setattr(kind, "read", read)
+    chunk = await store.read()
+    assert [entry.payload for entry, _ in chunk.entries] == [b"new"]
+    await store.stop()
+
+
+async def test_after_a_rekey_the_old_key_is_not_needed(files: Files) -> None:
+    before = await populate(files)
+    files.keyring = BOTH
+    store = files.store()
+    await store.open()
+    steps = await to_the_end(store)
+    await store.stop()
+    assert steps[-1].key_ids == ["2026"]
+    assert sum(step.unreadable for step in steps) == 0
+    assert max(step.looked_at for step in steps) == 7, "a step is bounded"
+    assert sealed_with(files) == {2}
+    assert ids(files) == ["2026"]
+    files.keyring = Keyring([NEW])
+    assert in_order(await files.dump()) == in_order(before)
+    files.keyring = Keyring([OLD])
+    with pytest.raises(SealKeyMissing, match="2026"):
+        await files.dump()
+
+
+async def test_until_it_is_over_the_old_key_is_needed(files: Files) -> None:
+    await populate(files)
+    files.keyring = BOTH
+    store = files.store()
+    await store.open()
+    await sealing(store).reseal()
+    await store.stop()
+    files.keyring = Keyring([NEW])
+    with pytest.raises(SealKeyMissing, match="2025"):
+        await files.dump()
+
+
+async def test_after_a_crash_a_rekey_writes_only_what_is_left(files: Files) -> None:
+    before = await populate(files)
+    files.keyring = BOTH
+    store = files.store()
+    await store.open()
+    first = [await sealing(store).reseal() for _ in range(5)]
+    await store.stop()
+    store = files.store()
+    await store.open()
+    second = await to_the_end(store)
+    third = await to_the_end(store)
+    await store.stop()
+    rows = sum(step.looked_at for step in third)
+    assert sum(step.written for step in first) == 35
+    assert sum(step.written for step in second) == rows - 35
+    assert sum(step.written for step in third) == 0
+    assert sealed_with(files) == {2}
+    files.keyring = Keyring([NEW])
+    assert in_order(await files.dump()) == in_order(before)
+
+
+async def test_a_key_that_comes_during_a_rekey_seals_everything(files: Files) -> None:
+    """What was sealed with the second key by then must not be forgotten with it."""
+    before = await populate(files)
+    files.keyring = BOTH
+    store = files.store()
+    await store.open()
+    for _ in range(5):
+        await sealing(store).reseal()
+    third = Key("2027", b"3" * 32)
+    await sealing(store).seal_with(Keyring([third, NEW, OLD]))
+    assert (await to_the_end(store))[-1].key_ids == ["2027"]
+    await store.stop()
+    files.keyring = Keyring([third])
+    assert in_order(await files.dump()) == in_order(before)
+
+
+async def test_a_database_from_before_sealing_is_sealed_by_rekey(files: Files) -> None:
+    keyring, files.keyring = files.keyring, None
+    before = await populate(files)
+    files.keyring = keyring
+    store = files.store()
+    await store.open()
+    await to_the_end(store)
+    await store.stop()
+    assert sealed_with(files) == {1}
+    assert in_order(await files.dump()) == in_order(before)
+
+
+async def test_a_rekey_beside_writes_and_reads_loses_nothing(files: Files) -> None:
+    await populate(files)
+    store = files.store()
+    await store.open()
+    head = (await store.store.log()).head
+    assert await sealing(store).seal_with(BOTH) == ["2026", "2025"]
+    rekey = asyncio.ensure_future(to_the_end(store))
+    wrote = 0
+    while not rekey.done() or wrote < 20:
+        wrote += 1
+        await store.append(message(b"a/%d" % wrote, b"m%d" % wrote))
+        await store.do(Retain(message(b"r/%d" % (wrote % 5), b"%d" % wrote)))
+        await store.do(Retain(message(b"r/%d" % (wrote % 7), b"")))
+        await store.do(StoreWill(Will(b"d", A, b"", message(b"w", b"%d" % wrote))))
+        await store.subscriber(b"new%d" % wrote, b"n/%d" % wrote, b"a/#")
+        assert len(await store.history()) == head + wrote
+    await rekey
+    await store.stop()
+    assert sealed_with(files) == {2}
+    files.keyring = Keyring([NEW])
+    store = files.store()
+    await store.open()
+    history = await store.history()
+    assert [e.payload for e in history[head:]] == [b"m%d" % n for n in range(1, wrote + 1)]
+    assert {m.topic for m in await store.store.retained()} >= {b"state"}
+    await store.stop()
+
+
+async def test_a_ring_without_the_old_key_is_not_taken_over(files: Files) -> None:
+    await populate(files)
+    store = files.store()
+    await store.open()
+    with pytest.raises(SealKeyMissing):
+        await sealing(store).seal_with(Keyring([NEW]))
+    with pytest.raises(SealKeyWrong):
+        await sealing(store).seal_with(Keyring([NEW, OTHER]))
+    await store.append(message(b"t", b"still with the old one"))
+    await store.stop()
+    files.keyring = Keyring([OLD])
+    await files.dump()
+    assert ids(files) == ["2025"]
+
+
+async def test_a_row_that_does_not_open_is_counted_and_stays_damaged(files: Files) -> None:
+    await populate(files)
+    files.flip_block(3, 40)
+    files.keyring = BOTH
+    store = files.store()
+    await store.open()
+    steps = await to_the_end(store)
+    assert sum(step.unreadable for step in steps) == 1
+    assert await store.store.check() == ["the block of 3 is damaged"]
+    await store.store.close()
+    files.keyring = Keyring([NEW])
+    store = files.store()
+    await store.open()
+    assert await store.store.check() == ["the block of 3 is damaged"]
+    await store.store.close()
+
+
+async def test_a_third_key_may_come_before_the_second_one_is_everywhere(files: Files) -> None:
+    before = await populate(files)
+    files.keyring = BOTH
+    store = files.store()
+    await store.open()
+    await store.append(message(b"a/1", b"new"))
+    third = Key("2027", b"3" * 32)
+    with pytest.raises(SealKeyMissing):
+        await sealing(store).seal_with(Keyring([third, NEW]))
+    await sealing(store).seal_with(Keyring([third, NEW, OLD]))
+    await to_the_end(store)
+    await store.stop()
+    files.keyring = Keyring([third])
+    after = await files.dump()
+    assert after.history[:-1] == before.history
+    assert content(after).consumers == content(before).consumers
+
+
+async def test_sealing_a_store_later_leaves_nothing_in_clear_in_sqlite(files: Files) -> None:
+    """A free page of LMDB keeps what was in it until the page is used again."""
+    keyring, files.keyring = files.keyring, None
+    secret = b"launch at dawn"
+    store = files.store()
+    await store.open()
+    for n in range(50):
+        await store.append(message(b"t", secret * (n * 10 + 1)))
+        await store.do(Retain(message(b"t", secret * (n * 10 + 1))))
+    await store.do(Retain(message(b"t", b"")))
+    await store.stop()
+    assert secret in raw_bytes(files)
+    files.keyring = keyring
+    store = files.store()
+    await store.open()
+    await to_the_end(store)
+    await store.stop()
+    if files.kind == "sqlite":
+        assert secret not in raw_bytes(files)

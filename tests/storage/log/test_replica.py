@@ -1,0 +1,361 @@
+"""Nodes that share a log in memory: who writes, who takes over, and what their copies have."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+
+from storage.api import Advance, Batch, Claim, Delivery, Entry
+from storage.api.errors import CopyUnfit, Ousted, StoreFull, StoreUnusable
+from storage.log import records
+from storage.log.heartbeats import VERSION, Beat, read_beat
+from storage.rows.kv import WriteTxn
+from storage.rows.meta import Applied
+from tests.storage.harness import A, message
+from tests.storage.log.shared import MOMENT_S, SharedLog, Site, equal
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[list[Site]]:
+    """Three nodes that hear each other; the first one owns the log."""
+    shared = SharedLog()
+    found = [Site(name, tmp_path, shared) for name in ("one", "two", "three")]
+    for site in found:
+        site.start()
+    await found[0].take_over()
+    for site in found:
+        await site.listens()
+    yield found
+    for site in found:
+        await site.stop()
+
+
+async def test_every_node_has_the_same_rows(sites: list[Site]) -> None:
+    one = sites[0].database
+    consumer = await one.subscriber(b"dev", b"t", b"u")
+    await one.append(*(message(b"t", bytes(3000)) for _ in range(5)))
+    claim = Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 1)))
+    assert await one.do(Advance(consumer.id, A, cursor=2, claims=(claim,))) is None
+    await equal(*sites)
+
+
+async def test_the_owner_knows_how_far_the_others_are(sites: list[Site]) -> None:
+    one, two, _ = sites
+    await equal(*sites)
+    await one.database.append(message())
+    await two.beat()
+    assert {node.beat.node: node.beat.applied for node in one.copy.known()}["two"] == 1
+    await equal(*sites)
+    await two.beat()
+    assert {node.beat.node: node.beat.applied for node in one.copy.known()}["two"] == 2
+
+
+async def test_another_node_takes_over_with_everything(sites: list[Site]) -> None:
+    one, two, three = sites
+    await one.database.subscriber(b"dev", b"t")
+    sent = await one.database.append(message(b"t"), message(b"t"))
+    generation = (await one.copy.log()).generation
+    await one.crash()
+    opened = await two.take_over()
+    assert (opened.log.generation, opened.log.head, opened.minted) == (generation, 2, "")
+    assert list(opened.filters) == [b"t"]
+    assert await two.database.history() == sent
+    await two.database.append(message(b"t"))
+    one.start()
+    await equal(two, one, three)
+
+
+async def test_an_owner_that_was_away_writes_nothing_more(sites: list[Site]) -> None:
+    one, two, _ = sites
+    await two.take_over()
+    with pytest.raises(Ousted):
+        await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], 0))
+    assert [type(error) for error in one.ousted] == [Ousted]
+    assert (await two.copy.log()).head == (await one.copy.log()).head == 0
+
+
+async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites):
+    one, two, _ = sites
+    one.member.is_cut = True
+    await two.take_over()
+    one.member.is_cut = False
+    await one.beat()
+    assert not one.ousted
+    await two.beat()
+    assert [str(error) for error in one.ousted] == [str(Ousted("node two has taken over"))]
+    assert not two.ousted
+
+
+async def test_the_owner_of_an_earlier_log_ousts_nobody(sites):
+    one, two, _ = sites
+    stale = Beat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
+    await two.member.beat(msgspec.msgpack.encode(stale))
+    assert not one.ousted
+
+
+async def test_of_two_that_take_over_one_wins(sites: list[Site]) -> None:
+    one, two, three = sites
+    await one.crash()
+    while not (two.opening.done() or three.opening.done()):
+        await asyncio.gather(two.beat(), three.beat())
+    first, second = (two, three) if two.opening.done() else (three, two)
+    await first.database.append(message())
+    await equal(first, second)
+
+
+async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
+    shared = SharedLog()
+    one, two = (Site(name, tmp_path, shared) for name in ("one", "two"))
+    one.beat_s = MOMENT_S
+    two.start()
+    await one.start()
+    await two.beat()
+    assert not one.ousted
+    one.member.is_cut = True
+    while not one.ousted:  # noqa: ASYNC110 - a test of time
+        await asyncio.sleep(MOMENT_S)
+    assert "cut off" in str(one.ousted[0])
+    for site in (one, two):
+        await site.stop()
+
+
+async def test_an_owner_that_stops_is_followed_at_once(sites: list[Site]) -> None:
+    one, two, three = sites
+    sent = await one.database.append(message())
+    await one.beat()
+    await one.stop()
+    await asyncio.wait([two.opening, three.opening], return_when=asyncio.FIRST_COMPLETED)
+    (heir,) = [site for site in (two, three) if site.opening.done()]
+    assert heir.copy.owns
+    assert await heir.database.history() == sent
+
+
+async def test_what_cannot_be_applied_is_never_logged(sites: list[Site]) -> None:
+    one = sites[0]
+    before = len(one.shared.records)
+    with pytest.raises(AssertionError, match="cannot follow"):
+        await one.database.commit(Batch([Entry(7, b"t", b"x", 1)], [], 0))
+    assert len(one.shared.records) == before
+
+
+async def test_a_commit_waits_until_the_log_answers(sites: list[Site]) -> None:
+    one = sites[0]
+    one.member.is_cut = True
+    writing = asyncio.ensure_future(one.database.append(message()))
+    while not one.copy._is_appending:  # noqa: ASYNC110 - another thread
+        await asyncio.sleep(MOMENT_S)
+    one.clock.advance(ms=2000)
+    while one.copy.trouble != "the log takes no records":  # noqa: ASYNC110 - another thread
+        await asyncio.sleep(MOMENT_S)
+    assert not writing.done()
+    one.member.is_cut = False
+    assert len(await writing) == 1
+    assert not one.copy.trouble
+
+
+async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(sites: list[Site]) -> None:
+    one, two, _ = sites
+    log_it = one.copy._log_behind
+
+    def fail(at: Applied, batch: Batch, txn: WriteTxn) -> None:
+        log_it(at, batch, txn)
+        one.copy._log_behind = log_it  # type: ignore[method-assign]
+        raise StoreFull("the disk is full")
+
+    one.copy._log_behind = fail  # type: ignore[method-assign]
+    with pytest.raises(StoreFull):
+        await one.database.append(message())
+    with pytest.raises(Ousted, match="did not take what the log has"):
+        await one.database.append(message(b"another"))
+    assert (await two.take_over()).log.head == 1
+    await one.stop()
+    one.start()
+    await equal(two, one)
+
+
+async def test_time_goes_on_from_the_owner_whose_clock_is_ahead(sites: list[Site]) -> None:
+    one, two, _ = sites
+    one.clock.advance(ms=3_600_000)
+    now_ms = one.clock.now_ms()
+    await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], now_ms))
+    await one.crash()
+    assert (await two.take_over()).seen_ms == now_ms > two.clock.now_ms()
+
+
+async def test_a_node_whose_clock_is_an_hour_ahead_takes_the_time_of_the_owner(
+    sites: list[Site],
+) -> None:
+    one, two, _ = sites
+    now_ms = one.clock.now_ms()
+    two.clock.go_on_from(now_ms + 3_600_000)
+    await one.beat()
+    two.clock.advance(ms=1500)
+    await one.crash()
+    assert (await two.take_over()).seen_ms == now_ms + 1500
+
+
+async def test_records_of_a_newer_version_are_refused(
+    sites: list[Site], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two, _ = sites
+    await two.stop()
+    monkeypatch.setattr(records, "FORMAT", 3)
+    await one.database.append(message())
+    with pytest.raises(StoreUnusable, match="has format 3, and it knows 2"):
+        await two.start()
+
+
+async def test_a_copy_that_is_ahead_of_the_log_says_so(sites: list[Site]) -> None:
+    one, two, _ = sites
+    await one.database.append(message())
+    await equal(*sites)
+    await one.crash()
+    await two.stop()
+    one.shared.records.clear()
+    two.beat_s = MOMENT_S
+    with pytest.raises(CopyUnfit, match="the log ends with 0"):
+        await two.start()
+
+
+async def test_a_copy_of_an_older_log_says_so(sites: list[Site], tmp_path: Path) -> None:
+    """Another node has begun the log anew, and it is still shorter than the copy."""
+    one, two, _ = sites
+    await one.database.append(message())
+    await equal(*sites)
+    await two.stop()
+    anew = Site("anew", tmp_path, SharedLog())
+    anew.start()
+    await anew.take_over()
+    two.shared, two.beat_s = anew.shared, MOMENT_S
+    two.start()
+    while not two.opening.done():
+        await anew.beat()
+    with pytest.raises(CopyUnfit, match="it has record 2, and the log ends with 1"):
+        two.opening.result()
+    await anew.stop()
+
+
+async def test_an_owner_whose_log_is_lost_gives_up(tmp_path: Path) -> None:
+    one = Site("one", tmp_path, SharedLog())
+    one.beat_s = MOMENT_S
+    await one.start()
+    await one.database.append(message())
+    one.shared.records.clear()
+    while not one.ousted:  # noqa: ASYNC110 - a test of time
+        await asyncio.sleep(MOMENT_S)
+    assert "the log ends with record 0, and 2 was in it" in str(one.ousted[0])
+    await one.stop()
+
+
+async def test_a_damaged_record_is_not_applied(sites: list[Site]) -> None:
+    one, two, _ = sites
+    await two.stop()
+    await one.database.append(message())
+    flipped = bytearray(one.shared.records[-1])
+    flipped[-1] ^= 1
+    one.shared.records[-1] = bytes(flipped)
+    with pytest.raises(CopyUnfit, match="is damaged"):
+        await two.start()
+
+
+async def test_a_new_node_needs_a_copy_once_the_log_has_forgotten_its_begin(
+    sites: list[Site], tmp_path: Path
+) -> None:
+    one = sites[0]
+    await one.database.append(message())
+    one.shared.lost = 1
+    late = Site("late", tmp_path, one.shared)
+    late.start()
+    with pytest.raises(CopyUnfit, match="the log begins with 2"):
+        await late.take_over()
+
+
+async def test_a_node_that_lags_behind_what_the_log_keeps_says_so(sites: list[Site]) -> None:
+    one, two, _ = sites
+    await equal(*sites)
+    two.member.is_cut = True
+    await one.database.append_each(message(), message())
+    one.shared.lost = 2
+    two.member.is_cut = False
+    while not two.opening.done():
+        await one.beat()
+    with pytest.raises(CopyUnfit, match="its last record is 1, and the log begins with 3"):
+        two.opening.result()
+    (told,) = [node.beat.trouble for node in one.copy.known() if node.beat.node == "two"]
+    assert "its last record is 1, and the log begins with 3" in told
+
+
+def test_a_beat_of_a_newer_version_is_read() -> None:
+    beat = Beat("two", b"mark", 7)
+    newer = [*msgspec.to_builtins(beat, builtin_types=(bytes,)), "what it adds"]
+    assert read_beat(msgspec.msgpack.encode(newer)) == beat
+
+
+async def test_a_node_with_another_store_is_refused(sites: list[Site], tmp_path: Path) -> None:
+    other = Site("other", tmp_path, SharedLog())
+    other.start()
+    await other.take_over()
+    await other.stop()
+    other.shared = sites[0].shared
+    with pytest.raises(CopyUnfit, match="has another record 1"):
+        await other.start()
+
+
+async def went_on(site: Site) -> None:
+    """An owner that was stopped for a while goes on, and finds that it is none any more."""
+    with pytest.raises(Ousted):
+        await site.database.append(message(b"never"))
+    await site.stop()
+    site.start()
+
+
+async def play(folder: Path, seed: int, turns: int) -> None:
+    """Owners that crash or pause, over a log that loses requests and answers."""
+    chance = Random(seed)  # noqa: S311 - no secret
+    shared = SharedLog()
+    sites = [Site(name, folder, shared, chance) for name in ("one", "two", "three")]
+    try:
+        for site in sites:
+            site.faults = 0.3
+            site.start()
+        acknowledged: list[Entry] = []
+        before: Site | None = None
+        for turn in range(turns):
+            owner = chance.choice([site for site in sites if site is not before])
+            await owner.take_over()
+            if before is not None:
+                await went_on(before)
+            for number in range(chance.randrange(20)):
+                entry = Entry(len(acknowledged) + 1, b"t", b"%d.%d" % (turn, number), 1)
+                await owner.database.acquire(b"dev%d" % chance.randrange(3), A)
+                await owner.database.commit(Batch([entry], [], owner.clock.now_ms()))
+                acknowledged.append(entry)
+                owner.clock.advance(ms=500)
+            before = owner
+            if chance.random() < 0.5:
+                await owner.crash()
+                owner.start()
+                before = None
+        last = sites[0] if sites[0] is not before else sites[1]
+        await last.take_over()
+        if before is not None:
+            await went_on(before)
+        await equal(last, *(site for site in sites if site is not last))
+        assert await last.database.history() == acknowledged
+        assert await last.copy.check() == []
+    finally:
+        for site in sites:
+            await site.stop()
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.promise("P19")
+async def test_nothing_acknowledged_is_lost_whatever_answers_are(
+    seed: int, tmp_path: Path, long: bool
+) -> None:
+    await play(tmp_path, seed, 100 if long else 10)

@@ -1,0 +1,59 @@
+"""The table of moves, and the time of the next attempt."""
+
+from __future__ import annotations
+
+import pytest
+
+from storage.api.outbox import (
+    LIVE,
+    MOVES,
+    RETRY_DELAYS_MS,
+    SETTLED_BY,
+    Event,
+    Failure,
+    Message,
+    State,
+)
+from storage.commit import queues
+from storage.commit.queues import next_attempt_ms
+from tests.storage.harness import NOW_MS
+
+ONE = Message(7, b"hook", State.CLAIMED, None, claim=3)
+
+
+def test_the_delays_grow_and_the_last_one_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert RETRY_DELAYS_MS == (5_000, 30_000, 120_000, 600_000, 1_800_000)
+    monkeypatch.setattr(queues, "JITTER", 0)
+    found = [next_attempt_ms(ONE._replace(attempts=n), NOW_MS, RETRY_DELAYS_MS) for n in range(7)]
+    assert [at_ms - NOW_MS for at_ms in found] == [*RETRY_DELAYS_MS, 1_800_000, 1_800_000]
+
+
+def test_messages_that_failed_together_do_not_return_together() -> None:
+    found = {next_attempt_ms(ONE, NOW_MS, (5_000,)) - NOW_MS for _ in range(100)}
+    assert len(found) > 10
+    assert 4_500 <= min(found) < max(found) <= 5_500
+
+
+@pytest.mark.parametrize(
+    ("failure", "event"),
+    [
+        (Failure.NONE, Event.DONE),
+        (Failure.REJECTED, Event.DEAD),
+        (Failure.THROTTLED, Event.RETRY),
+        (Failure.UNAVAILABLE, Event.RETRY),
+        (Failure.INDETERMINATE, Event.RETRY),
+        (Failure.EXPIRED, Event.EXPIRE),
+        (Failure.UNREADABLE, Event.DEAD),
+        (Failure.UNEXPECTED, Event.RETRY),
+    ],
+)
+def test_each_class_of_failure_has_its_end(failure: Failure, event: Event) -> None:
+    assert SETTLED_BY[failure] is event
+
+
+def test_the_table_of_moves_knows_every_state_and_event() -> None:
+    assert set(MOVES) == set(State)
+    assert {event for moves in MOVES.values() for event in moves} == set(Event)
+    assert {to for moves in MOVES.values() for to in moves.values()} == set(State)
+    left = {state for state, moves in MOVES.items() if set(moves.values()) & LIVE}
+    assert left == LIVE, "what has ended never comes back under its id"
