@@ -101,12 +101,22 @@ def _arguments(name, function):
 
 def _options():
     plugin = find("broker_ext:DurableSessionPlugin")
-    sinks = find("broker_ext.sink_settings:", "broker_ext.sinks.settings:")
+    sinks = find(
+        "broker_ext.config.sinks:", "broker_ext.sink_settings:", "broker_ext.sinks.settings:"
+    )
     sections = {
-        "": find("broker_ext.settings:OPTIONS") or plugin.Config,
-        "admin.": find("broker_ext.settings:AdminSettings"),
-        "access.": find("broker_ext.access.settings:ListenerAccess"),
-        "cluster.": find("broker_ext.cluster.settings:ClusterSettings"),
+        "": find("broker_ext.config.settings:OPTIONS", "broker_ext.settings:OPTIONS")
+        or plugin.Config,
+        "admin.": find(
+            "broker_ext.config.settings:AdminSettings", "broker_ext.settings:AdminSettings"
+        ),
+        "access.": find(
+            "broker_ext.config.access:ListenerAccess", "broker_ext.access.settings:ListenerAccess"
+        ),
+        "cluster.": find(
+            "broker_ext.config.cluster:ClusterSettings",
+            "broker_ext.cluster.settings:ClusterSettings",
+        ),
         "webhook.": sinks.WebhookSettings,
         "bridge.": sinks.BridgeSettings,
         "tls.": sinks.TlsSettings,
@@ -132,7 +142,11 @@ def _flags(path, command):
 
 @asynccontextmanager
 async def _opened(kind, data, keys, now_ms):
-    read_keys = find("storage.sealing.keys:read_keys", "storage.keyring:read_keys")
+    read_keys = find(
+        "storage.encryption.keys:read_keys",
+        "storage.sealing.keys:read_keys",
+        "storage.keyring:read_keys",
+    )
     keyring = read_keys(file=Path(keys)) if keys else None
     store = find("storage:open_store")(kind, Path(data), keyring=keyring)
     opened = await store.open(now_ms=now_ms)
@@ -151,9 +165,11 @@ async def _history(store):
 async def seed(kind, data, keys):
     """Write what no client can cause: a message with an idempotency key, a hole in the history.
     Returns whether the message is new."""
-    clock = find("storage.clock:SystemClock")()
+    clock = find("storage.system.clock:SystemClock", "storage.clock:SystemClock")()
     async with _opened(kind, data, keys, clock.now_ms()) as (store, opened):
-        committer = find("storage.committer:Committer")(store, clock, head=opened.log.head)
+        committer = find("storage.commit.committer:Committer", "storage.committer:Committer")(
+            store, clock, head=opened.log.head
+        )
         producer = find("storage.queues:Producer", "storage.roles:Producer")(committer, b"mail")
         alarm = find("storage.api:Entry")(0, b"alarm", b"on fire", 1)
         queued = await producer.enqueue(alarm, key=b"17", supersede_key=b"a", destination=b"desk")

@@ -5,8 +5,8 @@ import json
 import pytest
 
 import broker_ext
-from storage.api.errors import StoreOfOtherVersion, StoreTooNew
 from storage.commit.committer import Committer
+from storage.errors import StoreOfOtherVersion, StoreTooNew
 from storage.outbox import Failure, Schedule, State
 from storage.roles import Producer, Worker
 from tests.clock import ManualClock

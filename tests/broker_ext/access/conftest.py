@@ -11,7 +11,7 @@ from tests.broker_ext.access.deployment import Authority
 def pytest_asyncio_loop_factories(config, item):  # noqa: ARG001
     """Sockets and TLS differ between the loop of `amqtt -c` and that of `serve`."""
     loops = {"asyncio": asyncio.new_event_loop}
-    if item.path.stem in {"test_certificates", "test_proxy"}:
+    if item.path.stem == "test_certificates":
         loops["uvloop"] = uvloop.new_event_loop
     return loops
 

@@ -187,8 +187,8 @@ async def test_every_refusal_is_json(broker: Broker, tmp_path: Path) -> None:
     async with site_of(broker, tmp_path) as operator:
         for method, path, status in (
             ("GET", "/nowhere", 404),
-            ("GET", "/page/../site.py", 404),
-            ("GET", "/page/%2e%2e/site.py", 404),
+            ("GET", "/page/../listener.py", 404),
+            ("GET", "/page/%2e%2e/listener.py", 404),
             ("GET", "/page/", 403),
             ("GET", "/api/sessions", 405),
         ):

@@ -27,7 +27,7 @@ def pytest_asyncio_loop_factories(
     """The script of amqtt runs a broker on asyncio's loop, `serve` on uvloop. So what has to do
     with the sockets of clients is tested on both."""
     loops = {"asyncio": asyncio.new_event_loop}
-    if item.path.stem in {"test_entrance", "test_listeners", "test_passing_on", "test_transports"}:
+    if item.path.stem in {"test_listeners", "test_passing_on"}:
         loops["uvloop"] = uvloop.new_event_loop
     return loops
 

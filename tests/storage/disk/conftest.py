@@ -1,0 +1,5 @@
+"""Fixtures of the tests of stores on disk."""
+
+from tests.storage.engine.conftest import files
+
+__all__ = ["files"]
