@@ -9,12 +9,12 @@ from dataclasses import replace
 from typing import Any, Final
 
 from broker_ext.config.settings import Settings
-from broker_ext.connections.connection_set import Reception
+from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.groups import Groups
 from broker_ext.history.losses import Losses
 from broker_ext.history.resume import EXPIRED
 from broker_ext.history.subscription import History
-from broker_ext.metrics.counters import SAMPLE_S, Figures, Hour
+from broker_ext.metrics.counters import SAMPLE_S, HourOfSamples, Metrics
 from broker_ext.metrics.events import Events
 from broker_ext.metrics.nodes import Cluster
 from broker_ext.retention.limits import Retention
@@ -24,7 +24,7 @@ from broker_ext.routing.rules import Rules
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
-from broker_ext.sessions.reissued import Reissued
+from broker_ext.sessions.reissued import ReissuedLetters
 from broker_ext.sessions.wills import Wills
 from broker_ext.sinks.sinks import Sinks
 from broker_ext.wire import Reason
@@ -62,8 +62,8 @@ class Broker:
         self.store = store
         self.settings = settings
         self.clock = clock
-        self.figures = Figures()
-        self.hour = Hour()
+        self.figures = Metrics()
+        self.hour = HourOfSamples()
         self.events = Events(clock)
         self.losses = Losses(self.figures, self.events)
         self._timers: list[asyncio.Task[None]] = []
@@ -102,9 +102,9 @@ class Broker:
         self.history = History(router, settings.history_filters, log_state)
         self.wills = Wills(router, settings, self.events)
         self.registry = Registry(BrokerParts(router, settings, self.history, losses), self.wills)
-        self.reception = Reception(self.registry, self.events)
+        self.reception = ConnectionSet(self.registry, self.events)
         self.sinks = Sinks(router, settings, losses, log_state)
-        self.reissued = Reissued(self.committer, self.groups, self.registry.owners)
+        self.reissued = ReissuedLetters(self.committer, self.groups, self.registry.owners)
         router.load(opened.filters)
         self.wills.load(opened.wills)
         # without filters and wills, which may be as many as the sessions

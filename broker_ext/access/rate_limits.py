@@ -21,7 +21,7 @@ NETWORK_BYTES: Final = 8
 """Bytes of an IPv6 address that one customer of a provider has for himself."""
 
 
-class Allowance:
+class RateLimit:
     """How often each of many may do something: ``per_s`` times a second in the long run, and at
     once as often as in ``burst_s``.
 
@@ -61,7 +61,7 @@ class NotVerifiedError(Exception):
     """A password was not verified: its client has left, or its address failed too often."""
 
 
-class Failures:
+class FailedLogins:
     """Failed logins of each address.
 
     After too many of them the broker verifies no new password from there for a while. A password
@@ -72,7 +72,7 @@ class Failures:
 
     def __init__(self, each_max: int, clock: Clock) -> None:
         self._clock = clock
-        self._allowance = Allowance(each_max / PERIOD_S, PERIOD_S) if each_max else None
+        self._allowance = RateLimit(each_max / PERIOD_S, PERIOD_S) if each_max else None
 
     def count(self, address: str) -> None:
         """Count a failed login."""

@@ -15,11 +15,11 @@ from collections.abc import Mapping
 from hmac import compare_digest
 from urllib.parse import urlsplit
 
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.operations import Caller
 
 
-class Access:
+class AdminAccess:
     """The rules of one site. token: the secret. is_open: whether rule 2 holds."""
 
     def __init__(self, token: str, *, is_open: bool) -> None:
@@ -27,7 +27,7 @@ class Access:
         self.is_open = is_open
 
     def caller(self, headers: Mapping[str, str], address: str) -> Caller:
-        """Who asks. address: for the log. Raises Refused for somebody who may not even
+        """Who asks. address: for the log. Raises OperationRefused for somebody who may not even
         read."""
         host = headers.get("Host", "")
         origin = headers.get("Origin")
@@ -36,16 +36,18 @@ class Access:
             and headers.get("Sec-Fetch-Dest") != "document"
         )
         if is_embedded or (origin is not None and _host_of(origin) != host.lower()):
-            raise Refused(403, "cross-origin requests are not allowed")
+            raise OperationRefused(403, "cross-origin requests are not allowed")
         kind, _, given = headers.get("Authorization", "").partition(" ")
         if kind.lower() == "bearer":
             if compare_digest(given.strip().encode(errors="replace"), self.token.encode()):
                 return Caller(address, may_write=True)
-            raise Refused(401, "wrong admin token")
+            raise OperationRefused(401, "wrong admin token")
         if not self.is_open:
-            raise Refused(401, "the admin token is required")
+            raise OperationRefused(401, "the admin token is required")
         if not _is_plain(host):
-            raise Refused(403, "without the token, Host must be an IP address or localhost")
+            raise OperationRefused(
+                403, "without the token, Host must be an IP address or localhost"
+            )
         return Caller(address, may_write=False)
 
 

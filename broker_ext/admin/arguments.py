@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, TypeAlias, get_type_hints
 
 import msgspec
 
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 
 Operation: TypeAlias = Callable[..., Awaitable[Any]]
 """``async def name(broker, *, argument: str = "") -> Answer``. Its annotations are the schema of
@@ -28,17 +28,17 @@ Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
 
 def name_of(text: str) -> bytes:
-    """A name as it came in JSON, as it is stored. Raises Refused."""
+    """A name as it came in JSON, as it is stored. Raises OperationRefused."""
     try:
         return text.encode()
     except UnicodeEncodeError:  # a surrogate, from undecodable bytes on the command line
-        raise Refused(400, "names must be valid UTF-8") from None
+        raise OperationRefused(400, "names must be valid UTF-8") from None
 
 
 def number_of(text: str) -> int:
-    """A number in the place where a page ended. Raises Refused."""
+    """A number in the place where a page ended. Raises OperationRefused."""
     if not (text.isascii() and text.isdecimal() and len(text) <= len(str(NUMBER_MAX))):
-        raise Refused(400, "'after' must be the 'next' of the previous page")
+        raise OperationRefused(400, "'after' must be the 'next' of the previous page")
     return min(int(text), NUMBER_MAX)
 
 
@@ -61,13 +61,14 @@ def arguments_type(operation: Operation) -> type[msgspec.Struct]:
 
 
 def read_arguments(schema: type[msgspec.Struct], body: bytes) -> dict[str, Any]:
-    """Decode a request body, which may be empty, into keyword arguments. Raises Refused."""
+    """Decode a request body, which may be empty, into keyword arguments. Raises
+    OperationRefused."""
     try:
         # json.loads accepts a BOM and UTF-16, which Windows tools send; msgspec's parser does not.
         parsed = json.loads(body or b"{}")
         given: dict[str, Any] = msgspec.to_builtins(msgspec.convert(parsed, schema))
     except msgspec.ValidationError as error:
-        raise Refused(400, str(error)[:200]) from None
+        raise OperationRefused(400, str(error)[:200]) from None
     except (ValueError, RecursionError):
-        raise Refused(400, "the arguments are not JSON") from None
+        raise OperationRefused(400, "the arguments are not JSON") from None
     return given

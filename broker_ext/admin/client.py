@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, Refused
+from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
 
 SOCKET_NAME: Final = "control.sock"
 ADDRESS_BYTES_MAX: Final = 103
@@ -39,7 +39,7 @@ def address(path: Path) -> Iterator[str]:
         os.close(directory)
 
 
-class _Connection(http.client.HTTPConnection):
+class _UnixHttpConnection(http.client.HTTPConnection):
     """HTTP over a Unix socket."""
 
     def __init__(self, path: Path, timeout_s: float) -> None:
@@ -57,10 +57,10 @@ class _Connection(http.client.HTTPConnection):
 def call(data: Path, name: str, *, timeout_s: float = ANSWER_S, **arguments: Any) -> Any:
     """Carry out one operation in the broker that serves ``data``, and return its result.
 
-    Raises NoBroker, NoAnswer, Refused; CannotOperate when the socket may not be used.
+    Raises NoBroker, NoAnswer, OperationRefused; CannotOperate when the socket may not be used.
     """
     path = data.absolute() / SOCKET_NAME
-    connection = _Connection(path, timeout_s)
+    connection = _UnixHttpConnection(path, timeout_s)
     try:
         try:
             connection.connect()
@@ -75,7 +75,7 @@ def call(data: Path, name: str, *, timeout_s: float = ANSWER_S, **arguments: Any
         told = json.loads(answer.read())
         if answer.status == http.client.OK:
             return told["result"]
-        raise Refused(told["error"]["code"], told["error"]["message"])
+        raise OperationRefused(told["error"]["code"], told["error"]["message"])
     except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
         raise NoAnswer(f"the broker on {data} does not answer on {path}") from error
     finally:

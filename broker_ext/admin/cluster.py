@@ -6,7 +6,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Literal, TypedDict, cast
 
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
 from storage.api.errors import StoreUnavailable
@@ -72,14 +72,16 @@ async def cluster_move(broker: Broker, *, node: str, apply_limits: bool = False)
     chosen = next((one for one in nodes if one.node == node), None)
     if chosen is None:
         names = ", ".join(one.node for one in nodes)
-        raise Refused(404, f"there is no node {node[:100]!r}; there are {names}")
+        raise OperationRefused(404, f"there is no node {node[:100]!r}; there are {names}")
     if chosen.role != "owner":
         if not chosen.may_take_over:
             why = chosen.trouble or f"it is {chosen.role}, and {chosen.behind} records behind"
-            raise Refused(409, f"node {node} cannot take over now: {why}")
+            raise OperationRefused(409, f"node {node} cannot take over now: {why}")
         await known.move(node, apply_limits=apply_limits)
     elif apply_limits:
-        raise Refused(409, f"node {node} is the owner, and limits change only at a takeover")
+        raise OperationRefused(
+            409, f"node {node} is the owner, and limits change only at a takeover"
+        )
     return {"owner": owner_of(nodes)}
 
 
@@ -92,5 +94,5 @@ async def servers_of(known: Cluster) -> list[ServerState]:
 
 def _cluster_of(broker: Broker) -> Cluster:
     if broker.cluster is None:
-        raise Refused(409, "the broker belongs to no cluster")
+        raise OperationRefused(409, "the broker belongs to no cluster")
     return broker.cluster

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from typing import TypedDict
 
 from broker_ext.broker import Broker
-from broker_ext.metrics.counters import Figures
+from broker_ext.metrics.counters import Metrics
 from storage.api import Consumer
 
 
@@ -17,7 +17,7 @@ def unprefixed_route(operations: Iterable[str]) -> str:
 
 
 @dataclass(slots=True)
-class Counts(Figures):
+class Counts(Metrics):
     """Counters since the start. logged: messages appended to the history."""
 
     logged: int = 0
@@ -25,7 +25,7 @@ class Counts(Figures):
 
 def counts(broker: Broker) -> Counts:
     """The broker's counters, with ``logged``."""
-    counted = {one.name: getattr(broker.figures, one.name) for one in fields(Figures)}
+    counted = {one.name: getattr(broker.figures, one.name) for one in fields(Metrics)}
     return Counts(**counted, logged=broker.committer.head - broker.opened.log.head)
 
 

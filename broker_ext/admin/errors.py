@@ -21,7 +21,7 @@ class NoAnswer(CannotOperate):
     """A broker is running, and does not answer."""
 
 
-class Refused(CannotOperate):
+class OperationRefused(CannotOperate):
     """The broker answers no. code: in the style of HTTP. The text has our own words."""
 
     def __init__(self, code: int, message: str) -> None:

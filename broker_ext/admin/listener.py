@@ -14,13 +14,13 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from broker_ext.admin.access import Access
+from broker_ext.admin.access import AdminAccess
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import Operations
 from broker_ext.admin.server import BACKLOG, Server
 from broker_ext.config.settings import AdminSettings
 from broker_ext.config.text_files import read_text
-from broker_ext.config.validation import Bind, parse_bind
+from broker_ext.config.validation import BindAddress, parse_bind
 from storage.system.files import write_file
 
 log = logging.getLogger("amqtt_durable.site")
@@ -31,7 +31,7 @@ PORTS: Final = 10
 """Ports that are tried one after the other."""
 
 
-class Site:
+class AdminListener:
     """The site of one broker. ``start`` when the broker has loaded, ``stop`` before it stops.
 
     data: the directory that has the token, unless the settings name a file. url: where the site is;
@@ -52,7 +52,7 @@ class Site:
         self._reserved = reserved
         self._token_file = Path(settings.token_file or data / TOKEN_NAME).expanduser()
         self._tls: ssl.SSLContext | None = None
-        self._access: Access
+        self._access: AdminAccess
         self._server: Server | None = None
 
     def start(self) -> None:
@@ -65,8 +65,8 @@ class Site:
         except (OSError, ValueError) as error:
             log.warning("no dashboard at %s: %s", bind, _reason(error))
             return
-        self._access = Access(token, is_open=bind.is_loopback() and not settings.behind_proxy)
-        where = Bind(bind.host or socket.gethostname(), opened.getsockname()[1])
+        self._access = AdminAccess(token, is_open=bind.is_loopback() and not settings.behind_proxy)
+        where = BindAddress(bind.host or socket.gethostname(), opened.getsockname()[1])
         self.url = f"{'https' if self._tls else 'http'}://{where}"
         log.info("the dashboard is at %s", self.url)
         self._server = Server(
@@ -95,7 +95,7 @@ class Site:
             log.info("reloaded the admin token")
 
 
-def _listen(bind: Bind, reserved: Collection[int]) -> socket.socket:
+def _listen(bind: BindAddress, reserved: Collection[int]) -> socket.socket:
     """Open a listening socket. If the port is taken, then on one of the next ports, or on any that
     is free. host "": on every interface, by IPv4 and IPv6. Raises OSError."""
     is_dual = not bind.host and socket.has_dualstack_ipv6()

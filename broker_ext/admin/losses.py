@@ -15,9 +15,9 @@ from broker_ext.admin import answers
 from broker_ext.admin.overview import history
 from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
-from broker_ext.retention.backlog_scan import Holding
+from broker_ext.retention.backlog_scan import BacklogSize
 from broker_ext.retention.limits import DAY_MS, NEAR
 from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import GROUP, LogState, LostBacklog
@@ -41,7 +41,7 @@ def _tightest(*usages: Usage) -> Usage:
     return max(usages, key=lambda usage: usage.share)
 
 
-def session_usage(settings: Settings, held: Holding) -> Usage:
+def session_usage(settings: Settings, held: BacklogSize) -> Usage:
     """The per-session limit that a backlog is closest to."""
     return _tightest(
         Usage("max_held_messages", held.messages, settings.max_held_messages),
@@ -64,7 +64,7 @@ class Forecast(NamedTuple):
     messages, if within a day. near_limit: those that a little more traffic would hit.
     """
 
-    backlogs: dict[bytes, Holding]
+    backlogs: dict[bytes, BacklogSize]
     counted_ms: int
     largest: bytes
     deadlines: dict[bytes, int]
@@ -97,7 +97,9 @@ async def forecast(broker: Broker) -> Forecast:
     return Forecast(backlogs, counted_ms, largest, deadlines, near_limit)
 
 
-async def _first_to_lose(broker: Broker, sessions: Mapping[bytes, Holding], limit: str) -> bytes:
+async def _first_to_lose(
+    broker: Broker, sessions: Mapping[bytes, BacklogSize], limit: str
+) -> bytes:
     """The session, sink or shared subscription that holds most of what a limit on the history
     measures, b"" = nothing is queued."""
     amount = attrgetter(limit.removeprefix("max_"))
@@ -144,7 +146,7 @@ async def losses(broker: Broker) -> answers.LossReport:
         "largest": text_of(ahead.largest),
         "counted_ms": ahead.counted_ms,
         "recent": loss_rows(broker, _unwanted(broker)),
-        "dropped": {reason.name.lower(): getattr(broker.figures, reason) for reason in Drop},
+        "dropped": {reason.name.lower(): getattr(broker.figures, reason) for reason in DropReason},
     }
 
 

@@ -18,10 +18,10 @@ from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import session_usage
 from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.broker import Broker
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
-from broker_ext.retention.backlog_scan import Holding
+from broker_ext.retention.backlog_scan import BacklogSize
 from storage.api import LogState
 
 HOLDERS_MAX: Final = 10
@@ -52,11 +52,11 @@ COUNTERS: Final = {
     "pruned_blocks": "Blocks of the history that were deleted.",
     "wills": "Wills that were published.",
 }
-"""Count of ``Figures`` -> what it is."""
+"""Count of ``Metrics`` -> what it is."""
 
 LABELLED: Final = {
     ("dropped", "reason", "Accepted messages that did not reach a subscriber."): {
-        reason.value: reason.name.lower() for reason in Drop
+        reason.value: reason.name.lower() for reason in DropReason
     },
     ("refused", "reason", "Messages that were not taken from a publisher, or not retained."): {
         "refused_quota": "quota",
@@ -64,7 +64,7 @@ LABELLED: Final = {
         "refused_topics": "topic_too_long",
     },
 }
-"""Name, label and meaning of a counter -> counts of ``Figures`` -> value of the label."""
+"""Name, label and meaning of a counter -> counts of ``Metrics`` -> value of the label."""
 
 RESETS: Final = (
     "history-pruned",
@@ -103,7 +103,7 @@ class _Families:
 
 
 async def exposition(
-    broker: Broker, accept: str, urgent: Mapping[bytes, Holding]
+    broker: Broker, accept: str, urgent: Mapping[bytes, BacklogSize]
 ) -> tuple[bytes, str]:
     """Tell everything that is measured. accept: header of the request. urgent: sessions, the most
     urgent first. Returns text and its type."""
@@ -140,7 +140,7 @@ def _counters(broker: Broker) -> Iterator[Metric]:
         yield family
 
 
-def _holders(urgent: Mapping[bytes, Holding]) -> list[Metric]:
+def _holders(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
     """The most urgent sessions: a few, because each label is a series of its own."""
     waiting, held = (
         GaugeMetricFamily(
@@ -157,7 +157,7 @@ def _holders(urgent: Mapping[bytes, Holding]) -> list[Metric]:
     return [waiting, held]
 
 
-def _risk(broker: Broker, urgent: Mapping[bytes, Holding]) -> Iterator[Metric]:
+def _risk(broker: Broker, urgent: Mapping[bytes, BacklogSize]) -> Iterator[Metric]:
     counted_ms = broker.retention.urgent_at_ms
     if not counted_ms:
         return  # the first count is still running, and 0 would say that all is well

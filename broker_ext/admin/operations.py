@@ -19,7 +19,7 @@ import msgspec
 
 from broker_ext.admin import cluster, losses, outbox, overview, sessions
 from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.trace import trace
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import owner_of
@@ -105,7 +105,7 @@ class Operations:
             given = read_arguments(self._arguments[name], body)
             if not caller.may_write and (name in WRITES or given.get("payload")):
                 return error(401, "the admin token is required")
-        except Refused as refusal:
+        except OperationRefused as refusal:
             return error(refusal.code, str(refusal))
         status, answer = await self._carry_out(name, operation, given)
         if name in WRITES:
@@ -118,7 +118,7 @@ class Operations:
     ) -> tuple[int, dict[str, Any]]:
         try:
             return 200, {"result": msgspec.to_builtins(await operation(self.broker, **given))}
-        except Refused as refusal:
+        except OperationRefused as refusal:
             return error(refusal.code, str(refusal))
         except StoreUnavailable:
             return error(503, "the store does not answer; try again")

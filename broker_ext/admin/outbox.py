@@ -11,7 +11,7 @@ from typing import Final, Protocol, cast
 
 from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from broker_ext.sinks.sink import SINK_PREFIX
@@ -23,9 +23,9 @@ from storage.api.outbox import (
     Drop,
     Message,
     Purge,
-    Purged,
+    PurgeOutcome,
     Reissue,
-    Reissued,
+    ReissueOutcome,
 )
 from storage.commit.committer import Committer
 
@@ -34,7 +34,7 @@ PURGE_MAX: Final = 200
 ACTOR_BYTES_MAX: Final = 255
 
 
-class Place(Protocol):
+class OutboxSource(Protocol):
     """What answers: a running broker, or a store that the command line has opened."""
 
     store: Store
@@ -49,7 +49,7 @@ class Place(Protocol):
         ...
 
 
-async def outbox_backlog(place: Place) -> list[answers.QueueRow]:
+async def outbox_backlog(place: OutboxSource) -> list[answers.QueueRow]:
     """Get the backlog of each sink and outbox queue."""
     now_ms = place.committer.clock.now_ms()
     destinations = place.destinations()
@@ -84,7 +84,7 @@ async def _in_history(store: Store, sink: str) -> int:
 
 
 async def outbox_dead_letters(
-    place: Place, *, queue: str, after: str = "", limit: int = 100
+    place: OutboxSource, *, queue: str, after: str = "", limit: int = 100
 ) -> answers.DeadLetterPage:
     """List the dead letters of a queue."""
     limit = min(max(limit, 1), PAGE_MAX)
@@ -97,48 +97,48 @@ async def outbox_dead_letters(
 
 
 async def outbox_show(
-    place: Place, *, message_id: int, payload: bool = False
+    place: OutboxSource, *, message_id: int, payload: bool = False
 ) -> answers.OutboxMessage:
     """Get one message. Its payload needs the token."""
     try:
         message = await place.store.outbox.show(message_id)
     except MessageDamaged:
-        raise Refused(410, f"message {message_id} is damaged") from None
+        raise OperationRefused(410, f"message {message_id} is damaged") from None
     if message is None:
-        raise Refused(404, f"there is no message {message_id}")
+        raise OperationRefused(404, f"there is no message {message_id}")
     shown = _shown(message)
     if payload and message.message is not None:
         shown["payload"] = base64.b64encode(message.message.payload).decode()
     return shown
 
 
-async def outbox_reissue(place: Place, *, message_id: int, actor: str) -> answers.Reissued:
+async def outbox_reissue(place: OutboxSource, *, message_id: int, actor: str) -> answers.Reissued:
     """Send a dead letter again, as a new message. actor: who asks, for the audit."""
     now_ms = place.committer.clock.now_ms()
     op = Reissue(message_id, now_ms, name_of(actor)[:ACTOR_BYTES_MAX])
     try:
-        reissued = cast("Reissued", await place.committer.apply(op))
+        reissued = cast("ReissueOutcome", await place.committer.apply(op))
     except ReissueRefused as error:
-        raise Refused(404 if error.found == "gone" else 409, str(error)) from None
+        raise OperationRefused(404 if error.found == "gone" else 409, str(error)) from None
     place.outbox_changed()
     return {"message_id": message_id, "new_id": reissued.id, "queue": text_of(reissued.queue)}
 
 
-async def outbox_drop(place: Place, *, message_id: int, actor: str) -> answers.Dropped:
+async def outbox_drop(place: OutboxSource, *, message_id: int, actor: str) -> answers.Dropped:
     """Delete a dead letter. actor: who asks, for the audit."""
     now_ms = place.committer.clock.now_ms()
     try:
         await place.committer.delete(Drop(message_id, now_ms, name_of(actor)[:ACTOR_BYTES_MAX]))
     except ReissueRefused as error:
         if error.found == "gone":
-            raise Refused(404, str(error)) from None
+            raise OperationRefused(404, str(error)) from None
         reason = f"message {message_id} is not a dead letter: it is {error.found}"
-        raise Refused(409, reason) from None
+        raise OperationRefused(409, reason) from None
     return {"dropped": True}
 
 
 async def outbox_purge(
-    place: Place, *, done_kept_ms: int, dead_kept_ms: int, queue: str = ""
+    place: OutboxSource, *, done_kept_ms: int, dead_kept_ms: int, queue: str = ""
 ) -> answers.Purged:
     """Delete up to 200 finished messages and dead letters that are older than the given ages."""
     now_ms = place.committer.clock.now_ms()
@@ -148,11 +148,13 @@ async def outbox_purge(
         limit=PURGE_MAX,
         queue=name_of(queue),
     )
-    purged = cast("Purged", await place.committer.delete(op))
+    purged = cast("PurgeOutcome", await place.committer.delete(op))
     return {"messages": purged.messages, "more": purged.more}
 
 
-async def outbox_audit(place: Place, *, after: int = 0, limit: int = 100) -> answers.AuditPage:
+async def outbox_audit(
+    place: OutboxSource, *, after: int = 0, limit: int = 100
+) -> answers.AuditPage:
     """List who reissued or deleted which dead letter."""
     limit = min(max(limit, 1), PAGE_MAX)
     page = await place.store.outbox.audit(after, limit)

@@ -9,7 +9,7 @@ from typing import Final, cast
 
 from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import Sample
 from broker_ext.metrics.events import LEVELS, text_of
@@ -87,7 +87,9 @@ async def events(
     wait_s: how long to wait if there is none, 20 at most.
     """
     if kind and kind not in LEVELS:
-        raise Refused(400, f"there is no event {kind[:100]!r}; there are {', '.join(LEVELS)}")
+        raise OperationRefused(
+            400, f"there is no event {kind[:100]!r}; there are {', '.join(LEVELS)}"
+        )
     limit = min(max(limit, 1), PAGE_MAX)
     found = broker.events.after(after, client_id, kind)
     with contextlib.suppress(TimeoutError):
@@ -129,7 +131,7 @@ async def retained(
     """List the retained messages that match a filter."""
     name = name_of(topic_filter)
     if not valid_filter(name):
-        raise Refused(400, f"{topic_filter!r} is not a valid topic filter")
+        raise OperationRefused(400, f"{topic_filter!r} is not a valid topic filter")
     limit = min(max(limit, 1), PAGE_MAX)
     due = RetainedDue(0, broker.retained.newest, name_of(after))
     rows: list[answers.RetainedRow] = []

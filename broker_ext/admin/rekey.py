@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker_ext.admin.arguments import Operation
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from storage.api.errors import KeysUnusable, SealKeyMissing, SealKeyWrong, StoreUnavailable
 from storage.disk.store import DurableStore
@@ -110,12 +110,12 @@ def rekeying_operations(rekeying: Rekeying | None) -> dict[str, Operation]:
             reason = (
                 "the broker has no keys: configure seal_key_file or seal_key_env, and restart it"
             )
-            raise Refused(409, reason)
+            raise OperationRefused(409, reason)
         try:
             await rekeying.start(seal_topics=seal_topics)
         except (KeysUnusable, SealKeyMissing, SealKeyWrong) as error:
             # nothing of a key is in them, and who may ask may read the file
-            raise Refused(409, str(error)) from None
+            raise OperationRefused(409, str(error)) from None
         return rekeying.progress
 
     async def rekey_progress(_: Broker) -> Progress:

@@ -23,14 +23,14 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 
 from broker_ext.admin.compat import unprefixed_route
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.health import Health
 from broker_ext.admin.metrics import exposition
 from broker_ext.admin.openapi import description
 from broker_ext.admin.operations import Caller, Operations, error
 from broker_ext.admin.server import BACKLOG, CallerOf
 from broker_ext.admin.updates import CachedAnswer, Updates
-from broker_ext.retention.backlog_scan import Holding
+from broker_ext.retention.backlog_scan import BacklogSize
 
 log = logging.getLogger("amqtt_durable.http")
 
@@ -84,7 +84,7 @@ async def serve(
     def accept() -> asyncio.Protocol:
         server = runner.server
         if not server or len(server.connections) >= CONNECTIONS_MAX:
-            return _Refused()
+            return _TooManyConnections()
         return server()
 
     try:
@@ -114,7 +114,7 @@ def _is_ours(record: logging.LogRecord) -> bool:
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
-class _Refused(asyncio.Protocol):
+class _TooManyConnections(asyncio.Protocol):
     """A connection too many."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -160,7 +160,7 @@ class Routes:
         """Server-sent events, for as long as somebody reads them."""
         self._caller(request)
         if self._watchers >= WATCHERS_MAX:
-            raise Refused(503, "too many dashboards are open")
+            raise OperationRefused(503, "too many dashboards are open")
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         self._watchers += 1
         try:
@@ -192,7 +192,7 @@ class Routes:
         text, kind = await exposition(self._operations.broker, accept, urgent)
         return web.Response(body=text, headers={"Content-Type": kind})
 
-    async def _most_urgent(self) -> dict[bytes, Holding]:
+    async def _most_urgent(self) -> dict[bytes, BacklogSize]:
         return await self._operations.broker.retention.urgent()
 
     async def _openapi(self, request: web.Request) -> web.Response:
@@ -212,7 +212,7 @@ class Routes:
         await self._urgent.stop()
 
     def _caller(self, request: web.Request) -> Caller:
-        """Who asks. Raises Refused for somebody who may not."""
+        """Who asks. Raises OperationRefused for somebody who may not."""
         return self._caller_of(request.headers, request.remote or "")
 
 
@@ -222,7 +222,7 @@ async def _bounded(request: web.Request, handler: Handler) -> web.StreamResponse
     try:
         async with asyncio.timeout(None if request.path == "/updates" else ANSWER_S):
             return await handler(request)
-    except Refused as refusal:
+    except OperationRefused as refusal:
         status, answer = error(refusal.code, str(refusal))
     except TimeoutError:
         status, answer = error(503, "timed out; try again")

@@ -27,7 +27,7 @@ REMEMBERED_MAX: Final = 2_000
 
 
 @dataclass(slots=True)
-class Waiting:
+class BacklogCount:
     """through: it was counted up to here. oldest: offset of the first message, 0 = there is none.
     topics: messages of each topic, None = nobody asks. lasts: none of it may expire or be
     superseded.
@@ -41,12 +41,12 @@ class Waiting:
     lasts: bool = True
 
 
-_remembered: WeakKeyDictionary[Broker, dict[Hashable, Waiting]] = WeakKeyDictionary()
+_remembered: WeakKeyDictionary[Broker, dict[Hashable, BacklogCount]] = WeakKeyDictionary()
 
 
 async def waiting_for(
     broker: Broker, snapshot: Snapshot, *, is_large: bool, by_topic: bool = False
-) -> Waiting:
+) -> BacklogCount:
     """Count. is_large: it was beyond WAITS_MAX lately, so ask the store's index before reading."""
     consumer = snapshot.consumer
     # the backlog of a subscription that the ACL denies is kept, so it counts
@@ -60,7 +60,7 @@ async def waiting_for(
     key = consumer.id, consumer.cursor, is_away, own
     counts = _remembered.setdefault(broker, {})
     if by_topic or key not in counts:
-        waiting = Waiting(start, topics=Counter() if by_topic else None)
+        waiting = BacklogCount(start, topics=Counter() if by_topic else None)
     else:
         waiting = replace(counts.pop(key))  # a copy: others may count at the same time
     held = await broker.store.backlog(consumer.client_id) if is_large else None
@@ -83,7 +83,7 @@ async def waiting_for(
 
 
 async def _count(
-    broker: Broker, waiting: Waiting, reader: Reader, qos0_after: int, most: int
+    broker: Broker, waiting: BacklogCount, reader: Reader, qos0_after: int, most: int
 ) -> None:
     """Go on counting, to the end of the history or up to ``most``."""
     newest, now_ms, head = broker.router.rules.newest, broker.clock.now_ms(), broker.committer.head

@@ -14,7 +14,7 @@ from typing import Final, Protocol, cast
 
 from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today
 from broker_ext.admin.session_backlog import WAITS_MAX, waiting_for
 from broker_ext.broker import Broker
@@ -54,7 +54,7 @@ OUTLOOK: Final = {
 }
 
 
-class Place(Protocol):
+class SessionSource(Protocol):
     """A running broker, or a store that the command line has opened."""
 
     store: Store
@@ -118,7 +118,7 @@ async def _names(
         is_over = len(records) < limit
         return found, TRANSIENT if is_over else STORED + records[-1].client_id.decode()
     if kind != TRANSIENT:
-        raise Refused(400, "'after' must be the 'next' of the previous page")
+        raise OperationRefused(400, "'after' must be the 'next' of the previous page")
     begin_name = name_of(last)
     names = (n for n, s in broker.registry.owners.items() if not s.durable and n > begin_name)
     page = heapq.nsmallest(limit + 1, names)
@@ -137,7 +137,7 @@ async def session(broker: Broker, *, client_id: str) -> answers.SessionRow:
         return {**_transient(owner), "events": events}
     snapshot = None if name[:1] == b"\x00" else await broker.store.snapshot(name)
     if snapshot is None:
-        raise Refused(404, f"there is no session {client_id!r}")
+        raise OperationRefused(404, f"there is no session {client_id!r}")
     ahead = await forecast(broker)
     return {**await _stored(broker, snapshot, ahead, has_details=True), "events": events}
 
@@ -151,7 +151,7 @@ async def kick(broker: Broker, *, client_id: str) -> answers.Kicked:
 
 
 async def forget(
-    place: Place,
+    place: SessionSource,
     *,
     client_id: str | None = None,
     user: str | None = None,
@@ -165,7 +165,7 @@ async def forget(
 
 
 async def assign(
-    place: Place,
+    place: SessionSource,
     *,
     user: str,
     client_id: str | None = None,
@@ -178,16 +178,20 @@ async def assign(
     Choose them by one of client_id, from_user ("" = anonymous) and all_sessions.
     """
     if [client_id is not None, from_user is not None, all_sessions].count(True) != 1:
-        raise Refused(400, "give exactly one of client_id, from_user and all_sessions")
+        raise OperationRefused(400, "give exactly one of client_id, from_user and all_sessions")
     owner = name_of(user)
     if len(owner) > USER_BYTES_MAX or b"\x00" in owner:
-        raise Refused(400, "that is not a valid MQTT user name")
+        raise OperationRefused(400, "that is not a valid MQTT user name")
     names, more = await _select(place, client_id, from_user, after)
     return {"assigned": await _count(place.assign(name, owner) for name in names), "next": more}
 
 
 async def _select(
-    place: Place, client_id: str | None, user: str | None, after: str | None, offline_ms: int = 0
+    place: SessionSource,
+    client_id: str | None,
+    user: str | None,
+    after: str | None,
+    offline_ms: int = 0,
 ) -> tuple[list[bytes], str | None]:
     """One session, or a page of those of a user (None = any); and where the next page begins."""
     if client_id is not None:
@@ -210,7 +214,7 @@ async def _count(changes: Iterable[Awaitable[bool]]) -> int:
     try:
         return sum(await asyncio.gather(*changes))
     except GaveUpError:
-        raise Refused(409, "a session is busy connecting; try again") from None
+        raise OperationRefused(409, "a session is busy connecting; try again") from None
 
 
 async def is_session(broker: Broker, record: Consumer) -> bool:

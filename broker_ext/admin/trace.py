@@ -15,16 +15,16 @@ from typing import Final, NamedTuple, get_args
 
 from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import display_name, group_names
 from broker_ext.broker import Broker
 from broker_ext.connections.connection import Connection
 from broker_ext.history.reader import began
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import NO_LOCAL
 from broker_ext.sinks.sink import SINK_PREFIX
-from storage.api import HISTORY_CLIENT_ID, Entry, Holder, LostBacklog, Store
+from storage.api import HISTORY_CLIENT_ID, BacklogOwner, Entry, LostBacklog, Store
 from storage.api.errors import EntryDamaged, EntryGone
 from storage.api.outbox import SESSIONS
 from storage.engine.filter_state import needs, start_of
@@ -89,14 +89,14 @@ async def trace(
     became of it for each subscriber."""
     name, store = name_of(topic), broker.store
     if not (topic or offset > 0):
-        raise Refused(400, "name a topic or an offset")
+        raise OperationRefused(400, "name a topic or an offset")
     offset = offset or await _find(store, name, at_ms)
     message = await _fetch(store, offset)
     if message is None and not name:
         reason = f"the history does not have message {offset} any more; name its topic, too"
-        raise Refused(410, reason)
+        raise OperationRefused(410, reason)
     if message is not None and name not in {b"", message.topic}:
-        raise Refused(404, f"message {offset} has a different topic")
+        raise OperationRefused(404, f"message {offset} has a different topic")
     given_up = None if message is None else await _given_up(broker, message)
     name = name if message is None else message.topic
     traced = _Traced(
@@ -123,7 +123,8 @@ async def trace(
 
 
 async def _find(store: Store, topic: bytes, at_ms: int) -> int:
-    """The newest message of a topic that was stored at or before a time. Raises Refused."""
+    """The newest message of a topic that was stored at or before a time. Raises
+    OperationRefused."""
     log = await store.log()
     end = await _last_at(store, log.floor, log.head, at_ms) if at_ms else log.head
     span, found = SPAN, 0
@@ -147,7 +148,7 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
     if found:
         return found
     then = " from then or before" if at_ms else ""
-    raise Refused(404, f"the history has no message of {text_of(topic)!r}{then}")
+    raise OperationRefused(404, f"the history has no message of {text_of(topic)!r}{then}")
 
 
 async def _last_at(store: Store, low: int, high: int, at_ms: int) -> int:
@@ -162,15 +163,15 @@ async def _last_at(store: Store, low: int, high: int, at_ms: int) -> int:
 
 
 async def _fetch(store: Store, offset: int) -> Entry | None:
-    """None: the history does not have it any more. Raises Refused."""
+    """None: the history does not have it any more. Raises OperationRefused."""
     if offset > (await store.log()).head:
-        raise Refused(404, f"there is no message {offset} yet")
+        raise OperationRefused(404, f"there is no message {offset} yet")
     try:
         return (await store.fetch([offset]))[0]
     except EntryGone:
         return None
     except EntryDamaged:
-        raise Refused(410, f"message {offset} is damaged") from None
+        raise OperationRefused(410, f"message {offset} is damaged") from None
 
 
 async def _given_up(broker: Broker, message: Entry) -> answers.Outcome | None:
@@ -190,11 +191,12 @@ def _counted(
     """The reasons of drops that were counted without their client, and may apply to a message."""
     is_deleted = message is None
     applies = {
-        Drop.EXPIRED: is_deleted or given_up == "expired",
-        Drop.SUPERSEDED: broker.router.rules.keeps_latest(topic) and (is_deleted or bool(given_up)),
-        Drop.SLOW_CLIENT: message is None or not message.qos,
-        Drop.FORBIDDEN: True,
-        Drop.REJECTED: True,
+        DropReason.EXPIRED: is_deleted or given_up == "expired",
+        DropReason.SUPERSEDED: broker.router.rules.keeps_latest(topic)
+        and (is_deleted or bool(given_up)),
+        DropReason.SLOW_CLIENT: message is None or not message.qos,
+        DropReason.FORBIDDEN: True,
+        DropReason.REJECTED: True,
     }
     return tuple(
         reason.name.lower()
@@ -315,7 +317,7 @@ def _row(broker: Broker, client_id: bytes, fate: _Fate, by_ms: int = 0) -> answe
     return {"client_id": name, "outcome": fate.outcome, "why": fate.why, "by_ms": by_ms}
 
 
-def _current(broker: Broker, traced: _Traced, holder: Holder) -> Holder:
+def _current(broker: Broker, traced: _Traced, holder: BacklogOwner) -> BacklogOwner:
     """Correct the position of a connected session: a live QoS 0 delivery does not store it."""
     owner = broker.registry.owners.get(holder.client_id)
     may_be_qos0 = traced.message is None or not traced.message.qos
@@ -324,13 +326,13 @@ def _current(broker: Broker, traced: _Traced, holder: Holder) -> Holder:
     return holder
 
 
-async def _left_ms(store: Store, holder: Holder) -> int:
+async def _left_ms(store: Store, holder: BacklogOwner) -> int:
     """When a client went offline, 0 = it is connected."""
     snapshot = await store.snapshot(holder.client_id)
     return 0 if snapshot is None else snapshot.consumer.detached_ms
 
 
-async def _fate(store: Store, traced: _Traced, holder: Holder, since: int) -> _Fate:
+async def _fate(store: Store, traced: _Traced, holder: BacklogOwner, since: int) -> _Fate:
     """since: the lowest offset after which one of its matching filters needs messages."""
     offset, client_id = traced.offset, holder.client_id
     if client_id in traced.letters:

@@ -25,7 +25,7 @@ from typer.core import TyperGroup
 from broker_ext import check_storage
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli import cluster, mosquitto, outbox, overview, sessions, trace, upgrade
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, Store, at_store
+from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, StoreOptions, at_store
 
 __all__ = ["app", "main"]
 
@@ -240,7 +240,7 @@ def docs(
 @app.command()
 @at_store
 def backup(
-    store: Store,
+    store: StoreOptions,
     target: Annotated[Path, typer.Argument(metavar="DIR", help="A new directory for the copy.")],
     check_copy: Annotated[
         bool, typer.Option("--check/--no-check", help="Check the copy before it is reported.")
@@ -278,7 +278,7 @@ def restore(
 @app.command()
 @at_store
 def migrate(
-    store: Store,
+    store: StoreOptions,
     source: Annotated[Kind, typer.Option("--from", help="Current backend.")],
     target: Annotated[Kind, typer.Option("--to", help="New backend.")],
     to_data: Annotated[
@@ -301,7 +301,7 @@ def migrate(
 @app.command()
 @at_store
 def check(
-    store: Store,
+    store: StoreOptions,
     repair: Annotated[
         bool,
         typer.Option("--repair", help="Set aside what is damaged, and say who will be reset."),
@@ -369,7 +369,7 @@ def passwd(
 @app.command()
 @at_store
 def rekey(
-    store: Store,
+    store: StoreOptions,
     seal_topics: SealTopicsOption = False,
     as_json: JsonOption = False,
 ) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Concatenate, ParamSpec, Self
 
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoBroker
-from broker_ext.cli.options import Store, at_store
+from broker_ext.cli.options import StoreOptions, at_store
 
 P = ParamSpec("P")
 
@@ -17,7 +17,7 @@ P = ParamSpec("P")
 class BrokerOrStore:
     """If no broker runs, the store is opened for the first question, and closed at the end."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: StoreOptions) -> None:
         self._store = store
         self._offline: Any = None
 
@@ -51,7 +51,7 @@ def at_broker_or_store(
     """Give a command the options of a store, and hand it a BrokerOrStore."""
 
     @wraps(command)
-    def run(store: Store, /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def run(store: StoreOptions, /, *args: P.args, **kwargs: P.kwargs) -> None:
         with BrokerOrStore(store) as place:
             command(place, *args, **kwargs)
 

@@ -28,7 +28,7 @@ from broker_ext.cli.options import DEFAULT_DATA
 from broker_ext.config.access import LISTENER_OPTIONS, AccessSettings
 from broker_ext.config.settings import read_settings
 from broker_ext.config.validation import (
-    Bind,
+    BindAddress,
     WholeSeconds,
     check_names,
     parse_bind,
@@ -87,7 +87,7 @@ def serving_config(
     loaded: Mapping[str, Any],
     *,
     data: Path | None = None,
-    bind: Bind | None = None,
+    bind: BindAddress | None = None,
     store: str | None = None,
     durability: str | None = None,
     key_file: Path | None = None,
@@ -164,7 +164,7 @@ def _plugins(config: Mapping[str, Any]) -> dict[str, Any]:
     return plugins
 
 
-def _listeners(config: Mapping[str, Any], bind: Bind | None) -> dict[str, dict[str, Any]]:
+def _listeners(config: Mapping[str, Any], bind: BindAddress | None) -> dict[str, dict[str, Any]]:
     """Give the listeners with every `bind` as amqtt can use it, and the default one bound."""
     section = config.get("listeners") or {}
     if not isinstance(section, dict) or not all(isinstance(one, dict) for one in section.values()):
@@ -203,7 +203,7 @@ def _check_amqtt(loaded: Mapping[str, Any], listeners: Mapping[str, Mapping[str,
             raise ValueError(f"{whose}: ssl needs a certfile and a keyfile")
 
 
-def _with_a_port(bind: Bind) -> Bind:
+def _with_a_port(bind: BindAddress) -> BindAddress:
     """Choose the free port that port 0 asks for, so that it can be told.
 
     It may be taken again before amqtt binds it; then `serve` says so, and can be asked again.
@@ -214,18 +214,18 @@ def _with_a_port(bind: Bind) -> Bind:
     try:
         with socket.socket(family) as probe:
             probe.bind((bind.host, 0))
-            return Bind(bind.host, probe.getsockname()[1])
+            return BindAddress(bind.host, probe.getsockname()[1])
     except OSError as exc:
         raise CannotServe(f"cannot listen on {bind}: {root_cause(exc)}") from exc
 
 
-def bound(listeners: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, Bind]]:
+def bound(listeners: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, BindAddress]]:
     """Give (type, where) of each listener of a serving_config that opens a socket."""
     for listener in listeners.values():
         kind = str(listener.get("type", "tcp"))
         if listener.get("bind") is not None and kind != "external":
             host, _, port = str(listener["bind"]).rpartition(":")
-            yield kind, Bind(host, int(port))
+            yield kind, BindAddress(host, int(port))
 
 
 def _admit_local_clients(

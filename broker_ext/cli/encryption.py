@@ -17,7 +17,7 @@ from broker_ext.admin.errors import CannotOperate, NoBroker
 from broker_ext.admin.rekey import Rekeying
 from broker_ext.cli.maintenance import as_one_line, show_step
 from broker_ext.cli.offline_store import open_offline
-from broker_ext.cli.options import Store
+from broker_ext.cli.options import StoreOptions
 from storage.encryption.keys import add_key
 
 POLL_S: Final = 0.5
@@ -31,7 +31,7 @@ def keygen(file: Path, key_id: str | None) -> str:
     return key_id
 
 
-def rekey(store: Store, *, as_json: bool, seal_topics: bool = False) -> None:
+def rekey(store: StoreOptions, *, as_json: bool, seal_topics: bool = False) -> None:
     """Seal everything with the first key, in the broker that serves the store or, where none does,
     here. Print what was done. seal_topics: encrypt topic names too, from now on."""
     try:
@@ -59,7 +59,7 @@ def rekey(store: Store, *, as_json: bool, seal_topics: bool = False) -> None:
         typer.echo(f"{done['unreadable']} rows cannot be decrypted with any key: see `check`")
 
 
-async def _rekey_here(store: Store, *, seal_topics: bool) -> dict[str, Any]:
+async def _rekey_here(store: StoreOptions, *, seal_topics: bool) -> dict[str, Any]:
     """Seal everything in a store that no broker serves."""
     keyring = store.keys.read()
     if keyring is None:

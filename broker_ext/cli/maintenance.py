@@ -21,7 +21,7 @@ from typing import Any
 import typer
 
 from broker_ext.admin.errors import CannotOperate
-from broker_ext.cli.options import Store
+from broker_ext.cli.options import StoreOptions
 from storage.api.errors import (
     StoreError,
     StoreLocked,
@@ -61,7 +61,7 @@ FORMER_ROWS = dict.fromkeys(("topic", "topic_name", "topic_index", "mark_order")
 """Kinds of rows that stores have no longer. --json keeps their keys."""
 
 
-def backup(store: Store, target: Path, *, is_checked: bool) -> bool:
+def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
     """Copy the store to ``target``. Returns whether the copy is sound."""
     with as_one_line():
         manifest, violations = back_up(
@@ -101,7 +101,7 @@ def restore(source: Path, data: Path, *, is_forced: bool) -> None:
     typer.echo(NEW_GENERATION)
 
 
-def upgrade(store: Store) -> bool:
+def upgrade(store: StoreOptions) -> bool:
     """Upgrade a store of an earlier release. Returns whether it was one."""
     with as_one_line(STOP_IT):
         kind = kind_in(store.data)
@@ -114,7 +114,7 @@ def upgrade(store: Store) -> bool:
     return False
 
 
-def migrate(store: Store, source: Kind, target: Kind, to_data: Path | None) -> None:
+def migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | None) -> None:
     """Move a store to the other kind of database."""
     data = store.data
     with as_one_line(STOP_IT):
@@ -141,7 +141,7 @@ def migrate(store: Store, source: Kind, target: Kind, to_data: Path | None) -> N
     typer.echo(f"configure `store: {target}` before the next start")
 
 
-def check(store: Store, *, is_repaired: bool, as_json: bool) -> bool:
+def check(store: StoreOptions, *, is_repaired: bool, as_json: bool) -> bool:
     """Check the store, and repair it if asked to. Returns whether it is sound now."""
     done: Repaired | None = None
     kept: Path | None = None
@@ -170,7 +170,9 @@ def check(store: Store, *, is_repaired: bool, as_json: bool) -> bool:
     return is_sound
 
 
-def _inspect(store: Store, *, counts: bool) -> tuple[Inspection, dict[str, int | str] | None]:
+def _inspect(
+    store: StoreOptions, *, counts: bool
+) -> tuple[Inspection, dict[str, int | str] | None]:
     """Inspect a store. One of an earlier release stays as it is: its upgraded copy is inspected."""
     data, keyring = store.data, store.keys.read()
     with contextlib.ExitStack() as cleanup:
@@ -185,7 +187,7 @@ def _inspect(store: Store, *, counts: bool) -> tuple[Inspection, dict[str, int |
 
 
 def _repair_fields(
-    store: Store, found: Inspection, done: Repaired, kept: Path | None
+    store: StoreOptions, found: Inspection, done: Repaired, kept: Path | None
 ) -> dict[str, Any]:
     before, after = found.log, inspect(store.data).log
     lost = before and after and before.messages - after.messages
@@ -196,7 +198,7 @@ def _repair_fields(
     }
 
 
-def _repair(store: Store) -> tuple[Inspection, Repaired | None, Path | None]:
+def _repair(store: StoreOptions) -> tuple[Inspection, Repaired | None, Path | None]:
     keep_in = _aside(store.data, "damaged")
     return repair_directory(store.data, keep_in=keep_in, keyring=store.keys.read())
 

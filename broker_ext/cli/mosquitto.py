@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from broker_ext.cli.options import Store, at_store
+from broker_ext.cli.options import StoreOptions, at_store
 
 app = typer.Typer()
 
@@ -15,7 +15,7 @@ app = typer.Typer()
 @app.command()
 @at_store
 def import_mosquitto(  # noqa: PLR0917 - each is an option
-    store: Store,
+    store: StoreOptions,
     conf: Annotated[Path, typer.Argument(metavar="CONF", help="Mosquitto's configuration file.")],
     output: Annotated[Path, typer.Option(help="The YAML file to write.")] = Path("broker.yaml"),
     kind: Annotated[

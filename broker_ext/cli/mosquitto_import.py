@@ -17,11 +17,11 @@ import yaml
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli import configuration, running
 from broker_ext.cli.maintenance import as_one_line, show_step
-from broker_ext.cli.options import Store
+from broker_ext.cli.options import StoreOptions
 from broker_ext.config.settings import Settings
 from broker_ext.config.validation import parse_bind
 from broker_ext.mosquitto.conf import read_conf
-from broker_ext.mosquitto.database import Database
+from broker_ext.mosquitto.database import MosquittoDatabase
 from broker_ext.mosquitto.plan import Plan
 from broker_ext.mosquitto.translate import translate
 from broker_ext.mosquitto.writing import must_be_empty, write_store
@@ -47,7 +47,7 @@ class Import:
     def __init__(
         self,
         conf: Path,
-        store: Store,
+        store: StoreOptions,
         kind: Kind,
         output: Path,
         *,
@@ -107,7 +107,7 @@ class Import:
         if not database.is_file():
             raise ValueError(f"{database} is missing: name it with --db, or pass --config-only")
         with database.open("rb") as file:
-            source = Database(file, str(database))
+            source = MosquittoDatabase(file, str(database))
             if reason := self._why_stale(source):
                 if not (allow_stale or self._is_dry):
                     raise ValueError(f"{reason}. Stop it first, or pass --allow-stale")
@@ -127,7 +127,7 @@ class Import:
                         when_built=self._write_yaml,
                     )
 
-    def _why_stale(self, source: Database) -> str:
+    def _why_stale(self, source: MosquittoDatabase) -> str:
         """Return why the file may lack the latest messages, "" = it has them."""
         if not source.is_final:
             return "the database is an autosave, so Mosquitto still runs or has crashed"

@@ -12,7 +12,7 @@ import typer
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.admin.operations import OPERATIONS
 from broker_ext.cli.maintenance import as_one_line
-from broker_ext.cli.options import Keys, Store
+from broker_ext.cli.options import Keys, StoreOptions
 from broker_ext.sessions.connect import assign_at_rest, delete_at_rest
 from storage import open_store
 from storage.api import OVERDUE, DelayWill, Opened
@@ -26,7 +26,7 @@ from storage.upgrade.directory import upgrade
 
 async def open_offline(data: Path, keys: Keys) -> tuple[DurableStore, SystemClock, Opened]:
     """Open the store in ``data``: it, its clock and what it says of itself. Raises CannotOperate
-    where there is none, and what ``Store.open`` raises."""
+    where there is none, and what ``StoreOptions.open`` raises."""
     try:
         kind = kind_in(data)
         must_not_be_a_backup(data)
@@ -47,14 +47,14 @@ async def _upgrade(store: DurableStore) -> None:
 
 
 class OfflineStore:
-    """Answers in the place of a broker: `Place` of ``admin.outbox`` and ``admin.sessions``."""
+    """Answers in the place of a broker: an ``OutboxSource`` and a ``SessionSource``."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: StoreOptions) -> None:
         self._runner = asyncio.Runner()
         with as_one_line("it does not answer on its control socket; see its log"):
             self._runner.run(self._open(store))
 
-    async def _open(self, store: Store) -> None:
+    async def _open(self, store: StoreOptions) -> None:
         self.store, self.clock, opened = await open_offline(*store)
         self.committer = Committer(self.store, self.clock, head=opened.log.head)
         self._wills = opened.wills

@@ -71,15 +71,15 @@ class Keys(NamedTuple):
         return read_keys(file=self.file, variable=self.variable or "")
 
 
-class Store(NamedTuple):
+class StoreOptions(NamedTuple):
     """A data directory, and the keys of what is in it."""
 
     data: Path
     keys: Keys
 
 
-def at_store(command: Callable[Concatenate[Store, P], None]) -> Callable[..., None]:
-    """Give a command the three options, and hand it the Store that they name."""
+def at_store(command: Callable[Concatenate[StoreOptions, P], None]) -> Callable[..., None]:
+    """Give a command the three options, and hand it the StoreOptions that they name."""
 
     @wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -98,7 +98,7 @@ def _store(
     data: DataOption = DEFAULT_DATA,
     key_file: KeyFileOption = None,
     key_env: KeyEnvOption = None,
-) -> Store:
+) -> StoreOptions:
     if key_file is not None and key_env:
         raise typer.BadParameter("--key-file and --key-env are both given; give one")
-    return Store(data, Keys(key_file, key_env))
+    return StoreOptions(data, Keys(key_file, key_env))

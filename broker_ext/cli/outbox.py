@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, TypeAlias
 
 import typer
 
-from broker_ext.admin.errors import CannotOperate, Refused
+from broker_ext.admin.errors import CannotOperate, OperationRefused
 from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
 from broker_ext.cli.compat import DaysOption, UnmaskOption, kept_ms
 from broker_ext.cli.options import JsonOption, LimitOption, duration
@@ -136,7 +136,7 @@ def reissue(
     for message_id in ids or []:
         try:
             done.append(place.ask("outbox_reissue", message_id=message_id, actor=actor))
-        except Refused as error:
+        except OperationRefused as error:
             refused.append({"message_id": message_id, "code": error.code, "error": str(error)})
     if as_json:
         print_json({"reissued": done, "refused": refused})
@@ -163,7 +163,7 @@ def drop(place: BrokerOrStore, ids: Annotated[list[int], typer.Argument(metavar=
         try:
             place.ask("outbox_drop", message_id=message_id, actor=actor)
             typer.echo(f"message {message_id} is deleted")
-        except Refused as error:
+        except OperationRefused as error:
             typer.echo(f"amqtt-durable: {error}", err=True)
             is_done = False
     if not is_done:

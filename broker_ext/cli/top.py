@@ -25,17 +25,17 @@ def run(data: Path, *, is_once: bool, pause_s: float) -> None:
     console = Console()
     before = None
     if is_once:
-        console.print(_frame(data, console, _Figures(data), before))
+        console.print(_frame(data, console, _MetricsSample(data), before))
         return
     with Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            now = _Figures(data)
+            now = _MetricsSample(data)
             live.update(_frame(data, console, now, before), refresh=True)
             before = now
             time.sleep(pause_s)
 
 
-class _Figures:
+class _MetricsSample:
     """What was counted at a time."""
 
     def __init__(self, data: Path) -> None:
@@ -44,7 +44,7 @@ class _Figures:
         self.connections: int = found["connections"]
         self.counts: dict[str, Any] = found["counts"]
 
-    def flow(self, name: str, before: _Figures | None) -> str:
+    def flow(self, name: str, before: _MetricsSample | None) -> str:
         """How often something came since then, or how often it came at all."""
         if before is None:
             return f"{self.counts[name]:,} {name}"
@@ -53,7 +53,9 @@ class _Figures:
         return f"{count / seconds:,.0f} {name} a second"
 
 
-def _frame(data: Path, console: Console, now: _Figures, before: _Figures | None) -> RenderableType:
+def _frame(
+    data: Path, console: Console, now: _MetricsSample, before: _MetricsSample | None
+) -> RenderableType:
     flow = [f"{now.connections:,} connections"]
     flow += [now.flow(name, before) for name in ("published", "delivered")]
     queues, losses = call(data, "outbox_backlog"), call(data, "losses")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import typer
 
-from broker_ext.cli.options import Store, at_store
+from broker_ext.cli.options import StoreOptions, at_store
 
 app = typer.Typer()
 
 
 @app.command()
 @at_store
-def upgrade(store: Store) -> None:
+def upgrade(store: StoreOptions) -> None:
     """Upgrade a stopped store of an earlier release.
 
     The broker does this by itself when it starts. Use the command for a large store, if your

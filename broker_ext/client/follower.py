@@ -67,7 +67,7 @@ class Message:
     properties: Properties | None = field(repr=False)
 
 
-class _State(Enum):
+class _FollowerState(Enum):
     OFFLINE = auto()
     SUBSCRIBING = auto()
     FOLLOWING = auto()
@@ -106,7 +106,7 @@ class Follower:
         self._client = client
         self._position = None if position is None else Position(position[0], int(position[1]))
         self._previous = previous
-        self._state = _State.OFFLINE
+        self._state = _FollowerState.OFFLINE
         self._received: deque[MQTTMessage] = deque()
         self._refusal: Refused | None = None
         self._retry_s = 0.0
@@ -125,7 +125,7 @@ class Follower:
         return self._position
 
     def __enter__(self) -> Self:
-        while self._state is not _State.FOLLOWING and not self._stopped.is_set():
+        while self._state is not _FollowerState.FOLLOWING and not self._stopped.is_set():
             self._step()
         return self
 
@@ -160,10 +160,10 @@ class Follower:
         if self._refusal is not None:
             self._client.disconnect()
             raise self._refusal
-        if self._state is _State.OFFLINE:
+        if self._state is _FollowerState.OFFLINE:
             self._connect()
         elif self._client.loop(POLL_S) != MQTTErrorCode.MQTT_ERR_SUCCESS:
-            self._state = _State.OFFLINE
+            self._state = _FollowerState.OFFLINE
 
     def _connect(self) -> None:
         if self._stopped.wait(self._retry_s):
@@ -176,7 +176,7 @@ class Follower:
         except OSError as error:
             log.warning("cannot reach the broker, trying again: %s", error)
         else:
-            self._state = _State.SUBSCRIBING
+            self._state = _FollowerState.SUBSCRIBING
 
     def _on_connect(
         self,
@@ -219,7 +219,7 @@ class Follower:
         if warning := getattr(properties, "ReasonString", ""):
             log.warning("the broker warns: %r", warning)
         self._position = self._position or start
-        self._state = _State.FOLLOWING
+        self._state = _FollowerState.FOLLOWING
         self._retry_s = RETRY_MIN_S
 
     def _on_message(self, _client: Client, _userdata: object, message: MQTTMessage) -> None:
@@ -233,13 +233,13 @@ class Follower:
         reason: ReasonCode,
         properties: Properties | None,
     ) -> None:
-        self._state = _State.OFFLINE
+        self._state = _FollowerState.OFFLINE
         self._refusal = self._refusal or resume_error(properties)
         if self._refusal is None and not self._stopped.is_set():
             log.warning("lost the connection to the broker, reconnecting: %s", reason)
 
     def _refused(self, what: str, reason: ReasonCode, properties: Properties | None) -> None:
-        self._state = _State.OFFLINE
+        self._state = _FollowerState.OFFLINE
         text = f"the broker refused {what}: {reason}"
         if reason.value in _TEMPORARY:
             log.warning("%s; trying again", text)

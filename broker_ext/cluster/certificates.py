@@ -18,7 +18,7 @@ VALID: Final = timedelta(days=3650)
 CLOCK_SKEW: Final = timedelta(days=1)
 
 
-class Identity(NamedTuple):
+class CertifiedKey(NamedTuple):
     """A certificate and its private key."""
 
     certificate: x509.Certificate
@@ -42,7 +42,7 @@ class Identity(NamedTuple):
         )
 
 
-def issue(name: str, ca: Identity | None = None, hosts: Sequence[str] = ()) -> Identity:
+def issue(name: str, ca: CertifiedKey | None = None, hosts: Sequence[str] = ()) -> CertifiedKey:
     """Make a key and its certificate. Without ``ca`` it is a self-signed CA. Without ``hosts`` it
     is good only for a client."""
     key = ec.generate_private_key(ec.SECP256R1())
@@ -82,7 +82,7 @@ def issue(name: str, ca: Identity | None = None, hosts: Sequence[str] = ()) -> I
         extensions.append(x509.ExtendedKeyUsage(purposes))
     for extension in extensions:
         builder = builder.add_extension(extension, critical=False)
-    return Identity(builder.sign(signer, hashes.SHA256()), key)
+    return CertifiedKey(builder.sign(signer, hashes.SHA256()), key)
 
 
 def _general_name(host: str) -> x509.GeneralName:

@@ -16,9 +16,9 @@ from typing import Final
 
 import yaml
 
-from broker_ext.cluster.certificates import Identity, issue
+from broker_ext.cluster.certificates import CertifiedKey, issue
 from broker_ext.config.cluster import check_log_name
-from broker_ext.config.validation import Bind
+from broker_ext.config.validation import BindAddress
 from storage.log.jetstream import REPLICAS, Subjects
 from storage.log.links import is_address
 from storage.log.servers import QUESTION
@@ -134,10 +134,10 @@ class Deployment:
         values: dict[str, object] = {
             "name": host,
             "listen": str(_listening(host, NATS_PORT)),
-            "address": str(Bind(host, NATS_PORT)),
+            "address": str(BindAddress(host, NATS_PORT)),
             "store": str(self.nats_dir),
             "route_listen": str(_listening(host, ROUTE_PORT)),
-            "route": str(Bind(host, ROUTE_PORT)),
+            "route": str(BindAddress(host, ROUTE_PORT)),
             "routes": self._urls(ROUTE_PORT, but=host),
             "question": QUESTION,
             "user": f"CN={USER}",
@@ -161,7 +161,7 @@ class Deployment:
         }
         cluster = {
             "name": host,
-            "address": str(Bind(host, PEER_PORT)),
+            "address": str(BindAddress(host, PEER_PORT)),
             "servers": self._urls(NATS_PORT),
             "ca_file": self._file("nats-ca.pem"),
             "cert_file": self._file("node.pem"),
@@ -185,14 +185,14 @@ class Deployment:
         return str(self.config_dir / name)
 
     def _urls(self, port: int, but: str = "") -> list[str]:
-        return [f"tls://{Bind(host, port)}" for host in self.hosts[:REPLICAS] if host != but]
+        return [f"tls://{BindAddress(host, port)}" for host in self.hosts[:REPLICAS] if host != but]
 
 
-def _write_identity(folder: Path, name: str, identity: Identity) -> None:
+def _write_identity(folder: Path, name: str, identity: CertifiedKey) -> None:
     write_file(folder / f"{name}.pem", identity.certificate_pem)
     write_file(folder / f"{name}.key", identity.key_pem())
 
 
-def _listening(host: str, port: int) -> Bind:
+def _listening(host: str, port: int) -> BindAddress:
     """A host may resolve its own name to a loopback address, so a name is never bound."""
-    return Bind(host if is_address(host) else "0.0.0.0", port)  # noqa: S104
+    return BindAddress(host if is_address(host) else "0.0.0.0", port)  # noqa: S104

@@ -16,9 +16,9 @@ from typing import Final
 
 from broker_ext.cluster.peers import Purpose, dial
 from broker_ext.cluster.tunnel import Origin, Tunnel
-from broker_ext.config.validation import Bind
-from broker_ext.listeners.acceptor import Entrance, bind
-from storage.log.heartbeats import Beat
+from broker_ext.config.validation import BindAddress
+from broker_ext.listeners.acceptor import Acceptor, bind
+from storage.log.heartbeats import Heartbeat
 from storage.log.tasks import Tasks
 
 HOLD_S: Final = 2.0
@@ -30,14 +30,14 @@ NO_OWNER: Final = "no connection to an owner"
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-class Front:
+class Forwarder:
     """owner: returns its last heartbeat, None = none is heard. trouble: why clients cannot be
     forwarded, "" = they can."""
 
-    def __init__(self, owner: Callable[[], Beat | None]) -> None:
+    def __init__(self, owner: Callable[[], Heartbeat | None]) -> None:
         self.trouble = NO_OWNER
         self._owner = owner
-        self._entrances: list[Entrance] = []
+        self._entrances: list[Acceptor] = []
         self._tunnel: Tunnel | None = None
         self._is_up = asyncio.Event()
         self._following, self._forwarding = Tasks(), Tasks()
@@ -46,7 +46,7 @@ class Front:
     async def listen(self, listener: str, host: str | None, port: int) -> None:
         """Forward the clients that connect there. Raises OSError."""
         sockets = await bind(host, port)
-        self._entrances.append(Entrance(sockets, partial(self._forward, listener)))
+        self._entrances.append(Acceptor(sockets, partial(self._forward, listener)))
 
     async def _forward(self, listener: str, client: socket.socket) -> None:
         """Raises OSError."""
@@ -67,12 +67,12 @@ class Front:
                 self._forwarding.spawn(self._keep_tunnel(owner))
             await asyncio.sleep(LOOK_S)
 
-    async def _keep_tunnel(self, owner: Beat) -> None:
+    async def _keep_tunnel(self, owner: Heartbeat) -> None:
         while True:
             try:
                 self._tunnel = Tunnel(*await dial(owner, Purpose.TUNNEL))
             except OSError as error:
-                where, why = Bind(*owner.address), str(error) or "no answer"
+                where, why = BindAddress(*owner.address), str(error) or "no answer"
                 trouble = f"clients cannot be forwarded to node {owner.node} at {where}: {why}"
                 if trouble != self.trouble:
                     log.warning("%s", trouble)

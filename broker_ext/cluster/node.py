@@ -20,12 +20,12 @@ import msgspec
 from broker_ext.broker import Broker
 from broker_ext.cluster import address, transfer
 from broker_ext.cluster.forwarded import serve_tunnel
-from broker_ext.cluster.forwarder import Front
+from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.cluster.node_options import differences, inherit, options_of
 from broker_ext.cluster.peers import PeerListener, Purpose
 from broker_ext.config.cluster import ClusterSettings, host_and_port
 from broker_ext.config.settings import Settings
-from broker_ext.config.validation import Bind
+from broker_ext.config.validation import BindAddress
 from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, ServerState, changes
 from broker_ext.plugin.lifecycle import Lifecycle
 from broker_ext.plugin.listeners import Listeners
@@ -33,10 +33,10 @@ from broker_ext.sessions.peer import NODE_LOST
 from storage.api import Opened
 from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
 from storage.disk.store import DurableStore
-from storage.log.heartbeats import SILENT_BEATS, VERSION, Beat, Limits, Node
+from storage.log.heartbeats import SILENT_BEATS, VERSION, Heartbeat, Limits, Node
 from storage.log.jetstream import JetStream, connect
 from storage.log.login import Login
-from storage.log.replica import BEAT_S, STARTING, Copy
+from storage.log.replica import BEAT_S, STARTING, ReplicatedStore
 from storage.log.tasks import Tasks
 from storage.system.clock import Clock
 from storage.system.files import make_directory
@@ -76,7 +76,7 @@ def _login(settings: ClusterSettings) -> Login:
     )
 
 
-class Member:
+class ClusterNode:
     """Implements ``broker_ext.metrics.nodes.Cluster``, for one start of the broker.
 
     Call ``join`` and ``attach`` before the store is opened, ``own`` before the listeners bind, and
@@ -92,13 +92,13 @@ class Member:
         self._tasks = Tasks()
         self._log: JetStream
         self._peers: PeerListener
-        self._front: Front
-        self._copy: Copy
+        self._front: Forwarder
+        self._copy: ReplicatedStore
         self._hub: Broker
 
     async def join(
         self, disk: DurableStore, clock: Clock, listeners: Mapping[str, tuple[str | None, int]]
-    ) -> Copy:
+    ) -> ReplicatedStore:
         """Return the store to be opened. Raises StoreUnusable, StoreUnavailable, OSError."""
         settings = self._settings
         self._lifecycle.waiting = asyncio.current_task()
@@ -112,7 +112,7 @@ class Member:
             **asdict(_login(settings)),
         )
         self._opened.push_async_callback(self._log.close)
-        self._copy = copy = Copy(
+        self._copy = copy = ReplicatedStore(
             disk,
             self._log,
             clock,
@@ -127,7 +127,7 @@ class Member:
         copy.may_bootstrap = settings.bootstrap
         copy.profile.certificate = self._peers.certificate
         copy.profile.listeners = tuple(sorted(listeners))
-        self._front = Front(copy.others.owner)
+        self._front = Forwarder(copy.others.owner)
         self._opened.push_async_callback(self._front.leave)
         for name, (host, port) in listeners.items():
             try:
@@ -202,7 +202,7 @@ class Member:
             self._copy.key,
             {
                 Purpose.TUNNEL: partial(serve_tunnel, listeners),
-                Purpose.SNAPSHOT: transfer.Sender(self._copy.disk.directory).send,
+                Purpose.SNAPSHOT: transfer.SnapshotSender(self._copy.disk.directory).send,
             },
         )
         log.info("node %s owns the sessions", self.name)
@@ -307,7 +307,7 @@ def _is_away(node: Node) -> bool:
     return node.silent >= SILENT_BEATS or node.beat.leaves
 
 
-def _state(node: Node, owner: Beat | None, last: int) -> NodeState:
+def _state(node: Node, owner: Heartbeat | None, last: int) -> NodeState:
     """last: number of the newest record."""
     beat = node.beat
     role: Literal["owner", "standby", "away"] = "owner" if beat is owner else "standby"
@@ -320,7 +320,7 @@ def _state(node: Node, owner: Beat | None, last: int) -> NodeState:
         beat.node,
         "away" if _is_away(node) else role,
         max(last - beat.applied, 0),
-        str(Bind(*beat.address)),
+        str(BindAddress(*beat.address)),
         beat.trouble,
         beat.profile.forwarding_trouble,
         differing,

@@ -25,8 +25,8 @@ from tempfile import NamedTemporaryFile
 from typing import Final, TypeAlias
 
 from broker_ext.cluster.certificates import issue
-from broker_ext.listeners.acceptor import Entrance
-from storage.log.heartbeats import VERSION, Beat
+from broker_ext.listeners.acceptor import Acceptor
+from storage.log.heartbeats import VERSION, Heartbeat
 
 GREETING_S: Final = 5.0
 UNAUTHENTICATED_MAX: Final = 100
@@ -44,7 +44,9 @@ class Purpose(IntEnum):
     SNAPSHOT = 2
 
 
-async def dial(owner: Beat, purpose: Purpose) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def dial(
+    owner: Heartbeat, purpose: Purpose
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the owner. Raises OSError."""
     if owner.version != VERSION:
         raise ConnectionError(
@@ -64,7 +66,7 @@ async def dial(owner: Beat, purpose: Purpose) -> tuple[asyncio.StreamReader, asy
 
 
 async def _greet(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, owner: Beat, purpose: Purpose
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, owner: Heartbeat, purpose: Purpose
 ) -> None:
     shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     if sha256(shown).digest() != owner.profile.certificate:
@@ -94,11 +96,11 @@ class PeerListener:
         self._socket = socket.create_server((host, port), family=family, dualstack_ipv6=is_dual)
         self.port: int = self._socket.getsockname()[1]
         self._unauthenticated = asyncio.Semaphore(UNAUTHENTICATED_MAX)
-        self._entrance: Entrance | None = None
+        self._entrance: Acceptor | None = None
 
     def open(self, key: bytes, handlers: Mapping[int, Handler]) -> None:
         """Hand each caller that knows the key to the handler of its purpose."""
-        self._entrance = Entrance([self._socket], partial(self._welcome, key, handlers))
+        self._entrance = Acceptor([self._socket], partial(self._welcome, key, handlers))
 
     async def _welcome(
         self, key: bytes, handlers: Mapping[int, Handler], caller: socket.socket

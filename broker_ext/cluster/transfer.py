@@ -21,7 +21,7 @@ from storage.api.errors import StoreError, StoreUnavailable
 from storage.disk.ownership import open_own
 from storage.disk.store import DurableStore
 from storage.log import snapshot
-from storage.log.heartbeats import Beat
+from storage.log.heartbeats import Heartbeat
 from storage.log.tasks import Tasks
 from storage.maintenance.files import Kind, database_file, files_in, kind_in
 
@@ -45,7 +45,7 @@ async def _soon(step: Awaitable[T]) -> T:
         return await step
 
 
-class Sender:
+class SnapshotSender:
     """Sends snapshots of a data directory, one at a time."""
 
     def __init__(self, data: Path) -> None:
@@ -87,7 +87,7 @@ async def _write(writer: asyncio.StreamWriter, data: bytes) -> None:
     await _soon(writer.drain())
 
 
-async def fetch(disk: DurableStore, owner: Beat) -> None:
+async def fetch(disk: DurableStore, owner: Heartbeat) -> None:
     """Replace a replica with the owner's snapshot, and leave it closed. Raises StoreUnavailable,
     and then has replaced nothing."""
     data = disk.directory

@@ -58,7 +58,7 @@ Accept: TypeAlias = Callable[[Origin], tuple[socket.socket, Callable[[], None]]]
 Raises OSError."""
 
 
-class _State(Enum):
+class _StreamState(Enum):
     OPEN = auto()
     DRAINING = auto()
     """The other end has closed. What the socket still sends is discarded."""
@@ -76,7 +76,7 @@ class _Stream:
         self._socket = sock
         self._lost = lost
         self._loop = asyncio.get_running_loop()
-        self._state = _State.OPEN
+        self._state = _StreamState.OPEN
         self._credit = WINDOW_BYTES
         self._unwritten = bytearray()
         self._written = 0
@@ -87,11 +87,11 @@ class _Stream:
 
     def resume(self, credit: int = 0) -> None:
         self._credit += credit
-        if self._state is not _State.CLOSED:
+        if self._state is not _StreamState.CLOSED:
             self._loop.add_reader(self._socket, self._read)
 
     def _read(self) -> None:
-        if self._state is _State.OPEN and (self._credit <= 0 or self._tunnel.holds(self)):
+        if self._state is _StreamState.OPEN and (self._credit <= 0 or self._tunnel.holds(self)):
             self._loop.remove_reader(self._socket)
             return
         try:
@@ -100,7 +100,7 @@ class _Stream:
             return
         except OSError:
             data = b""
-        if self._state is _State.OPEN:
+        if self._state is _StreamState.OPEN:
             self._credit -= len(data)
             self._tunnel.send(_Frame.DATA if data else _Frame.END, self._number, data)
         if not data:
@@ -134,24 +134,24 @@ class _Stream:
 
     def end(self) -> None:
         """The other end has closed. Closing at once could reset the last bytes away."""
-        self._state = _State.DRAINING
+        self._state = _StreamState.DRAINING
         self._linger = self._loop.call_later(LINGER_S, self._close)
         self.resume()
         self._end_if_drained()
 
     def _end_if_drained(self) -> None:
-        if self._state is _State.DRAINING and not self._unwritten:
+        if self._state is _StreamState.DRAINING and not self._unwritten:
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_WR)
 
     def lose(self) -> None:
         """The tunnel has ended."""
-        if self._state is _State.OPEN:
+        if self._state is _StreamState.OPEN:
             self._lost()
         self._close()
 
     def _close(self) -> None:
-        self._state = _State.CLOSED
+        self._state = _StreamState.CLOSED
         if self._linger is not None:
             self._linger.cancel()
         self._loop.remove_reader(self._socket)

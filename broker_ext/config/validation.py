@@ -61,7 +61,7 @@ _KINDS: Final[dict[str, tuple[type | tuple[type, ...], type | tuple[type, ...], 
 """Annotation of an option -> its type in YAML, the type of its items, and both in words."""
 
 
-class Bind(NamedTuple):
+class BindAddress(NamedTuple):
     """The address of a listener. host: "" = every interface. port: 0 = a free one."""
 
     host: str
@@ -90,7 +90,7 @@ class Bind(NamedTuple):
         return all(_is_loopback_address(str(sockaddr[0])) for *_, sockaddr in found)
 
 
-def parse_bind(text: str) -> Bind:
+def parse_bind(text: str) -> BindAddress:
     """Read HOST:PORT, [IPV6]:PORT, :PORT, PORT or HOST (port 1883).
 
     Raises ValueError for anything else, also for IPv6 without brackets: "::1:1883" does not say
@@ -105,17 +105,17 @@ def parse_bind(text: str) -> Bind:
             ipaddress.IPv6Address(host)
         except ValueError as exc:
             raise ValueError(f"'{host}' is not an IPv6 address") from exc
-        return Bind(host, _port(rest[1:], text) if rest else MQTT_PORT)
+        return BindAddress(host, _port(rest[1:], text) if rest else MQTT_PORT)
     if text.count(":") > 1:
         raise ValueError(f"'{text}': write IPv6 in brackets, as in [::1]:{MQTT_PORT}")
     host, colon, port = text.rpartition(":")
     if colon:
-        return Bind(host, _port(port, text))
+        return BindAddress(host, _port(port, text))
     if text.isdecimal():
-        return Bind("", _port(text, text))
+        return BindAddress("", _port(text, text))
     if not text:
         raise ValueError("an empty address: expected HOST:PORT")
-    return Bind(text, MQTT_PORT)
+    return BindAddress(text, MQTT_PORT)
 
 
 def _port(digits: str, text: str) -> int:

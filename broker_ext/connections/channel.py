@@ -13,7 +13,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from broker_ext.connections.connection_set import Reception
+from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport
 
@@ -66,7 +66,7 @@ class Channel:
         "uncommitted",
     )
 
-    def __init__(self, reception: Reception, transport: Transport, timer: Timer) -> None:
+    def __init__(self, reception: ConnectionSet, transport: Transport, timer: Timer) -> None:
         self.paused: tuple[Pause, ...] = ()
         self.on_sent: Callable[[bytes], None] | None = None
         self.on_acknowledged: Callable[[bytes], None] | None = None

@@ -21,15 +21,15 @@ from typing import Final
 
 from broker_ext.connections.authentication import Authentication, method_of
 from broker_ext.connections.channel import LINGER_S, Channel, Pause
-from broker_ext.connections.connection_set import Reception
+from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.ends import ANSWER_TOO_LARGE, BY_CLIENT, KEEP_ALIVE, LOST, UNREAD
 from broker_ext.connections.handshake import Handshake
-from broker_ext.connections.hooks import Acl, Guard
+from broker_ext.connections.hooks import ClientAcl, PluginHooks
 from broker_ext.connections.inbound import Inbound
 from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, with_words
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.receipt import Receipt
@@ -44,7 +44,7 @@ from broker_ext.wire import (
     Packet,
     Property,
     Reason,
-    Words,
+    ReasonString,
     encode,
     publish_head,
     return_code,
@@ -72,7 +72,7 @@ _CONNACKS: Final = {present: encode(Connack(present)) for present in (False, Tru
 _heads: NameCache[tuple[int, bytes, int], bytes] = NameCache(HEADS_MAX, HEADS_BYTES_MAX)
 
 
-class State(Enum):
+class ConnectionState(Enum):
     """The life of a connection. It may skip states, and never goes back."""
 
     NEW = auto()
@@ -93,13 +93,13 @@ class State(Enum):
 class Connection(asyncio.Protocol):
     """One client. Implements ``sessions.peer.Peer`` and ``connections.link.Link``."""
 
-    reception: Reception
+    reception: ConnectionSet
     transport: Transport
-    guard: Guard
+    guard: PluginHooks
     peername: str
 
     _: KW_ONLY
-    acl: Acl | None = None
+    acl: ClientAcl | None = None
     """Answers in place of the guard's ``may_`` methods, if no plugin has to be awaited."""
     elsewhere: bytes = b""
     """Server Reference for an MQTT 5 client that has to use another address; b"" = none."""
@@ -107,7 +107,7 @@ class Connection(asyncio.Protocol):
     refuse_with: Reason | None = None
     """The answer to its CONNECT, if the listener takes no more clients."""
 
-    state: State = State.NEW
+    state: ConnectionState = ConnectionState.NEW
     ended: End | None = None
     """Why it has ended, from CLOSING on."""
     congested: bool = False
@@ -167,7 +167,7 @@ class Connection(asyncio.Protocol):
     @property
     def has_hung_up(self) -> bool:
         """Whether the socket is gone, and only its last packets are still handled."""
-        return self.state is State.DRAINING
+        return self.state is ConnectionState.DRAINING
 
     def _note(self, kind: str, **about: object) -> None:
         """Record an event of this connection."""
@@ -217,7 +217,7 @@ class Connection(asyncio.Protocol):
     # ----------------------------------------------------------------------------------- CONNECT
 
     def _begin(self, connect: Connect) -> None:
-        self.state = State.CONNECTING
+        self.state = ConnectionState.CONNECTING
         self.version = connect.version
         self.is_bridge = connect.is_bridge
         self._names = connect.client_id, connect.username or b""
@@ -255,7 +255,7 @@ class Connection(asyncio.Protocol):
             return self.mqtt5.expiry_s
         return 0 if connect.clean_start else self.registry.settings.session_expiry_interval_s
 
-    def accept(self, connect: Connect, *, session_present: bool, words: Words) -> None:
+    def accept(self, connect: Connect, *, session_present: bool, words: ReasonString) -> None:
         """Send the CONNACK that accepts. words: what became of the stored session, for MQTT 5."""
         session = self.session
         assert session is not None
@@ -274,8 +274,8 @@ class Connection(asyncio.Protocol):
         assert self.session is not None
         self.handshake = None
         inbound = self.inbound = Inbound(self, self.session)
-        if self.state is State.CONNECTING:
-            self.state = State.CONNECTED
+        if self.state is ConnectionState.CONNECTING:
+            self.state = ConnectionState.CONNECTED
             self.reception.strangers.forget(self)
             self._start_keep_alive(connect.keep_alive_s)
         packets = self.decoder.accept()
@@ -303,7 +303,7 @@ class Connection(asyncio.Protocol):
             return encode(Connack(False, reason), 5)
         is_elsewhere = reason == Reason.USE_ANOTHER_SERVER
         pairs = ((Property.SERVER_REFERENCE, self.elsewhere),) if is_elsewhere else ()
-        return self.mqtt5.encode(Connack(False, reason, with_words(Words(text), pairs)))
+        return self.mqtt5.encode(Connack(False, reason, with_words(ReasonString(text), pairs)))
 
     # ------------------------------------------------------------------------------------ rights
 
@@ -395,12 +395,12 @@ class Connection(asyncio.Protocol):
         due_s = self._due_s()
         if now_s < due_s:
             return due_s
-        if self.state is State.CLOSING:
+        if self.state is ConnectionState.CLOSING:
             self.transport.abort()
             return inf
-        if self.state is State.CONNECTED:
+        if self.state is ConnectionState.CONNECTED:
             self.finish(UNREAD if self.channel.paused else KEEP_ALIVE)
-        elif self.state is State.NEW:
+        elif self.state is ConnectionState.NEW:
             log.info("client %s sent no CONNECT in time; closing", self.peername)
             self.finish(LOST)
         else:
@@ -410,9 +410,9 @@ class Connection(asyncio.Protocol):
 
     def _due_s(self) -> float:
         """Return when the connection times out: never while it waits for the broker."""
-        if self.state is State.CONNECTING:
+        if self.state is ConnectionState.CONNECTING:
             return inf
-        if self.state is not State.CONNECTED or Pause.UNREAD in self.channel.paused:
+        if self.state is not ConnectionState.CONNECTED or Pause.UNREAD in self.channel.paused:
             return self.timer.deadline_s
         return inf if self.channel.paused else self.timer.heard.ended_s + self._silence_max_s
 
@@ -424,7 +424,7 @@ class Connection(asyncio.Protocol):
             return
         self.registry.figures.malformed += 1
         reason = error.reason_code
-        words = Words(f"{error.what} [{error.clause}]".encode())
+        words = ReasonString(f"{error.what} [{error.clause}]".encode())
         connack = None
         if self.session is None:
             self._note("refused", code=int(reason), why=words.text.decode())
@@ -436,9 +436,9 @@ class Connection(asyncio.Protocol):
         self.finish(End("malformed packet", reason=reason, words=words), connack)
 
     def give_way(self) -> None:
-        """End the connection, because ``Strangers`` needs its memory."""
+        """End the connection, because ``UnauthenticatedConnections`` needs its memory."""
         log.warning("client %s is dropped: too many connections wait to be served", self.peername)
-        if self.state is State.CONNECTING:
+        if self.state is ConnectionState.CONNECTING:
             self.refuse(Reason.SERVER_BUSY, b"too many clients at once")
         else:
             self.finish(LOST)
@@ -447,12 +447,12 @@ class Connection(asyncio.Protocol):
         """End the session for this reason, send what was written, and close the socket."""
         if self.ended is not None:
             return
-        has_socket = self.state is not State.DRAINING
+        has_socket = self.state is not ConnectionState.DRAINING
         if self.inbound is not None:
             end = self.inbound.close(end)
         elif last_packet is None and (lost := self.decoder.held_qos0):  # it was not refused
-            self.registry.figures.drop(Drop.SLOW_CLIENT, lost)
-        self.state, self.ended = State.CLOSING, end
+            self.registry.figures.drop(DropReason.SLOW_CLIENT, lost)
+        self.state, self.ended = ConnectionState.CLOSING, end
         if self.session is not None:
             self._leave(self.session, end)
             if self.mqtt5 is not None and end.reason:
@@ -508,7 +508,7 @@ class Connection(asyncio.Protocol):
         if self.ended is not None:
             self._release()
             return
-        self.state = State.DRAINING
+        self.state = ConnectionState.DRAINING
         if size := self._unhandled_bytes():
             self.timer.limit(DRAIN_S)
             self.reception.strangers.received(self, size + DRAINING_BYTES)
@@ -525,7 +525,7 @@ class Connection(asyncio.Protocol):
 
     def caught_up(self) -> None:
         """Note that all packets are handled."""
-        if self.state is State.DRAINING:
+        if self.state is ConnectionState.DRAINING:
             self.finish(LOST)
 
     async def drained(self) -> None:
@@ -552,7 +552,7 @@ class Connection(asyncio.Protocol):
         return self.ended is None and (Pause.STORE in paused or Pause.COMMIT in paused)
 
     def _release(self) -> None:
-        self.state = State.CLOSED
+        self.state = ConnectionState.CLOSED
         self.timer.stop()
         self.reception.connections.discard(self)
         self.reception.strangers.forget(self)

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from broker_ext.access.rate_limits import Failures
+from broker_ext.access.rate_limits import FailedLogins
 from broker_ext.connections.timers import Wheel
 from broker_ext.connections.transport import Transport
-from broker_ext.connections.unauthenticated import Strangers
+from broker_ext.connections.unauthenticated import UnauthenticatedConnections
 from broker_ext.metrics.events import Events
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import End
@@ -61,7 +61,7 @@ class Traffic:
         self.publishes_sent += kinds.count(PUBLISH)
 
 
-class Reception:
+class ConnectionSet:
     """The parts of a broker that its connections share.
 
     connections: all that are open, also before their CONNECT. names: one object for each topic.
@@ -75,8 +75,8 @@ class Reception:
         self.events = events
         self.loop = asyncio.get_running_loop()
         self.connections: set[OpenConnection] = set()
-        self.strangers = Strangers()
-        self.failures = Failures(registry.settings.max_failed_logins, clock)
+        self.strangers = UnauthenticatedConnections()
+        self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
         self.names = TopicNames()
         self.timers = Wheel(clock)
         self.traffic: Traffic | None = None

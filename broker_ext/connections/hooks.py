@@ -10,7 +10,7 @@ from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Packet, Publish
 
 
-class Acl(Protocol):
+class ClientAcl(Protocol):
     """The rights of one client, as far as they are known without waiting."""
 
     def may_publish(self, topic: bytes) -> bool: ...
@@ -18,7 +18,7 @@ class Acl(Protocol):
     def may_receive(self, topic: bytes) -> bool: ...
 
 
-class Guard(Protocol):
+class PluginHooks(Protocol):
     """Asks and informs amqtt's plugins, for one connection."""
 
     slow: bool

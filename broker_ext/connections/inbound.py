@@ -22,7 +22,7 @@ from broker_ext.connections.link import Link
 from broker_ext.connections.mqtt5 import valid_payload
 from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
 from broker_ext.connections.undecided import Undecided
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.peer import DISCONNECTED, End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
@@ -133,7 +133,7 @@ class Inbound:
         # those with QoS 1 and 2 were not acknowledged, so the client still has them
         lost = sum(type(packet) is Publish and not packet.qos for packet in inbox.packets)
         if lost:
-            self._figures.drop(Drop.SLOW_CLIENT, lost)
+            self._figures.drop(DropReason.SLOW_CLIENT, lost)
         if inbox.disconnect is not None and not inbox.disconnect.reason:
             return end._replace(publish_will=False)
         return end
@@ -219,7 +219,7 @@ class Inbound:
         if packet.qos == 2 and packet_id in received:
             reason = Reason.SUCCESS  # a repetition of a message that was taken
         elif reason and (link.mqtt5 is None or not packet.qos):
-            self._figures.drop(Drop.PUBLISH_DENIED)
+            self._figures.drop(DropReason.PUBLISH_DENIED)
             reason = Reason.SUCCESS
         if packet.qos == 1:
             link.acknowledge(encode(Puback(packet_id, reason), link.version), stored=False)
@@ -245,12 +245,12 @@ class Inbound:
         match packet:
             case Puback():
                 if session.out.puback(packet.packet_id) and packet.reason >= _FIRST_ERROR:
-                    self._figures.drop(Drop.REJECTED)
+                    self._figures.drop(DropReason.REJECTED)
             case Pubrec() if packet.reason < _FIRST_ERROR:
                 session.pubrec(packet.packet_id)
             case Pubrec():
                 if session.out.refused(packet.packet_id):
-                    self._figures.drop(Drop.REJECTED)
+                    self._figures.drop(DropReason.REJECTED)
             case Pubrel():
                 session.publisher.pubrel(packet.packet_id)
             case Pubcomp():

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Protocol
 
 from broker_ext.connections.channel import Channel
-from broker_ext.connections.connection_set import Reception
-from broker_ext.connections.hooks import Acl, Guard
+from broker_ext.connections.connection_set import ConnectionSet
+from broker_ext.connections.hooks import ClientAcl, PluginHooks
 from broker_ext.connections.mqtt5 import Mqtt5
 from broker_ext.sessions.peer import Peer
 from broker_ext.wire import Decoder, MalformedPacket, Packet
@@ -15,11 +15,11 @@ from broker_ext.wire import Decoder, MalformedPacket, Packet
 class Link(Peer, Protocol):
     """What ``Handshake`` and ``Inbound`` use beyond what sessions use."""
 
-    reception: Reception
+    reception: ConnectionSet
     channel: Channel
     decoder: Decoder
-    guard: Guard
-    acl: Acl | None
+    guard: PluginHooks
+    acl: ClientAcl | None
     mqtt5: Mqtt5 | None
     peername: str
     is_bridge: bool

@@ -26,7 +26,7 @@ from broker_ext.wire import (
     ProtocolError,
     Publish,
     Reason,
-    Words,
+    ReasonString,
     encode,
     properties_field,
     valid_filter,
@@ -53,7 +53,7 @@ _PUBCOMP: Final = 0x70
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class ConnectOptions:
     """The limits and wishes in the properties of a CONNECT.
 
     receive_maximum: deliveries (QoS >= 1) under way to the client. packet_bytes_max: 0 = no limit.
@@ -69,12 +69,12 @@ class Terms:
     responses: bool = False
 
     @staticmethod
-    def of(connect: Connect) -> Terms:
+    def of(connect: Connect) -> ConnectOptions:
         """Return the terms of a CONNECT, which the decoder has checked."""
         if connect.properties is None:
             return ANY
         get = connect.properties.get
-        return Terms(
+        return ConnectOptions(
             receive_maximum=get(Property.RECEIVE_MAXIMUM, RECEIVE_MAX_DEFAULT),
             packet_bytes_max=get(Property.MAXIMUM_PACKET_SIZE, 0),
             expiry_s=get(Property.SESSION_EXPIRY_INTERVAL, 0),
@@ -91,7 +91,7 @@ class Terms:
         return self.expiry_s if most is None else min(self.expiry_s, most)
 
 
-ANY: Final = Terms()
+ANY: Final = ConnectOptions()
 """The terms of a CONNECT without properties."""
 
 
@@ -102,7 +102,7 @@ def keep_alive_s(settings: Settings, asked_s: int) -> int:
 
 
 def _connack_properties(
-    settings: Settings, terms: Terms, connect: Connect, *, assigned: bool
+    settings: Settings, terms: ConnectOptions, connect: Connect, *, assigned: bool
 ) -> tuple[tuple[int, PropertyValue], ...]:
     """Return the properties of a CONNACK that accepts: all values that differ from what the client
     assumes without them.
@@ -171,7 +171,7 @@ def not_available(topic_filter: bytes, identifier: int, settings: Settings) -> i
     return 0
 
 
-class _InFlight:
+class _InboundPacketIds:
     """Packet ids of the messages that a client has sent and the broker has not acknowledged
     [MQTT5-3.3.4-7].
 
@@ -229,8 +229,8 @@ class Mqtt5:
     ) -> None:
         self.settings = settings
         self._assigns = not connect.client_id
-        self.terms = Terms.of(connect)
-        self.in_flight = _InFlight(settings.receive_maximum)
+        self.terms = ConnectOptions.of(connect)
+        self.in_flight = _InboundPacketIds(settings.receive_maximum)
         self.authentication = authentication
         self._aliases_in = AliasesIn(settings.topic_alias_maximum, settings.max_topic_bytes)
         self._aliases = Aliases(self.terms.aliases_max) if self.terms.aliases_max else None
@@ -307,7 +307,7 @@ class Mqtt5:
         self,
         connect: Connect,
         session_present: bool = False,
-        words: Words = NO_WORDS,
+        words: ReasonString = NO_WORDS,
     ) -> Connack:
         """Return the CONNACK that accepts. connect: with its final client id."""
         pairs = _connack_properties(self.settings, self.terms, connect, assigned=self._assigns)
@@ -351,7 +351,7 @@ class Mqtt5:
 
 
 def with_words(
-    words: Words, pairs: tuple[tuple[int, PropertyValue], ...] = ()
+    words: ReasonString, pairs: tuple[tuple[int, PropertyValue], ...] = ()
 ) -> Properties | None:
     """Return properties, then a Reason String and User Properties; None = none at all."""
     if words is NO_WORDS and not pairs:

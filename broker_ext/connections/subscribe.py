@@ -16,11 +16,11 @@ from broker_ext.wire import (
     NO_WORDS,
     Property,
     Reason,
+    ReasonString,
     Suback,
     Subscribe,
     Unsuback,
     Unsubscribe,
-    Words,
 )
 from storage.rows.names import is_shared
 from storage.topics.filters import is_wild, pattern_of
@@ -123,7 +123,7 @@ def _subscribed(
     packet: Subscribe,
     grants: list[Grant],
     codes: list[int],
-    words: Words,
+    words: ReasonString,
 ) -> None:
     if connection.ended is not None:
         return

@@ -16,23 +16,23 @@ BYTES_MAX: Final = 64 << 20
 """200,000 ordinary CONNECTs at once, or 500 as large as ``max_connect_bytes`` allows."""
 
 
-class Stranger(Protocol):
+class UnauthenticatedConnection(Protocol):
     """A connection whose client is not accepted yet. ``give_way`` ends it, because strangers use
     too much memory."""
 
     def give_way(self) -> None: ...
 
 
-class Strangers:
+class UnauthenticatedConnections:
     """The strangers of one broker, and how many bytes each has sent."""
 
     __slots__ = ("_bytes", "_received")
 
     def __init__(self) -> None:
-        self._received: dict[Stranger, int] = {}  # the oldest is the first
+        self._received: dict[UnauthenticatedConnection, int] = {}  # the oldest is the first
         self._bytes = 0
 
-    def received(self, stranger: Stranger, size: int) -> None:
+    def received(self, stranger: UnauthenticatedConnection, size: int) -> None:
         """Count bytes of a client. This may end any connection, also that of this client."""
         received = self._received
         received[stranger] = received.get(stranger, 0) + size
@@ -42,6 +42,6 @@ class Strangers:
             self.forget(oldest)
             oldest.give_way()
 
-    def forget(self, stranger: Stranger) -> None:
+    def forget(self, stranger: UnauthenticatedConnection) -> None:
         """Stop counting a client that is accepted, or has left."""
         self._bytes -= self._received.pop(stranger, 0)

@@ -22,17 +22,18 @@ ATTEMPTS_MAX: Final = 255
 """The row has one byte for them."""
 
 SETTLED: Final = 0x100
-"""Flight.state, in memory only: the delivery has ended."""
+"""InFlightMessage.state, in memory only: the delivery has ended."""
 RECEIVING: Final = 0x200
-"""Flight.state, in memory only: PUBREC came and is not committed, so PUBREL must wait."""
+"""InFlightMessage.state, in memory only: PUBREC came and is not committed, so PUBREL must wait."""
 COPY: Final = 0x400
-"""Flight.state, in memory only: it is the QoS 0 copy of a delivery that a group still has."""
+"""InFlightMessage.state, in memory only: it is the QoS 0 copy of a delivery that a group still
+has."""
 PAST: Final = SETTLED | RECEIVED
 """States in which a delivery is not sent any more."""
 _STORED: Final = HELD | RECEIVED | UNSENT
 
 
-class Owner(Protocol):
+class DeliveryOwner(Protocol):
     """The consumer that a delivery belongs to: the ledger of a session, or a group."""
 
     def receive(self, flight: Any) -> bool: ...
@@ -43,7 +44,7 @@ class Owner(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Flight:
+class InFlightMessage:
     """One delivery.
 
     owner: None = it is not stored: it has QoS 0, or is of a transient session.
@@ -58,7 +59,7 @@ class Flight:
     row: its claim, None = it is not stored.
     """
 
-    owner: Owner | None
+    owner: DeliveryOwner | None
     offset: int
     entry: Entry | None
     qos: int
@@ -69,16 +70,16 @@ class Flight:
     dup: bool = False
     sent: bool = False
     attempts: int = 0
-    row: Row | None = None
+    row: ClaimRow | None = None
 
 
-class Row:
+class ClaimRow:
     """A claim. flights: the deliveries that were stored together. left: how many of them it still
     has. member: see ``Claim.member``."""
 
     __slots__ = ("flights", "is_dirty", "left", "member", "number")
 
-    def __init__(self, number: int, member: int, flights: Sequence[Flight]) -> None:
+    def __init__(self, number: int, member: int, flights: Sequence[InFlightMessage]) -> None:
         self.number = number
         self.member = member
         self.flights = flights
@@ -109,13 +110,13 @@ class Changes:
     """
 
     claims: list[Claim]
-    rows: Sequence[Row] = ()
+    rows: Sequence[ClaimRow] = ()
     settled: Sequence[int] = ()
     ended: int = 0
     held: Sequence[tuple[int, Entry]] = ()
     unheld: Sequence[int] = ()
-    received: Sequence[Flight] = ()
-    qos0: Sequence[Flight] = ()
+    received: Sequence[InFlightMessage] = ()
+    qos0: Sequence[InFlightMessage] = ()
     dead: Sequence[DeadLetter] = ()
 
     def __bool__(self) -> bool:
@@ -150,13 +151,13 @@ class Ledger:
         self.next_claim = 1
         self.next_held = 1
         self.unsettled = 0
-        self.claiming: dict[Flight, None] = {}
-        self.qos0: list[Flight] = []
+        self.claiming: dict[InFlightMessage, None] = {}
+        self.qos0: list[InFlightMessage] = []
         self._ended = 0
-        self._dirty: list[Row] = []
-        self._held: dict[Flight, Entry] = {}
+        self._dirty: list[ClaimRow] = []
+        self._held: dict[InFlightMessage, Entry] = {}
         self._unheld: list[int] = []
-        self._receiving: list[Flight] = []
+        self._receiving: list[InFlightMessage] = []
         self._dead: list[DeadLetter] = []
 
     def join(self, *, lazy: bool) -> None:
@@ -164,16 +165,16 @@ class Ledger:
         del lazy
         self.joined = True
 
-    def read(self, flights: Iterable[Flight]) -> None:
+    def read(self, flights: Iterable[InFlightMessage]) -> None:
         """Read the messages of deliveries, which are not in memory."""
 
-    def restore(self, claim: Claim, flights: Sequence[Flight]) -> Row:
+    def restore(self, claim: Claim, flights: Sequence[InFlightMessage]) -> ClaimRow:
         """Continue a claim of an earlier connection."""
         for flight, delivery in zip(flights, claim.deliveries, strict=True):
             flight.packet_id = delivery.packet_id
             flight.attempts = delivery.attempts
         self.unsettled += len(flights)
-        return Row(claim.number, claim.member, flights)
+        return ClaimRow(claim.number, claim.member, flights)
 
     # ------------------------------------------------------------------------- changes
 
@@ -182,7 +183,7 @@ class Ledger:
         """Whether all deliveries have ended."""
         return not (self.claiming or self.unsettled)
 
-    def claim(self, flight: Flight) -> None:
+    def claim(self, flight: InFlightMessage) -> None:
         """Store a delivery with the next write. If it is stored already, it moves to another
         row."""
         if not self.claiming:
@@ -192,7 +193,7 @@ class Ledger:
         if flight.row is not None:
             self._remove(flight, flight.row)
 
-    def hold(self, flight: Flight, message: Entry) -> None:
+    def hold(self, flight: InFlightMessage, message: Entry) -> None:
         """Store a delivery and its message, which is not in the history."""
         flight.offset = self.next_held
         self.next_held += 1
@@ -205,7 +206,7 @@ class Ledger:
         self._dead.append(letter)
         self.join(lazy=True)
 
-    def receive(self, flight: Flight) -> bool:
+    def receive(self, flight: InFlightMessage) -> bool:
         """Note a PUBREC. Returns whether PUBREL has to wait for a commit."""
         if flight.row is None:
             return False
@@ -214,18 +215,18 @@ class Ledger:
         self.change(flight)
         return True
 
-    def count_attempt(self, flight: Flight) -> None:
+    def count_attempt(self, flight: InFlightMessage) -> None:
         """Count an attempt: the connection ended, and this was the first unacknowledged
         delivery."""
         flight.attempts = min(flight.attempts + 1, ATTEMPTS_MAX)
         self.change(flight)
 
-    def change(self, flight: Flight) -> None:
+    def change(self, flight: InFlightMessage) -> None:
         """Write the new state or attempts of a delivery, if it is stored."""
         if flight.row is not None:
             self._touch(flight.row)
 
-    def settle(self, flight: Flight) -> None:
+    def settle(self, flight: InFlightMessage) -> None:
         if flight.state & HELD:
             self._unheld.append(flight.offset)
         flight.state |= SETTLED
@@ -235,14 +236,14 @@ class Ledger:
         else:
             self._remove(flight, flight.row)
 
-    def _remove(self, flight: Flight, row: Row) -> None:
+    def _remove(self, flight: InFlightMessage, row: ClaimRow) -> None:
         flight.row = None
         row.left -= 1
         self.unsettled -= 1
         if not row.is_dirty:
             self._touch(row)
 
-    def _touch(self, row: Row) -> None:
+    def _touch(self, row: ClaimRow) -> None:
         if not row.is_dirty:
             row.is_dirty = True
             self._dirty.append(row)
@@ -280,11 +281,11 @@ class Ledger:
             changes.dead, self._dead = self._dead, []
         return changes
 
-    def _new_rows(self, flights: list[Flight], member: int = 0) -> list[Row]:
+    def _new_rows(self, flights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
         """Make the claims for these deliveries. member: see ``Claim.member``."""
         rows = []
         while flights:
-            rows.append(Row(self.next_claim, member, flights[:ROW_MAX]))
+            rows.append(ClaimRow(self.next_claim, member, flights[:ROW_MAX]))
             self.next_claim += 1
             del flights[:ROW_MAX]
         return rows

@@ -1,7 +1,7 @@
 """The deliveries of one connection, its own and those of groups: packet ids, the window, and the
 handshakes of QoS 1 and 2. Pure: no socket, no clock, no store.
 
-A delivery (``Flight``) goes
+A delivery (``InFlightMessage``) goes
 
     claimed -> committed (due) -> sent -> [received, QoS 2] -> settled
 
@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from broker_ext.delivery.ledger import RECEIVING, SETTLED, Flight, Ledger
+from broker_ext.delivery.ledger import RECEIVING, SETTLED, InFlightMessage, Ledger
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.wire import MalformedPacket, ProtocolError
 from storage.api import HELD, RECEIVED, SENT, UNSENT, Entry, Snapshot
@@ -38,8 +38,8 @@ def _wrong_type() -> MalformedPacket:
     return ProtocolError("an acknowledgement that the message does not wait for", "MQTT-4.8.0-1")
 
 
-_SENT: Final = tuple(Flight(None, 0, None, qos, sent=True) for qos in (0, 1, 2))
-_RECEIVED: Final = Flight(None, 0, None, 2, RECEIVED, sent=True)
+_SENT: Final = tuple(InFlightMessage(None, 0, None, qos, sent=True) for qos in (0, 1, 2))
+_RECEIVED: Final = InFlightMessage(None, 0, None, 2, RECEIVED, sent=True)
 """They stand for all deliveries of transient sessions that were sent and are in this state."""
 
 
@@ -70,14 +70,14 @@ class Window:
         self.size = size
         self.limit = min(size + ahead, PACKET_IDS)
         self.ledger = ledger
-        self.flights: dict[int, Flight] = {}
-        self.ready: deque[Flight] = deque()
-        self.parked: list[Flight] = []
+        self.flights: dict[int, InFlightMessage] = {}
+        self.ready: deque[InFlightMessage] = deque()
+        self.parked: list[InFlightMessage] = []
         self.qos0_bytes = 0
         self.sent = 0
         self.unsent_bytes = 0
         self.next_packet_id = 1
-        self._last_claimed: Flight | None = None
+        self._last_claimed: InFlightMessage | None = None
 
     # -------------------------------------------------------------------------- claiming
 
@@ -88,7 +88,9 @@ class Window:
         assert ledger is not None
         self.next_packet_id = snapshot.consumer.next_packet_id or 1
         for claim in snapshot.claims:
-            flights = [Flight(ledger, d.offset, None, d.qos, d.state) for d in claim.deliveries]
+            flights = [
+                InFlightMessage(ledger, d.offset, None, d.qos, d.state) for d in claim.deliveries
+            ]
             ledger.restore(claim, flights)
             for flight in flights:
                 self.flights[flight.packet_id] = flight
@@ -128,7 +130,7 @@ class Window:
         claimed = len(self.flights) - len(self.parked)
         return claimed * 2 <= self.limit and self.unsent_bytes * 2 < AHEAD_BYTES_MAX
 
-    def add(self, flight: Flight, packet_id: int = 0) -> bool:
+    def add(self, flight: InFlightMessage, packet_id: int = 0) -> bool:
         """Add a delivery under a free packet id, or under the one that it had before. False: that
         id is in use."""
         if not packet_id:
@@ -159,7 +161,7 @@ class Window:
         if packet_id in self.flights:
             packet_id = self._free_id()
         self.next_packet_id = packet_id % PACKET_IDS + 1
-        flight = Flight(ledger, entry.offset, entry, qos, SENT, options, packet_id)
+        flight = InFlightMessage(ledger, entry.offset, entry, qos, SENT, options, packet_id)
         self.flights[packet_id] = self._last_claimed = flight
         self.unsent_bytes += len(entry.payload) + len(entry.properties)
         self.ready.append(flight)
@@ -176,9 +178,9 @@ class Window:
         self.sent += 1
         return packet_id
 
-    def queue(self, entry: Entry, qos: int, options: Options) -> Flight:
+    def queue(self, entry: Entry, qos: int, options: Options) -> InFlightMessage:
         """Add a message of a transient session that has to wait."""
-        flight = Flight(None, 0, entry, qos, SENT, options)
+        flight = InFlightMessage(None, 0, entry, qos, SENT, options)
         self.add(flight)
         self.ready.append(flight)
         return flight
@@ -186,13 +188,13 @@ class Window:
     def hold(self, message: Entry, qos: int) -> None:
         """Claim a message that is not in the history. The store holds a copy until it is
         settled."""
-        flight = Flight(self.ledger, 0, message, qos, SENT | HELD)
+        flight = InFlightMessage(self.ledger, 0, message, qos, SENT | HELD)
         self.add(flight)
         self.ready.append(flight)
         if self.ledger is not None:
             self.ledger.hold(flight, message)
 
-    def add_qos0(self, flight: Flight, queue: deque[Flight]) -> None:
+    def add_qos0(self, flight: InFlightMessage, queue: deque[InFlightMessage]) -> None:
         """Queue a QoS 0 delivery. It has no packet id, and ends with ``discard``."""
         size = qos0_bytes(flight)
         self.unsent_bytes += size
@@ -201,12 +203,12 @@ class Window:
 
     def add_retained_qos0(self, message: Entry) -> None:
         """Queue a retained message with QoS 0. It is due after the commit that calls it sent."""
-        flight = Flight(None, 0, message, 0, SENT | HELD, is_due=self.ledger is None)
+        flight = InFlightMessage(None, 0, message, 0, SENT | HELD, is_due=self.ledger is None)
         self.add_qos0(flight, self.ready)
         if self.ledger is not None:
             self.ledger.qos0.append(flight)
 
-    def park(self, flight: Flight) -> None:
+    def park(self, flight: InFlightMessage) -> None:
         """Keep a delivery that has left its queue unsent, so that it takes no room from others."""
         self.parked.append(flight)
         self.unsent_bytes -= _unsent_bytes(flight)
@@ -219,7 +221,7 @@ class Window:
 
     # --------------------------------------------------------------------------- settling
 
-    def discard(self, flight: Flight) -> None:
+    def discard(self, flight: InFlightMessage) -> None:
         """End a delivery of any QoS without an acknowledgement."""
         if flight.qos:
             self.settle(flight.packet_id)
@@ -239,7 +241,7 @@ class Window:
         if flight.owner is not None:
             flight.owner.settle(flight)
 
-    def release(self, flight: Flight) -> None:
+    def release(self, flight: InFlightMessage) -> None:
         """Remove a delivery of a group, which may go to another member."""
         del self.flights[flight.packet_id]
         was_sent = flight.sent
@@ -310,7 +312,7 @@ class Window:
 
     # ---------------------------------------------------------------------------- sending
 
-    def note_sent(self, flight: Flight) -> None:
+    def note_sent(self, flight: InFlightMessage) -> None:
         """Note that a delivery is sent now, or that its client has acknowledged it."""
         flight.sent = True
         self.sent += 1
@@ -332,7 +334,7 @@ class Window:
         """Whether claimed entries of the history are not sent yet."""
         return self._last_claimed is not None and not self._last_claimed.sent
 
-    def _unsent(self) -> list[Flight]:
+    def _unsent(self) -> list[InFlightMessage]:
         """Return the session's own deliveries that no connection has sent."""
         return [
             flight
@@ -365,11 +367,11 @@ def _size(message: Entry) -> int:
     return len(message.payload) + len(message.properties)
 
 
-def _unsent_bytes(flight: Flight) -> int:
+def _unsent_bytes(flight: InFlightMessage) -> int:
     return 0 if flight.dup or flight.entry is None else _size(flight.entry)
 
 
-def qos0_bytes(flight: Flight) -> int:
+def qos0_bytes(flight: InFlightMessage) -> int:
     """Return the memory that a waiting QoS 0 delivery takes."""
     assert flight.entry is not None
     return flight.entry.size + MESSAGE_BYTES

@@ -14,14 +14,14 @@ from functools import partial
 from typing import ClassVar, Final, Protocol
 
 from broker_ext.config.settings import Settings
-from broker_ext.delivery.ledger import COPY, PAST, SETTLED, Changes, Flight
+from broker_ext.delivery.ledger import COPY, PAST, SETTLED, Changes, InFlightMessage
 from broker_ext.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.groups.turns import Turns, Unassigned
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.losses import Losses
 from broker_ext.history.reader import Reader
 from broker_ext.history.record import FETCH_MAX
-from broker_ext.metrics.counters import Drop, Figures
+from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.routing.router import Router
 from storage.api import GROUP, SENT, UNRECORDED, Cause, Entry, Snapshot, Subscription, Unsubscribe
@@ -43,7 +43,7 @@ class AllGroups(Protocol):
     stopping: bool
     committer: Committer
     router: Router
-    figures: Figures
+    figures: Metrics
     settings: Settings
     losses: Losses
 
@@ -153,7 +153,7 @@ class Group:
         """End the group if it has no connected members. The caller knows that none can return."""
         if self.members or self.making.locked():
             return
-        self.figures.drop(Drop.SESSION_ENDED, len(self.unassigned))
+        self.figures.drop(DropReason.SESSION_ENDED, len(self.unassigned))
         for flight in self.unassigned.flights[:]:
             self.settle(flight)
         record = self.record
@@ -299,9 +299,9 @@ class Group:
                 return
             else:
                 if fits:
-                    self.figures.drop(Drop.SLOW_CLIENT)
+                    self.figures.drop(DropReason.SLOW_CLIENT)
                 elif flight.forbidden:
-                    self.figures.drop(Drop.FORBIDDEN)
+                    self.figures.drop(DropReason.FORBIDDEN)
                 else:
                     self.too_large(entry, flight.attempts)
                 self.settle(flight)
@@ -340,7 +340,7 @@ class Group:
         elif qos:
             self._queue(entry)
         else:
-            self.figures.drop(Drop.SLOW_CLIENT)
+            self.figures.drop(DropReason.SLOW_CLIENT)
 
     def _delivery_from_memory(self, entry: Entry) -> GroupDelivery:
         """Make a delivery of a message that is not in the history."""
@@ -369,13 +369,13 @@ class Group:
             len(unassigned) >= settings.max_queued_messages
             or unassigned.memory_bytes >= settings.max_queued_bytes
         ):
-            self.figures.drop(Drop.QUEUE_FULL)
+            self.figures.drop(DropReason.QUEUE_FULL)
         else:
             unassigned.put(self._new_delivery(entry))
 
     def too_large(self, entry: Entry, attempts: int = 0) -> None:
         """Give up a message that is too large for all connected members [MQTT5-3.1.2-25]."""
-        self.figures.drop(Drop.TOO_LARGE)
+        self.figures.drop(DropReason.TOO_LARGE)
         now_ms = self.committer.clock.now_ms()
         self.add_dead_letter(DeadLetter(entry, Failure.TOO_LARGE, now_ms, attempts))
 
@@ -493,7 +493,7 @@ class Group:
     def reader(self) -> Reader:
         return Reader(self.committer, [self.subscription], router=self.router)
 
-    def read(self, flights: Iterable[Flight]) -> None:
+    def read(self, flights: Iterable[InFlightMessage]) -> None:
         self.record.read(flights)
 
     def found(self, flights: list[GroupDelivery]) -> None:
@@ -533,7 +533,7 @@ class Group:
     def give_up(self, flight: GroupDelivery) -> None:
         """End a QoS 2 delivery that its member cannot finish, and no other one may have."""
         if not flight.state & PAST:
-            self.figures.drop(Drop.SESSION_ENDED)
+            self.figures.drop(DropReason.SESSION_ENDED)
         self.settle(flight)
 
     def receive(self, flight: GroupDelivery) -> bool:
@@ -543,5 +543,5 @@ class Group:
         self.record.count_attempt(flight)
 
 
-def _own(flights: Iterable[Flight]) -> list[GroupDelivery]:
+def _own(flights: Iterable[InFlightMessage]) -> list[GroupDelivery]:
     return [flight for flight in flights if isinstance(flight, GroupDelivery)]

@@ -26,7 +26,7 @@ from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
 from broker_ext.history.resume import Verdict, verdict
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
@@ -96,7 +96,7 @@ class Groups:
         for name in self.counts.keys() - self.groups.keys():
             # its record is damaged, or was left out by a repair: so its position is lost
             self._tell_reset(name, "record-missing", None)
-            self.figures.drop(Drop.DAMAGED)
+            self.figures.drop(DropReason.DAMAGED)
             await self._make_durable(self._group(name))
 
     async def _acquire(self, client_id: bytes) -> Acquired:

@@ -10,10 +10,10 @@ from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from broker_ext.delivery.ledger import Flight, Owner, Row
+from broker_ext.delivery.ledger import ClaimRow, DeliveryOwner, InFlightMessage
 from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.history.record import Record
-from broker_ext.metrics.counters import Figures
+from broker_ext.metrics.counters import Metrics
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.subscriber import Subscriber
@@ -28,7 +28,7 @@ class MemberOptions(NamedTuple):
     options: Options
 
 
-class GroupOfMember(Owner, Protocol):
+class GroupOfMember(DeliveryOwner, Protocol):
     """A group, as its members see it."""
 
     name: bytes
@@ -48,7 +48,7 @@ class Line(Protocol):
 
 
 @dataclass(slots=True)
-class Holder:
+class TopicAssignee:
     """The member that gets all messages of a topic, while it has unsettled ones."""
 
     topic: bytes
@@ -56,13 +56,14 @@ class Holder:
     unsettled: int = 0
 
 
-class GroupDelivery(Flight):
+class GroupDelivery(InFlightMessage):
     """A delivery of a group. offset: below 0 for a message that is not in the history.
 
     member: the connected member that has it. taker: the member that is sent it with QoS 0 after the
     next commit, and the copy that waits in its queue.
     forbidden: members that may not have it, because topic plugins say so.
-    holder: see ``Holder``, with ``shared_order: topic``. is_unassigned: it waits for a member.
+    holder: see ``TopicAssignee``, with ``shared_order: topic``. is_unassigned: it waits for a
+    member.
     kept_for: number of the consumer that may return for it, 0 = none.
     """
 
@@ -76,11 +77,11 @@ class GroupDelivery(Flight):
         qos: int = 0,
         state: int = SENT,
     ) -> None:
-        Flight.__init__(self, group, offset, entry, qos, state)
+        InFlightMessage.__init__(self, group, offset, entry, qos, state)
         self.group = group
         self.member: Member | None = None
         self.taker: tuple[Member, GroupDelivery] | None = None
-        self.holder: Holder | None = None
+        self.holder: TopicAssignee | None = None
         self.forbidden: tuple[Member, ...] = ()
         self.is_unassigned = False
         self.kept_for = 0
@@ -107,7 +108,7 @@ class Member:
         self.groups: dict[GroupOfMember, None] = {}
         self.full_in: list[Line] = []
         self.count = 0
-        self.ready: deque[Flight] = deque()
+        self.ready: deque[InFlightMessage] = deque()
         self.sender.shared = self.ready
 
     def __repr__(self) -> str:
@@ -188,16 +189,16 @@ class Member:
 
     # ------------------------------------------------------------------------------ ACL
 
-    def group_of(self, flight: Flight) -> bytes | None:
+    def group_of(self, flight: InFlightMessage) -> bytes | None:
         """Return the shared subscription of a delivery, None = it is the session's own."""
         return flight.group.name if isinstance(flight, GroupDelivery) else None
 
-    def forbidden(self, flight: Flight, entry: Entry) -> None:
+    def forbidden(self, flight: InFlightMessage, entry: Entry) -> None:
         """The ACL denies its client this message: another member may have it."""
         assert isinstance(flight, GroupDelivery)
         flight.group.forbid(flight, entry, self)
 
-    def hand_back(self, flight: Flight) -> None:
+    def hand_back(self, flight: InFlightMessage) -> None:
         """Return a delivery to a group that the client is denied for now."""
         assert isinstance(flight, GroupDelivery)
         self.release(flight)
@@ -226,13 +227,13 @@ class GroupRecord(Record):
     client_id: of the record, GROUP = there is none.
     """
 
-    def __init__(self, committer: Committer, figures: Figures, incarnation: bytes) -> None:
+    def __init__(self, committer: Committer, figures: Metrics, incarnation: bytes) -> None:
         super().__init__(committer, figures, incarnation)
         self.client_id = GROUP
 
-    def _new_rows(self, flights: list[Flight], member: int = 0) -> list[Row]:
+    def _new_rows(self, flights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
         """Make claims for each member, by its consumer number; 0 = no member has them."""
-        apart: dict[int, list[Flight]] = {}
+        apart: dict[int, list[InFlightMessage]] = {}
         for flight in flights:
             assert isinstance(flight, GroupDelivery)
             if flight.member is None:

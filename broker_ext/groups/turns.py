@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
-from broker_ext.groups.member import GroupDelivery, Holder, Member, MemberOptions
+from broker_ext.groups.member import GroupDelivery, Member, MemberOptions, TopicAssignee
 from broker_ext.sessions.sender import publish_bytes
 from storage.api import Entry
 
@@ -32,7 +32,7 @@ class Turns:
     def __init__(self, *, by_topic: bool) -> None:
         self.members: OrderedDict[Member, MemberOptions] = OrderedDict()
         """In the order of their turns."""
-        self.topics: dict[bytes, Holder] = {}
+        self.topics: dict[bytes, TopicAssignee] = {}
         self._line: OrderedDict[Member, MemberOptions] = OrderedDict()
         """Those that may have room."""
         self.by_topic = by_topic
@@ -128,7 +128,7 @@ class Turns:
         """Let the topic of a delivery stay with this member."""
         holder = self.topics.get(topic)
         if holder is None or holder.member is not member:
-            holder = self.topics[topic] = Holder(topic, member)
+            holder = self.topics[topic] = TopicAssignee(topic, member)
         holder.unsettled += 1
         flight.holder = holder
 

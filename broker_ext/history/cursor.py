@@ -16,7 +16,7 @@ import asyncio
 from typing import Protocol
 from weakref import ref
 
-from broker_ext.history.reader import Piece, Reader
+from broker_ext.history.reader import MatchedRange, Reader
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.routing.options import Options
 from storage.api import Entry
@@ -24,7 +24,7 @@ from storage.api.errors import ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 
 
-class Taker(Protocol):
+class HistoryConsumer(Protocol):
     """A consumer of the history: a session, a group of a shared subscription, a sink."""
 
     @property
@@ -83,7 +83,7 @@ class Cursor:
 
     def __init__(
         self,
-        taker: Taker,
+        taker: HistoryConsumer,
         committer: Committer,
         at: int,
         *,
@@ -125,7 +125,7 @@ class Cursor:
         return self._reader
 
     @property
-    def _taker(self) -> Taker:
+    def _taker(self) -> HistoryConsumer:
         taker = self._ref()
         assert taker is not None, "only the consumer calls"
         return taker
@@ -183,7 +183,7 @@ class Cursor:
             else:
                 self._keep(near)
 
-    def _keep(self, piece: Piece) -> None:
+    def _keep(self, piece: MatchedRange) -> None:
         """Keep a piece until all of it is taken: a consumer may have room for one at a time."""
         self._piece, self._piece_through = piece.entries[::-1], piece.through
         if not piece.entries:

@@ -20,9 +20,9 @@ from broker_ext.history.resume import (
     is_untold,
     words_of,
 )
-from broker_ext.metrics.counters import Drop, Figures
+from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.events import Events
-from broker_ext.wire import Words
+from broker_ext.wire import ReasonString
 from storage.api import LOSSES_MAX, LostBacklog, RecordLoss, Snapshot, Subscription
 from storage.api.errors import DatabaseGenerationChanged, EntryDamaged, ResumeHistoryUnavailable
 from storage.commit.committer import Committer
@@ -32,9 +32,9 @@ REPORTED_MAX: Final = 10_000
 FILTERS_MAX: Final = 100
 """Filters that one loss names."""
 _DROPS: Final = {
-    "reset": Drop.SESSION_RESET,
-    "expired": Drop.SESSION_EXPIRED,
-    "forgotten": Drop.SESSION_ENDED,
+    "reset": DropReason.SESSION_RESET,
+    "expired": DropReason.SESSION_EXPIRED,
+    "forgotten": DropReason.SESSION_ENDED,
 }
 """By the kind of a deletion."""
 
@@ -49,7 +49,7 @@ class Losses:
     on_reset: called for each reset with client id, reason, position and floor.
     """
 
-    def __init__(self, figures: Figures, events: Events) -> None:
+    def __init__(self, figures: Metrics, events: Events) -> None:
         self._figures = figures
         self._committer: Committer
         self.events = events
@@ -58,8 +58,8 @@ class Losses:
         self._requested: deque[int] = deque()
         self._unwanted: deque[int] = deque()
         self.recent = self._by_number.values()
-        self.resets_to_report: dict[bytes, Words] = {}
-        self.doubts_to_report: dict[bytes, Words] = {}
+        self.resets_to_report: dict[bytes, ReasonString] = {}
+        self.doubts_to_report: dict[bytes, ReasonString] = {}
         self._times_reported: dict[bytes, int] = {}
         self.denied: dict[bytes, int] = {}
         self.on_reset: Callable[[bytes, str, int, int], None] | None = None
@@ -80,7 +80,7 @@ class Losses:
 
     # ------------------------------------------------------------------------ for clients
 
-    def report_reset(self, client_id: bytes, words: Words) -> None:
+    def report_reset(self, client_id: bytes, words: ReasonString) -> None:
         """Have CONNACK say why the session is gone, until the client has surely received one."""
         self._report(self.resets_to_report, client_id, words)
 
@@ -88,7 +88,9 @@ class Losses:
         """Likewise, that a session is present but may have missed messages."""
         self._report(self.doubts_to_report, client_id, words_of(finding))
 
-    def _report(self, reports: dict[bytes, Words], client_id: bytes, words: Words) -> None:
+    def _report(
+        self, reports: dict[bytes, ReasonString], client_id: bytes, words: ReasonString
+    ) -> None:
         self.reported(client_id)
         reports[client_id] = words
         if len(reports) > REPORTED_MAX:
@@ -133,7 +135,7 @@ class Losses:
     ) -> None:
         """Report a consumer that continues behind a gap. Its size is unknown, and counts as one."""
         self._figures.gaps += 1
-        self._figures.drop(Drop.DAMAGED if reason == "damaged" else Drop.RETENTION)
+        self._figures.drop(DropReason.DAMAGED if reason == "damaged" else DropReason.RETENTION)
         why = f"history after {position} is lost through {lost_through}"
         self.events.add("skipped", client_id, why=why)
         now_ms = self._committer.clock.now_ms()
@@ -169,7 +171,7 @@ class Losses:
             del self._by_number[ring.popleft()]
 
 
-def _words(lost: LostBacklog, generation: str) -> Words:
+def _words(lost: LostBacklog, generation: str) -> ReasonString:
     """Return what CONNACK says of a deletion that an earlier process stored."""
     if lost.kind != "reset":
         return EXPIRED if lost.kind == "expired" else DELETED

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import NO_LOCAL, PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import FOUND_BYTES_MAX, FOUND_MAX, remembered
@@ -29,7 +29,7 @@ STRETCHES_MAX: Final = 512
 store finds the messages at less cost."""
 
 
-class Piece(NamedTuple):
+class MatchedRange(NamedTuple):
     """entries: those whose topics match, in order. through: every entry up to here was looked at.
     lost: a matching message that is missing, None = the piece is complete."""
 
@@ -105,7 +105,7 @@ class Reader:
     def count_denied(self) -> None:
         """Count an entry that is passed over because its subscription was denied."""
         if self._router is not None:
-            self._router.figures.drop(Drop.FORBIDDEN)
+            self._router.figures.drop(DropReason.FORBIDDEN)
 
     def look(self, entry: Entry) -> tuple[int, Options]:
         """Return the highest QoS and the options of all matching subscriptions; -1 = none match."""
@@ -134,11 +134,11 @@ class Reader:
             if began(w) < entry.offset and not (own and w.options & NO_LOCAL)
         ]
 
-    def near(self, after: int) -> Piece | None:
+    def near(self, after: int) -> MatchedRange | None:
         """Return the next piece behind ``after``, committed or not, if it is in memory."""
         committer = self._committer
         if not self._filters:
-            return Piece([], committer.last)
+            return MatchedRange([], committer.last)
         found = committer.since(after, self.accepts, self._filters, stretches_max=STRETCHES_MAX)
         if found is None:
             return None
@@ -148,10 +148,10 @@ class Reader:
             entries.append(entry)
             size += len(entry.payload) + len(entry.properties)
             if size >= READ_BYTES_MAX or len(entries) >= READ_ENTRIES_MAX:
-                return Piece(entries, entry.offset)
-        return Piece(entries, committer.last)
+                return MatchedRange(entries, entry.offset)
+        return MatchedRange(entries, committer.last)
 
-    async def next(self, after: int) -> Piece:
+    async def next(self, after: int) -> MatchedRange:
         """Read the next piece behind ``after``. Raises StoreUnavailable."""
         store = self._committer.store
         try:
@@ -167,15 +167,15 @@ class Reader:
         except EntryDamaged as error:  # the first matching one
             lost = ResumeHistoryUnavailable(after, error.offset, error.topic)
             lost.__cause__ = error
-            return Piece([], error.offset, lost)
+            return MatchedRange([], error.offset, lost)
         entries = [entry for entry, _ in chunk.entries]
         if self.newest is not None:
             await self.newest.look_up(store, entries, self._filters)
         loss = chunk.loss
         if loss is None:
-            return Piece(entries, chunk.through)
+            return MatchedRange(entries, chunk.through)
         lost = ResumeHistoryUnavailable(after, loss.pruned_through, loss.topic)
-        return Piece(entries, chunk.through, lost)
+        return MatchedRange(entries, chunk.through, lost)
 
     def _missed(self, topic: bytes, offset: int) -> bool:
         """Whether a deleted entry should have been received. If its topic is not known any more, it

@@ -12,11 +12,11 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
-from broker_ext.delivery.ledger import PAST, Changes, Flight, Ledger
+from broker_ext.delivery.ledger import PAST, Changes, InFlightMessage, Ledger
 from broker_ext.delivery.window import Window
-from broker_ext.history.cursor import Cursor, Taker
+from broker_ext.history.cursor import Cursor, HistoryConsumer
 from broker_ext.history.retained import RetainedBacklog
-from broker_ext.metrics.counters import Figures
+from broker_ext.metrics.counters import Metrics
 from broker_ext.routing.router import Router
 from storage.api import (
     UNCHANGED,
@@ -57,7 +57,7 @@ async def acquire(
     return outcome
 
 
-class Recorded(Taker, Protocol):
+class Recorded(HistoryConsumer, Protocol):
     """The consumer that a record belongs to."""
 
     def found(self, flights: list[Any]) -> None:
@@ -104,7 +104,7 @@ class Record(Ledger):
         "window",
     )
 
-    def __init__(self, committer: Committer, figures: Figures, incarnation: bytes) -> None:
+    def __init__(self, committer: Committer, figures: Metrics, incarnation: bytes) -> None:
         super().__init__()
         self._owner: Recorded | None = None
         self._is_checkpoint = False
@@ -119,7 +119,7 @@ class Record(Ledger):
         self.retained: RetainedBacklog | None = None
         self._received: list[int] = []
         self._released: list[int] = []
-        self._unread: dict[Flight, None] = {}
+        self._unread: dict[InFlightMessage, None] = {}
         self._reading: asyncio.Task[None] | None = None
 
     def own(
@@ -228,7 +228,7 @@ class Record(Ledger):
 
     # ------------------------------------------------- deliveries of earlier connections
 
-    def read(self, flights: Iterable[Flight]) -> None:
+    def read(self, flights: Iterable[InFlightMessage]) -> None:
         self._unread |= dict.fromkeys(flights)
         if self._reading is None:
             self._reading = asyncio.ensure_future(self._read())

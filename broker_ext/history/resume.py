@@ -14,13 +14,15 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from broker_ext.wire import NO_WORDS, Words
+from broker_ext.wire import NO_WORDS, ReasonString
 from storage.api import HELD, Cause, LogState, Snapshot
 from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, ResumeRefused
 
-EXPIRED: Final = Words(b"the session has expired", ((b"resume", b"410 expired"),))
-DELETED: Final = Words(b"an operator has deleted the session", ((b"resume", b"410 deleted"),))
-GONE: Final = Words(b"the session has expired or was reset", ((b"resume", b"410 unknown"),))
+EXPIRED: Final = ReasonString(b"the session has expired", ((b"resume", b"410 expired"),))
+DELETED: Final = ReasonString(
+    b"an operator has deleted the session", ((b"resume", b"410 deleted"),)
+)
+GONE: Final = ReasonString(b"the session has expired or was reset", ((b"resume", b"410 unknown"),))
 """For CONNACK. The last is for a deletion whose reason is not known any more."""
 
 
@@ -54,7 +56,7 @@ class Finding:
 RESUMES: Final = Finding(Verdict.RESUME)
 
 
-def words_of(finding: Finding) -> Words:
+def words_of(finding: Finding) -> ReasonString:
     """Return the Reason String and User Properties that report a reset to an MQTT 5 client, such as
     ``resume: 410 history-pruned``, with its position."""
     error = finding.error
@@ -71,7 +73,7 @@ def words_of(finding: Finding) -> Words:
             "generation": error.current,
         }
     told = tuple((name.encode(), value.encode()) for name, value in pairs.items())
-    return Words(f"resume: {what}".encode(), told)
+    return ReasonString(f"resume: {what}".encode(), told)
 
 
 def is_untold(snapshot: Snapshot) -> bool:

@@ -21,7 +21,7 @@ from broker_ext.routing.retained import SEARCH_PAUSE_S, RetainedQueue, RetainedS
 from storage.api import RETAINED, Entry, RetainedDue, Subscription
 
 
-class Owner(Protocol):
+class RetainedRecipient(Protocol):
     """The session that gets them. client_id: for No Local."""
 
     client_id: bytes
@@ -36,7 +36,7 @@ class RetainedBacklog:
 
     __slots__ = ("_is_searching", "_out", "_queues", "_ref", "_store", "changed")
 
-    def __init__(self, session: Owner, store: RetainedStore) -> None:
+    def __init__(self, session: RetainedRecipient, store: RetainedStore) -> None:
         self._ref = ref(session)  # weak: so a session is freed as soon as it has ended
         self._store = store
         self._out = session.out

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Self
 
 from broker_ext.history.followers import store_filters
-from broker_ext.history.reader import READ_ENTRIES_MAX, Piece, Reader
+from broker_ext.history.reader import READ_ENTRIES_MAX, MatchedRange, Reader
 from broker_ext.history.record import acquire
 from broker_ext.routing.router import Router
 from broker_ext.wire import valid_filter
@@ -300,14 +300,16 @@ class HistorySubscription:
             self.close()
             raise
 
-    async def _read(self, after: int, head: int) -> Piece:
+    async def _read(self, after: int, head: int) -> MatchedRange:
         """Read the next matching messages up to ``head``."""
         reader = self._reader
         near = reader.near(after)
         if near is None:
             piece = await reader.next(after)
         else:
-            piece = Piece([e for e in near.entries if e.offset <= head], min(near.through, head))
+            piece = MatchedRange(
+                [e for e in near.entries if e.offset <= head], min(near.through, head)
+            )
         return piece._replace(entries=[e for e in piece.entries if reader.granted(e) > 0])
 
     async def _back(self, count: int) -> int:

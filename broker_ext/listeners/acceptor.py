@@ -43,7 +43,7 @@ async def bind(host: str | None, port: int) -> list[socket.socket]:
         server.close()
 
 
-class Entrance:
+class Acceptor:
     """Bound sockets that let clients in, until ``close``. amqtt takes it for an
     ``asyncio.Server``."""
 
@@ -114,11 +114,11 @@ def has_room(client: socket.socket) -> bool:
     if most == resource.RLIM_INFINITY or client.fileno() < most - min(SPARE, most // 4):
         return True
     now_s = asyncio.get_running_loop().time()
-    if now_s - Entrance.refused_s >= QUIET_S:
+    if now_s - Acceptor.refused_s >= QUIET_S:
         log.error(
             "no file descriptors are left for more clients (the limit is %d, see `ulimit -n`):"
             " new connections are refused until others end",
             most,
         )
-    Entrance.refused_s = now_s
+    Acceptor.refused_s = now_s
     return False

@@ -13,9 +13,9 @@ TREND_S: Final = 300
 """The growth of the history is measured over this time at least."""
 
 
-class Drop(StrEnum):
+class DropReason(StrEnum):
     """Why an accepted message did not reach a subscriber. The value names the counter in
-    ``Figures``; the name, in lower case, is the ``reason`` label of the metric."""
+    ``Metrics``; the name, in lower case, is the ``reason`` label of the metric."""
 
     SLOW_CLIENT = "dropped_qos0"
     """QoS 0, and the client reads too slowly or the store is stalled."""
@@ -75,8 +75,8 @@ class SinkFigures:
 
 
 @dataclass(slots=True)
-class Figures:
-    """The work of the broker since it started. The counters that ``Drop`` names change only
+class Metrics:
+    """The work of the broker since it started. The counters that ``DropReason`` names change only
     through ``drop``.
 
     connects_delayed: CONNECTs of a client id that came too often (max_connects_per_second).
@@ -135,7 +135,7 @@ class Figures:
     resets: dict[str, int] = field(default_factory=dict)
     sinks: dict[str, SinkFigures] = field(default_factory=dict)
 
-    def drop(self, reason: Drop, messages: int = 1) -> None:
+    def drop(self, reason: DropReason, messages: int = 1) -> None:
         """Count accepted messages that a subscriber will never get, once per subscriber. Every
         path that drops a message calls this."""
         setattr(self, reason, getattr(self, reason) + messages)
@@ -154,13 +154,13 @@ class Sample(NamedTuple):
     bytes: int
 
 
-class Hour:
+class HourOfSamples:
     """The last hour, a sample each SAMPLE_S seconds."""
 
     def __init__(self) -> None:
         self.samples: deque[Sample] = deque(maxlen=3600 // SAMPLE_S + 1)
 
-    def add(self, figures: Figures, at_ms: int, history_bytes: int) -> None:
+    def add(self, figures: Metrics, at_ms: int, history_bytes: int) -> None:
         """Take a sample."""
         counts = (figures.published, figures.delivered, figures.resumed, figures.rebound)
         resets = sum(figures.resets.values())

@@ -30,23 +30,23 @@ TIME_MAX: Final = 1 << 40
 
 QUEUED: Final = 11
 AWAITS_PUBCOMP: Final = (6, 9)
-"""States of a Queued message. With any but QUEUED, it may have been sent."""
+"""States of a MosquittoQueued message. With any but QUEUED, it may have been sent."""
 
 
-class Settings(NamedTuple):
+class MosquittoSettings(NamedTuple):
     """is_final: Mosquitto wrote the file when it stopped, and not as an autosave."""
 
     is_final: bool
 
 
-class Message(NamedTuple):
+class MosquittoMessage(NamedTuple):
     """A message that is queued or retained. Ids grow in the order of arrival."""
 
     id: int
     entry: Entry
 
 
-class Client(NamedTuple):
+class MosquittoClient(NamedTuple):
     """A persistent session. expires_at: seconds since 1970. user, port: not in version 5."""
 
     client_id: bytes
@@ -57,7 +57,7 @@ class Client(NamedTuple):
     last_packet_id: int
 
 
-class Queued(NamedTuple):
+class MosquittoQueued(NamedTuple):
     """A message for a client, or one of QoS 2 from a client that has not released it yet.
     identifiers: encoded Subscription Identifier properties."""
 
@@ -85,10 +85,12 @@ class Retained(NamedTuple):
     message_id: int
 
 
-Chunk: TypeAlias = Settings | Message | Client | Queued | Subscribed | Retained
+Chunk: TypeAlias = (
+    MosquittoSettings | MosquittoMessage | MosquittoClient | MosquittoQueued | Subscribed | Retained
+)
 
 
-class Database:
+class MosquittoDatabase:
     """An open mosquitto.db. Every method raises ValueError, which names the offset."""
 
     def __init__(self, file: BinaryIO, name: str) -> None:
@@ -112,7 +114,7 @@ class Database:
             6: self._client,
         }
         first, _ = self.chunk_at(HEADER_BYTES)
-        self.is_final = isinstance(first, Settings) and first.is_final
+        self.is_final = isinstance(first, MosquittoSettings) and first.is_final
 
     def chunks(self) -> Iterator[tuple[int, Chunk]]:
         """Return each chunk with its offset."""
@@ -147,12 +149,12 @@ class Database:
             )
         return data
 
-    def _client(self, fields: Fields) -> Client:
+    def _client(self, fields: Fields) -> MosquittoClient:
         (expires_at,) = _take(fields, "=q")
         expiry_s, last_packet_id, id_bytes = _take(fields, ">IHH")
         port, user_bytes = _take(fields, ">HH") if self.version >= 6 else (0, 0)
         client_id, user = _last_strings(fields, id_bytes, user_bytes)
-        return Client(client_id, user, port, expiry_s, expires_at, last_packet_id)
+        return MosquittoClient(client_id, user, port, expiry_s, expires_at, last_packet_id)
 
 
 def _take(fields: Fields, layout: str) -> tuple[int, ...]:
@@ -181,13 +183,13 @@ def _properties(fields: Fields) -> Properties:
     return found or Properties(())
 
 
-def _settings(fields: Fields) -> Settings:
+def _settings(fields: Fields) -> MosquittoSettings:
     is_final, id_bytes = _take(fields, "8xBB")
     _require(id_bytes == 8, "the size of message ids")
-    return Settings(bool(is_final))
+    return MosquittoSettings(bool(is_final))
 
 
-def _message(fields: Fields) -> Message:
+def _message(fields: Fields) -> MosquittoMessage:
     message_id, expires_at = _take(fields, "=qq")
     payload_bytes, *name_sizes, qos, retain = _take(fields, ">I2xHHH2xBB")
     origin, _user, topic = (fields.take(size) for size in name_sizes)
@@ -197,10 +199,10 @@ def _message(fields: Fields) -> Message:
     properties = _properties(fields).forwarded()
     flags = RETAINED if retain else 0
     entry = Entry(0, topic, payload, qos, flags, origin, expires_at * 1000, properties)
-    return Message(message_id, entry)
+    return MosquittoMessage(message_id, entry)
 
 
-def _queued(fields: Fields) -> Queued:
+def _queued(fields: Fields) -> MosquittoQueued:
     (message_id,) = _take(fields, "=q")
     packet_id, id_bytes, qos, state, flags, direction = _take(fields, ">HHBBBB")
     _require(qos <= 2 and state <= QUEUED and direction <= 1, "the state of a queued message")
@@ -210,7 +212,9 @@ def _queued(fields: Fields) -> Queued:
         for identifier in _properties(fields).all(Property.SUBSCRIPTION_IDENTIFIER)
     )
     is_out, retain, dup = bool(direction), bool(flags & 0xF0), bool(flags & 0x0F)
-    return Queued(client_id, message_id, is_out, packet_id, qos, state, retain, dup, identifiers)
+    return MosquittoQueued(
+        client_id, message_id, is_out, packet_id, qos, state, retain, dup, identifiers
+    )
 
 
 def _subscribed(fields: Fields) -> Subscribed:

@@ -25,10 +25,10 @@ from typing import Final
 from broker_ext.mosquitto.database import (
     AWAITS_PUBCOMP,
     QUEUED,
-    Client,
-    Database,
-    Message,
-    Queued,
+    MosquittoClient,
+    MosquittoDatabase,
+    MosquittoMessage,
+    MosquittoQueued,
     Retained,
     Subscribed,
 )
@@ -74,7 +74,7 @@ _BEFORE_CURSOR: Final = """
 
 
 @dataclass(slots=True)
-class Session:
+class PlannedSession:
     """A session to create. inbound: packet ids of QoS 2 that await their PUBREL."""
 
     client_id: bytes
@@ -95,9 +95,13 @@ class Plan:
     """
 
     def __init__(
-        self, source: Database, verifies: Mapping[int, bool], expiry_s: int | None, now_ms: int
+        self,
+        source: MosquittoDatabase,
+        verifies: Mapping[int, bool],
+        expiry_s: int | None,
+        now_ms: int,
     ) -> None:
-        self.sessions: dict[bytes, Session] = {}
+        self.sessions: dict[bytes, PlannedSession] = {}
         self.queued = 0
         self.head = 0
         self.left_out: Counter[str] = Counter()
@@ -130,16 +134,16 @@ class Plan:
         shown = -1
         for place, chunk in self.source.chunks():
             match chunk:
-                case Message(number, entry):
+                case MosquittoMessage(number, entry):
                     row = number, place, 0 < entry.expires_ms <= self.now_ms
                     self._index.execute("REPLACE INTO message VALUES (?, ?, ?)", row)
                 case Retained():
                     self._index.execute("REPLACE INTO retained VALUES (?)", chunk)
-                case Client():
+                case MosquittoClient():
                     self._add_session(chunk)
-                case Queued() | Subscribed() if chunk.client_id not in self.sessions:
+                case MosquittoQueued() | Subscribed() if chunk.client_id not in self.sessions:
                     self.left_out["subscriptions and messages of sessions that have ended"] += 1
-                case Queued():
+                case MosquittoQueued():
                     self._add_queued(chunk)
                 case Subscribed(_, subscription) if is_shared(subscription.filter):
                     self.left_out["shared subscriptions"] += 1
@@ -149,7 +153,7 @@ class Plan:
                 shown = tenths
                 step(f"reading: {10 * tenths} %")
 
-    def _add_session(self, client: Client) -> None:
+    def _add_session(self, client: MosquittoClient) -> None:
         expiry_s = min(client.expiry_s, self._expiry_s)
         detached_ms = self.now_ms
         if expiry_s != NEVER and client.expires_at > 0:
@@ -158,7 +162,7 @@ class Plan:
             self.left_out["expired sessions"] += 1
             return
         is_proven = self._verifies.get(client.port, all(self._verifies.values()))
-        self.sessions[client.client_id] = Session(
+        self.sessions[client.client_id] = PlannedSession(
             client.client_id,
             user=client.user if client.user and is_proven else UNCLAIMED,
             expiry_s=None if expiry_s == NEVER else expiry_s,
@@ -166,7 +170,7 @@ class Plan:
             next_packet_id=client.last_packet_id % PACKET_IDS + 1,
         )
 
-    def _add_queued(self, one: Queued) -> None:
+    def _add_queued(self, one: MosquittoQueued) -> None:
         if one.is_outbound:
             is_sent = one.state != QUEUED or one.dup
             state = RECEIVED if one.state in AWAITS_PUBCOMP and one.qos == 2 else SENT
@@ -179,7 +183,7 @@ class Plan:
 
     def _entry(self, place: int) -> Entry:
         message, _ = self.source.chunk_at(place)
-        if not isinstance(message, Message):
+        if not isinstance(message, MosquittoMessage):
             raise ValueError("the database changed while it was read")  # noqa: TRY004
         return message.entry
 
@@ -208,7 +212,7 @@ class Plan:
                     for name in session.subscriptions:
                         del filters[name][client_id]
 
-    def _place(self, session: Session) -> None:
+    def _place(self, session: PlannedSession) -> None:
         arguments = session.client_id, session.cursor
         first, in_flight, qos0 = self._index.execute(_BEFORE_CURSOR, arguments).fetchone()
         if in_flight > PACKET_IDS:
@@ -239,7 +243,7 @@ class Plan:
         yield from self._unexpired("retained")
         yield from (entry for entry in self._unexpired("unreleased") if entry.flags & RETAINED)
 
-    def in_flight(self, session: Session) -> Iterator[tuple[Delivery, Entry | None]]:
+    def in_flight(self, session: PlannedSession) -> Iterator[tuple[Delivery, Entry | None]]:
         """Return the deliveries up to the cursor, in order. One with RETAIN set comes with the
         message that the store has to hold for it."""
         rows = self._index.execute(_QUEUE, (session.client_id, session.cursor)).fetchall()

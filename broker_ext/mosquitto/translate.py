@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from broker_ext.config.validation import MQTT_PORT, Bind
+from broker_ext.config.validation import MQTT_PORT, BindAddress
 from broker_ext.mosquitto import directives as known
 from broker_ext.mosquitto.conf import Directive
 
@@ -19,7 +19,7 @@ SYS_PLUGIN: Final = "amqtt.plugins.sys.broker.BrokerSysPlugin"
 _ANY_ADDRESS: Final = {"ipv4": "0.0.0.0", "ipv6": "::"}  # noqa: S104 - as the file says
 
 
-class Dropped(NamedTuple):
+class DroppedDirective(NamedTuple):
     """A directive that is not carried over. widens: clients could do more without it."""
 
     directive: Directive
@@ -39,8 +39,8 @@ class Translation:
     expiry_s: int | None = None
     database: Path | None = None
     verifies: dict[int, bool] = field(default_factory=dict)
-    closed: list[Bind] = field(default_factory=list)
-    dropped: list[Dropped] = field(default_factory=list)
+    closed: list[BindAddress] = field(default_factory=list)
+    dropped: list[DroppedDirective] = field(default_factory=list)
 
     def config(self) -> dict[str, Any]:
         """Return the content of the YAML file."""
@@ -138,7 +138,7 @@ class _Translator:
             self._drop(directive, "it stands before the first `listener` of its file")
 
     def _drop(self, directive: Directive, reason: str, *, widens: bool = False) -> None:
-        self._out.dropped.append(Dropped(directive, reason, widens))
+        self._out.dropped.append(DroppedDirective(directive, reason, widens))
 
     def _drop_unsupported(self, directive: Directive) -> None:
         name = directive.name
@@ -196,7 +196,7 @@ class _Translator:
     def _add_listener(self, section: _Section) -> None:
         out = self._out
         is_implicit = not {"listener", "port", "bind_address"} & section.keys()
-        bind = Bind("localhost", MQTT_PORT)
+        bind = BindAddress("localhost", MQTT_PORT)
         if self._is_version_1 or not is_implicit:
             bind = _bind(section)
         name = f"listener-{len(out.listeners) + 1}" if out.listeners else "default"
@@ -250,11 +250,11 @@ def _protocol(section: _Section) -> str:
     return protocol.choice("mqtt", "websockets", "http_api") if protocol else "mqtt"
 
 
-def _bind(section: _Section) -> Bind:
+def _bind(section: _Section) -> BindAddress:
     hosts = section["bind_address"].words() if "bind_address" in section else []
     port = section.number("port", MQTT_PORT, 1, 65_535)
     if listener := section.get("listener"):
         hosts, port = listener.words()[1:], listener.number(1, 65_535)
     if domain := section.get("socket_domain"):
         hosts.append(_ANY_ADDRESS[domain.choice(*_ANY_ADDRESS)])
-    return Bind(hosts[0] if hosts else "", port)
+    return BindAddress(hosts[0] if hosts else "", port)

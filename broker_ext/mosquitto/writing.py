@@ -11,7 +11,7 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Final
 
-from broker_ext.mosquitto.plan import Plan, Session
+from broker_ext.mosquitto.plan import Plan, PlannedSession
 from storage import open_store
 from storage.api import (
     INCARNATION_BYTES,
@@ -112,7 +112,7 @@ class _Writer:
         finally:
             await store.close()
 
-    async def _write_sessions(self, sessions: list[Session]) -> None:
+    async def _write_sessions(self, sessions: list[PlannedSession]) -> None:
         now_ms = self._plan.now_ms
         acquires: list[Op] = [
             Acquire(one.client_id, self._incarnation, one.user, now_ms, expiry_s=one.expiry_s)
@@ -122,7 +122,7 @@ class _Writer:
         pairs = zip(sessions, outcomes, strict=True)
         await self._apply(op for pair in pairs for op in self._operations(*pair))
 
-    def _operations(self, session: Session, acquired: Outcome) -> Iterator[Op]:
+    def _operations(self, session: PlannedSession, acquired: Outcome) -> Iterator[Op]:
         assert isinstance(acquired, Acquired)
         assert acquired.snapshot is not None
         owner = acquired.snapshot.consumer.id, self._incarnation

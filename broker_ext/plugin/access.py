@@ -28,7 +28,7 @@ from broker_ext.plugin.views import SessionView
 log = logging.getLogger("amqtt_durable.access")
 
 
-class Access:
+class AccessControl:
     """Reads all files, and registers them with ``plugins``. Raises SeamError, ValueError.
 
     options: by the name of each listener. tls: of the listeners that have TLS.

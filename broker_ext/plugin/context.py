@@ -21,7 +21,7 @@ from amqtt.events import BrokerEvents
 from amqtt.session import Session as AmqttSession
 
 from broker_ext.broker import Broker
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.sys_topics import supply_sys_plugins
 from broker_ext.plugin.views import HandlerView, RetainedView, SessionView
@@ -251,7 +251,7 @@ def _not_serving(hub: Broker, topic: str, qos: int | None) -> None:
         return
     if qos:
         raise RuntimeError("the message is not stored: the broker is stopped, or is a standby")
-    hub.figures.drop(Drop.PUBLISH_DENIED)
+    hub.figures.drop(DropReason.PUBLISH_DENIED)
 
 
 def _index(

@@ -15,9 +15,9 @@ from amqtt.mqtt.packet import MQTTFixedHeader
 from amqtt.session import IncomingApplicationMessage
 
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange
-from broker_ext.connections.connection import Connection, State
-from broker_ext.connections.connection_set import Reception
-from broker_ext.connections.mqtt5 import Terms
+from broker_ext.connections.connection import Connection, ConnectionState
+from broker_ext.connections.connection_set import ConnectionSet
+from broker_ext.connections.mqtt5 import ConnectOptions
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
 from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
@@ -31,8 +31,8 @@ from storage.api import AUTHORIZED, Entry, Will
 REVOKED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
 
 
-class PluginGuard:
-    """Implements ``broker_ext.connections.hooks.Guard``.
+class AmqttHooks:
+    """Implements ``broker_ext.connections.hooks.PluginHooks``.
 
     view: the client, as plugins see it. on_left: called when the connection has ended.
     """
@@ -138,7 +138,7 @@ class PluginGuard:
         view.client_id = connect.client_id.decode()
         view.clean_session = connect.clean_start
         if connect.version == 5:  # the meaning that amqtt needs
-            view.clean_session = Terms.of(connect).expiry_s == 0
+            view.clean_session = ConnectOptions.of(connect).expiry_s == 0
         view.keep_alive = connect.keep_alive_s
         view.username = connect.username.decode() if connect.username is not None else None
         view.password = _text(connect.password) if connect.password is not None else None
@@ -288,7 +288,7 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
     """Whether a will may be published. session: None after a delay or a restart."""
     guard = getattr(session.peer, "guard", None) if session is not None else None
     is_authorized = will.message.flags & AUTHORIZED != 0
-    if isinstance(guard, PluginGuard):
+    if isinstance(guard, AmqttHooks):
         view = guard.will_view
     elif is_authorized and not will.user:
         return True  # the ACLs cannot be asked again without the name that it claimed
@@ -300,18 +300,18 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
     return is_authorized or await plugins.topics.ask(view, topic, Action.PUBLISH)
 
 
-def recheck(reception: Reception, keeps: Callable[[SessionView], bool]) -> None:
+def recheck(reception: ConnectionSet, keeps: Callable[[SessionView], bool]) -> None:
     """Apply reloaded users and ACLs to all connections. keeps: whether one may stay."""
     for connection in list(reception.connections):
         assert isinstance(connection, Connection)
         guard = connection.guard
-        assert isinstance(guard, PluginGuard)
+        assert isinstance(guard, AmqttHooks)
         if keeps(guard.view):
             if guard.is_authenticated:
                 guard.load_rights()
-            if connection.state is State.CONNECTED and connection.session is not None:
+            if connection.state is ConnectionState.CONNECTED and connection.session is not None:
                 connection.session.recheck()
-        elif connection.state is State.CONNECTING:
+        elif connection.state is ConnectionState.CONNECTING:
             connection.refuse(Reason.NOT_AUTHORIZED)
         else:
             connection.finish(REVOKED)

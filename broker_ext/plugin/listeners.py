@@ -22,15 +22,15 @@ from broker_ext.config.cluster import host_and_port
 from broker_ext.connections.channel import WRITE_HIGH_BYTES
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.transport import Transport
-from broker_ext.listeners.acceptor import Entrance, bind
+from broker_ext.listeners.acceptor import Acceptor, bind
 from broker_ext.listeners.pacing import Pacer
 from broker_ext.listeners.proxy import Proxies, read_header
 from broker_ext.listeners.tls import accept_tls
 from broker_ext.listeners.websocket import WebSocket
-from broker_ext.plugin.access import Access
+from broker_ext.plugin.access import AccessControl
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
-from broker_ext.plugin.hooks import PluginGuard
+from broker_ext.plugin.hooks import AmqttHooks
 from broker_ext.plugin.topic_checks import run_now
 from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
@@ -60,7 +60,7 @@ class Listeners:
     """Takes the connections of one broker."""
 
     def __init__(
-        self, broker: Any, hub: Broker, plugins: Plugins, context: Context, access: Access
+        self, broker: Any, hub: Broker, plugins: Plugins, context: Context, access: AccessControl
     ) -> None:
         self._broker = broker
         self._hub = hub
@@ -88,12 +88,12 @@ class Listeners:
 
     async def _listen(
         self, name: str, kind: ListenerType, address: str | None, port: int, _context: None
-    ) -> Entrance:
+    ) -> Acceptor:
         """Bind a listener."""
         self._ports[name] = port
         if kind == ListenerType.WS:
             self._websockets.add(name)
-        return Entrance(await bind(address, port), partial(self.take, name))
+        return Acceptor(await bind(address, port), partial(self.take, name))
 
     async def take(
         self,
@@ -235,7 +235,7 @@ class Listeners:
                 server.release_connection()
             _break_cycle(below)
 
-        guard = PluginGuard(self._plugins, self._context, view, on_left)
+        guard = AmqttHooks(self._plugins, self._context, view, on_left)
         connection = Connection(self._hub.reception, transport, guard, peername=_peername(view))
         guard.attach(connection)
         if has_place:

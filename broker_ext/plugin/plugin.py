@@ -20,7 +20,7 @@ from yaml import FullLoader
 
 from broker_ext.admin.control import Control
 from broker_ext.admin.health import Health
-from broker_ext.admin.listener import Site, check_site
+from broker_ext.admin.listener import AdminListener, check_site
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.admin.rekey import Rekeying, rekeying_operations
 from broker_ext.broker import Broker
@@ -30,7 +30,7 @@ from broker_ext.config.yaml_file import read_config
 from broker_ext.history.subscription import History
 from broker_ext.metrics.events import Events
 from broker_ext.metrics.log_limits import guarded_logs
-from broker_ext.plugin.access import Access
+from broker_ext.plugin.access import AccessControl
 from broker_ext.plugin.amqtt_config import (
     check_amqtt,
     honour_listeners,
@@ -53,7 +53,7 @@ from broker_ext.plugin.process import (
 )
 from broker_ext.plugin.requires import SeamError, broker_of
 from broker_ext.plugin.session_db import clear_queue
-from broker_ext.sinks.dispatcher import Sender
+from broker_ext.sinks.dispatcher import Destination
 from broker_ext.sinks.sink import sender_of
 from broker_ext.sinks.sinks import reload_senders
 from storage import open_store
@@ -85,16 +85,16 @@ class DurableSessionPlugin(BasePlugin[Any]):
     def __init__(self, context: BrokerContext) -> None:
         super().__init__(context)
         self.hub: Broker | None = None
-        self.site: Site | None = None
+        self.site: AdminListener | None = None
         """Page, metrics and health, if the options ask for them."""
         self._control: Control | None = None
         self._is_listening = False
         self._member: Any = None
-        """A ``broker_ext.cluster.node.Member``, which is imported only in a cluster."""
+        """A ``broker_ext.cluster.node.ClusterNode``, which is imported only in a cluster."""
         self._rekeying: Rekeying | None = None
         """Only if the store is sealed."""
-        self._access: Access | None = None
-        self._senders: dict[str, Sender] = {}
+        self._access: AccessControl | None = None
+        self._senders: dict[str, Destination] = {}
         """Of the sinks. A standby holds them too, with the last good content of their files."""
         self._events = Events(SystemClock())
         """Replaced by the broker's as soon as there is one."""
@@ -188,16 +188,16 @@ class DurableSessionPlugin(BasePlugin[Any]):
         if self.config.admin is not None:
             check_site(self.config.admin)
 
-    def _load(self) -> tuple[Plugins, Access]:
+    def _load(self) -> tuple[Plugins, AccessControl]:
         """Check amqtt's configuration, and read the files of access control."""
         check_amqtt(self._broker)
         plugins = Plugins(self._broker)
-        return plugins, Access(self._broker, self.config.access or AccessSettings(), plugins)
+        return plugins, AccessControl(self._broker, self.config.access or AccessSettings(), plugins)
 
-    def _mistakes(self, access: Access) -> list[str]:
+    def _mistakes(self, access: AccessControl) -> list[str]:
         return [*unused_certificates(self._broker), *access.mistakes()]
 
-    def _load_senders(self, clock: Clock) -> dict[str, Sender]:
+    def _load_senders(self, clock: Clock) -> dict[str, Destination]:
         return {sink.name: sender_of(sink, clock) for sink in self.config.sinks}
 
     def _check_cluster(self) -> None:
@@ -205,7 +205,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
         check(self.config)
 
-    def _prepare(self, clock: Clock) -> Access:
+    def _prepare(self, clock: Clock) -> AccessControl:
         """Do all that needs no store. Raises OSError, SeamError, ValueError."""
         broker = self._broker
         reload_on_hangup(broker, self.reload)
@@ -244,10 +244,10 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 seal_topics=config.seal_topics,
             )
             if config.cluster is not None:
-                from broker_ext.cluster.node import Member  # noqa: PLC0415 - see above
+                from broker_ext.cluster.node import ClusterNode  # noqa: PLC0415 - see above
 
                 must_sync = config.durability == "fsync"
-                self._member = Member(config.cluster, self._lifecycle, must_sync=must_sync)
+                self._member = ClusterNode(config.cluster, self._lifecycle, must_sync=must_sync)
                 store = await self._member.join(disk, clock, ports(self._broker))
             starting = Broker(store, self._settings(), clock, self._member)
             self._events = starting.events
@@ -282,7 +282,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self._answer_operators(hub)
         watch_listeners(self._broker, self.on_broker_pre_shutdown)
 
-    def _take_over(self, hub: Broker, access: Access) -> None:
+    def _take_over(self, hub: Broker, access: AccessControl) -> None:
         """Put our parts in place of amqtt's connections and contexts. Raises SeamError."""
         plugins = self._plugins
         hub.sinks.prepared = self._senders
@@ -305,7 +305,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._control.start()
         if self.config.admin is not None:
             reserved = [port for _, port in ports(self._broker).values()]
-            self.site = Site(calls, health, self.config.admin, self._data, reserved=reserved)
+            self.site = AdminListener(
+                calls, health, self.config.admin, self._data, reserved=reserved
+            )
             self.site.start()
 
     async def on_broker_post_start(self) -> None:
@@ -329,7 +331,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _reload_files(self, access: Access) -> None:
+    async def _reload_files(self, access: AccessControl) -> None:
         async with self._reloading:  # else an older reading could finish last
             failures = await access.reload()
         if self._member is not None:
@@ -344,7 +346,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         if not failures:
             self._events.add("reloaded")
 
-    async def _reload(self, access: Access) -> None:
+    async def _reload(self, access: AccessControl) -> None:
         await self._reload_files(access)
         if self.site is not None:
             self.site.reload()

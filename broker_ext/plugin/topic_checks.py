@@ -16,13 +16,13 @@ from amqtt.contexts import Action
 from amqtt.plugins.base import BaseTopicPlugin
 from amqtt.plugins.topic_checking import TopicAccessControlListPlugin, TopicTabooPlugin
 
-from broker_ext.connections.hooks import Acl
+from broker_ext.connections.hooks import ClientAcl
 from broker_ext.plugin.access_server import AccessServer, is_http_plugin
 from broker_ext.plugin.views import SessionView
 from storage.rows.names import NameCache
 
 T = TypeVar("T")
-AclFactory: TypeAlias = Callable[[SessionView], Acl | None]
+AclFactory: TypeAlias = Callable[[SessionView], ClientAcl | None]
 """Returns the rights of an authenticated client, None = it has no restrictions."""
 
 ANSWERS_MAX: Final = 65_536
@@ -95,7 +95,7 @@ class _AllOf:
 
     __slots__ = ("_acls",)
 
-    def __init__(self, acls: Sequence[Acl]) -> None:
+    def __init__(self, acls: Sequence[ClientAcl]) -> None:
         self._acls = acls
 
     def may_publish(self, topic: bytes) -> bool:
@@ -108,7 +108,7 @@ class _AllOf:
         return all(acl.may_receive(topic) for acl in self._acls)
 
 
-UNRESTRICTED: Final[Acl] = _AllOf(())
+UNRESTRICTED: Final[ClientAcl] = _AllOf(())
 
 
 async def _verdict(plugin: BaseTopicPlugin, **question: Any) -> bool:
@@ -134,7 +134,7 @@ class TopicChecks:
             else:
                 self.awaited.append(partial(_verdict, plugin))
 
-    def acl_of(self, view: SessionView) -> Acl:
+    def acl_of(self, view: SessionView) -> ClientAcl:
         """Return the rights of a client, apart from the awaited plugins."""
         acls = [acl for factory in self.factories if (acl := factory(view)) is not None]
         return acls[0] if len(acls) == 1 else _AllOf(acls)

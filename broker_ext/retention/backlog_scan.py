@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from storage.api import Holder, TopicSizes
+from storage.api import BacklogOwner, TopicSizes
 from storage.rows.blocks import ONE_MESSAGE
 from storage.topics.filters import Filters
 
@@ -19,7 +19,7 @@ OFFSET_MAX: Final = 1 << 63
 """Behind every message."""
 
 
-class Holding(NamedTuple):
+class BacklogSize(NamedTuple):
     """How much history waits for a consumer. If two of its filters match a message, it counts
     twice.
 
@@ -29,13 +29,13 @@ class Holding(NamedTuple):
 
     messages: int
     bytes: int
-    holder: Holder
+    holder: BacklogOwner
     oldest: int
     loses_ms: int = 0
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _FilterBacklog:
     """The messages that wait for one filter.
 
     after: the positions of the consumers that have it, ascending.
@@ -50,7 +50,7 @@ class _Waiting:
     firsts: list[int] = field(default_factory=list)
 
 
-class Census:
+class BacklogScan:
     """A count at one moment. First all consumers are added, then all sizes. Then it gives answers.
 
     head: of the history when it began. Later messages count as needed. unneeded_after: so does
@@ -59,12 +59,12 @@ class Census:
 
     def __init__(self, head: int) -> None:
         self.head = self.unneeded_after = head
-        self.holders: list[Holder] = []
+        self.holders: list[BacklogOwner] = []
         self.passed: set[bytes] = set()
         self._under_way: set[int] = set()
-        self._waiting: Filters[_Waiting] = Filters()
+        self._waiting: Filters[_FilterBacklog] = Filters()
 
-    def add_holder(self, holder: Holder, skipped: int = 0) -> None:
+    def add_holder(self, holder: BacklogOwner, skipped: int = 0) -> None:
         """Add a consumer that needs history. skipped: it will not get the messages up to here."""
         if skipped > holder.after:
             holder = holder._replace(after=skipped)
@@ -73,7 +73,7 @@ class Census:
         for topic_filter, from_offset in holder.filters:
             waiting = self._waiting.get(topic_filter)
             if waiting is None:
-                waiting = self._waiting[topic_filter] = _Waiting()
+                waiting = self._waiting[topic_filter] = _FilterBacklog()
             insort(waiting.after, max(holder.after, from_offset))
             waiting.sizes.append(0)
             waiting.oldest.append(OFFSET_MAX)
@@ -96,7 +96,7 @@ class Census:
             self.passed.add(topic)
             self.unneeded_after = min(self.unneeded_after, first - 1)
 
-    def weigh(self, holder: Holder) -> Holding:
+    def weigh(self, holder: BacklogOwner) -> BacklogSize:
         """Return how much history waits for a consumer."""
         total, oldest = 0, OFFSET_MAX
         for topic_filter, from_offset in holder.filters:
@@ -108,7 +108,7 @@ class Census:
             from_end = len(waiting.after) - place - 1
             total += waiting.sums[from_end]
             oldest = min(oldest, waiting.firsts[from_end])
-        return Holding(*divmod(total, ONE_MESSAGE), holder, oldest)
+        return BacklogSize(*divmod(total, ONE_MESSAGE), holder, oldest)
 
     def needed_after(self, topic: bytes) -> int:
         """No consumer needs messages of a topic up to this offset, unless they are under way."""

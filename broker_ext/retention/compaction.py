@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from broker_ext.config.settings import Settings
-from broker_ext.metrics.counters import Figures
+from broker_ext.metrics.counters import Metrics
 from storage.api import LogState, Prune, Pruned
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, Committer, Pace
 
@@ -40,7 +40,7 @@ class Compaction:
         self,
         committer: Committer,
         settings: Settings,
-        figures: Figures,
+        figures: Metrics,
         bytes_max: int,
         wake: Callable[[], None],
     ) -> None:

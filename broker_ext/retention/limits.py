@@ -28,12 +28,12 @@ from typing import Final
 
 from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
-from broker_ext.metrics.counters import Drop
-from broker_ext.retention.backlog_scan import Census, Holding
+from broker_ext.metrics.counters import DropReason
+from broker_ext.retention.backlog_scan import BacklogScan, BacklogSize
 from broker_ext.retention.compaction import SPARE, Compaction
 from broker_ext.sessions.connect import GaveUpError, Registry
 from broker_ext.sessions.peer import reset_by
-from storage.api import Erase, Holder, LogState, LostBacklog, Queued
+from storage.api import BacklogOwner, ConsumerBacklog, Erase, LogState, LostBacklog
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable, StoreError
 from storage.topics.filters import Filters
 
@@ -57,11 +57,11 @@ NEAR: Final = 0.8
 DAY_MS: Final = 86_400_000
 
 
-def _is_session(holder: Holder) -> bool:
+def _is_session(holder: BacklogOwner) -> bool:
     return holder.client_id[:1] != b"\0"
 
 
-async def _in_turns(holdings: Sequence[Holding]) -> AsyncIterator[Sequence[Holding]]:
+async def _in_turns(holdings: Sequence[BacklogSize]) -> AsyncIterator[Sequence[BacklogSize]]:
     """Some at a time; others have their turn in between."""
     for begin in range(0, len(holdings), URGENT_MAX):
         yield holdings[begin : begin + URGENT_MAX]
@@ -73,7 +73,7 @@ def _surplus(amount: int, limit: int) -> int:
     return amount - limit + limit // SPARE if limit else 0
 
 
-def _largest(holdings: Iterable[Holding], option: str, count: int) -> list[Holding]:
+def _largest(holdings: Iterable[BacklogSize], option: str, count: int) -> list[BacklogSize]:
     """Return the consumers that need most, but none that needs half as much as the first or
     less."""
     amount = attrgetter(option.removeprefix("max_"))
@@ -102,7 +102,7 @@ class Retention:
         self.urgent_at_ms = 0
         """When the last answer of ``urgent`` was counted."""
         self._rests_until_s = 0.0
-        self._urgent: dict[bytes, Holding] = {}
+        self._urgent: dict[bytes, BacklogSize] = {}
         self._urgent_until_s = 0.0
         self._asking = asyncio.Lock()
 
@@ -232,7 +232,7 @@ class Retention:
         return True
 
     async def _record_cuts(
-        self, census: Census, skipped: Mapping[int, int], option: str, recorded: dict[int, int]
+        self, census: BacklogScan, skipped: Mapping[int, int], option: str, recorded: dict[int, int]
     ) -> None:
         """Record what groups and sinks have lost. A stalled one finds its gap, and counts it, much
         later. recorded: consumer -> the end of the loss that is recorded already."""
@@ -247,10 +247,10 @@ class Retention:
                 about = holder.client_id, self._committer.clock.now_ms(), "skipped", 410, option
                 self._registry.losses.record(LostBacklog(*about, after, through, 0, holder.filters))
 
-    def _may_catch_up(self, holder: Holder) -> bool:
+    def _may_catch_up(self, holder: BacklogOwner) -> bool:
         return not _is_session(holder) or holder.client_id in self._registry.owners
 
-    async def _recount(self, holding: Holding) -> Queued:
+    async def _recount(self, holding: BacklogSize) -> ConsumerBacklog:
         """Return what a consumer holds now. The census stands if it has not moved."""
         was = holding.holder
         for now in await self._store.holders((0, was.consumer_id - 1), 1):
@@ -259,11 +259,11 @@ class Retention:
                 was.after,
                 was.filters,
             ):
-                return Queued(holding.messages, holding.bytes)
+                return ConsumerBacklog(holding.messages, holding.bytes)
         return await self._store.backlog(was.client_id)
 
     async def _take_from(
-        self, holding: Holding, option: str, head: int, skipped: dict[int, int]
+        self, holding: BacklogSize, option: str, head: int, skipped: dict[int, int]
     ) -> None:
         """Reset a session, or have a group or sink skip, unless it has moved since the census and
         holds less than half by now."""
@@ -306,7 +306,7 @@ class Retention:
             elif queued.bytes > bytes_max:
                 await self._reset(holding.holder, census.head, "max_held_bytes")
 
-    async def _reset(self, holder: Holder, lost_through: int, option: str) -> None:
+    async def _reset(self, holder: BacklogOwner, lost_through: int, option: str) -> None:
         error = ResumeHistoryUnavailable(holder.after, lost_through)
         finding = Finding(Verdict.RESET, option, error)
         with contextlib.suppress(GaveUpError):  # a CONNECT hangs: the next run tries again
@@ -316,7 +316,7 @@ class Retention:
     # --------------------------------------------------------------------------- the middle
 
     async def _erase(
-        self, census: Census, holdings: Sequence[Holding], *, makes_room: bool
+        self, census: BacklogScan, holdings: Sequence[BacklogSize], *, makes_room: bool
     ) -> None:
         """Erase the messages that these consumers need, if they have expired or have QoS 0.
 
@@ -365,7 +365,9 @@ class Retention:
                 if (not entry.qos or 0 < entry.expires_ms <= now_ms) and held.match(topic):
                     going[False].append(offset)
                     if offset > census.needed_after(topic):
-                        self._registry.figures.drop(Drop.EXPIRED if entry.qos else Drop.RETENTION)
+                        self._registry.figures.drop(
+                            DropReason.EXPIRED if entry.qos else DropReason.RETENTION
+                        )
                 elif makes_room and offset <= census.needed_after(topic):
                     going[True].append(offset)
                 else:
@@ -392,7 +394,9 @@ class Retention:
             await self._history.checkpoint()
         await self._committer.delete(Erase(()))  # they are written last in their batch
 
-    async def _take_census(self, skipped: Mapping[int, int]) -> tuple[Census, list[Holding]]:
+    async def _take_census(
+        self, skipped: Mapping[int, int]
+    ) -> tuple[BacklogScan, list[BacklogSize]]:
         """Count how much history each consumer needs. skipped: consumer -> offset up to which it
         will not get messages."""
         head = self._committer.prunable
@@ -401,9 +405,9 @@ class Retention:
 
     async def _ask_store(
         self, head: int, skipped: Mapping[int, int]
-    ) -> tuple[Census, list[Holding]]:
+    ) -> tuple[BacklogScan, list[BacklogSize]]:
         """Take a census that may miss subscriptions that are being saved."""
-        census, store = Census(head), self._store
+        census, store = BacklogScan(head), self._store
         async for holder in self._holders():
             census.add_holder(holder, skipped.get(holder.consumer_id, 0))
         after = b""
@@ -413,7 +417,7 @@ class Retention:
                 census.add_sizes(sizes)
             if not after:
                 break
-        holdings: list[Holding] = []
+        holdings: list[BacklogSize] = []
         for holder in census.holders:
             if not len(holdings) % PAGE:
                 await asyncio.sleep(0)
@@ -423,11 +427,11 @@ class Retention:
             if len(holder.under_way) > holding.messages and holder.consumer_id not in skipped:
                 queued = await store.backlog(holder.client_id)
                 oldest = min(holding.oldest, *holder.under_way)
-                holding = Holding(queued.messages, queued.bytes, holder, oldest)
+                holding = BacklogSize(queued.messages, queued.bytes, holder, oldest)
             holdings.append(holding)
         return census, holdings
 
-    async def urgent(self) -> dict[bytes, Holding]:
+    async def urgent(self) -> dict[bytes, BacklogSize]:
         """The most urgent of the sessions that hold history, and what each holds: first those near
         their limit, then those that lose messages within a day, then those that hold most. For an
         operator, who is given the last answer again unless that is old.
@@ -442,29 +446,29 @@ class Retention:
                 self._urgent_until_s = ended_s + URGENT_REST * (ended_s - begun_s)
         return self._urgent
 
-    async def _find_urgent(self) -> dict[bytes, Holding]:
+    async def _find_urgent(self) -> dict[bytes, BacklogSize]:
         _, holdings = await self._ask_store(self._committer.head, {})
         soon_ms = self._committer.clock.now_ms() + DAY_MS
         too_old_ms = await self._too_old_ms(holdings, soon_ms)
 
-        def urgency(holding: Holding) -> tuple[int, float]:
+        def urgency(holding: BacklogSize) -> tuple[int, float]:
             of_messages = holding.messages / self._settings.max_held_messages
             of_bytes = holding.bytes / self._settings.max_held_bytes
             share = max(of_messages, of_bytes)
             return 0 if share >= NEAR else holding.loses_ms or soon_ms, -share
 
-        def with_loss(holding: Holding) -> Holding:
+        def with_loss(holding: BacklogSize) -> BacklogSize:
             expires_ms = holding.holder.deadline_ms or soon_ms
             loses_ms = min(expires_ms, too_old_ms.get(holding.oldest, soon_ms))
             return holding._replace(loses_ms=loses_ms) if loses_ms < soon_ms else holding
 
-        most: list[Holding] = []
+        most: list[BacklogSize] = []
         async for some in _in_turns(holdings):
             most += [with_loss(one) for one in some if one.messages and _is_session(one.holder)]
             most = nsmallest(URGENT_MAX, most, key=urgency)
         return {one.holder.client_id: one for one in most}
 
-    async def _too_old_ms(self, holdings: Sequence[Holding], soon_ms: int) -> dict[int, int]:
+    async def _too_old_ms(self, holdings: Sequence[BacklogSize], soon_ms: int) -> dict[int, int]:
         """When ``max_age`` deletes the oldest messages that somebody waits for, if that is soon:
         offset -> time."""
         if self._settings.max_age_s is None:
@@ -480,7 +484,7 @@ class Retention:
                 break
         return found
 
-    async def _holders(self) -> AsyncIterator[Holder]:
+    async def _holders(self) -> AsyncIterator[BacklogOwner]:
         """Iterate over the consumers that need history."""
         after = (0, -1)
         while page := await self._store.holders(after, PAGE):

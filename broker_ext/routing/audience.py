@@ -44,7 +44,7 @@ class Receiver(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Place:
+class FilterSubscribers:
     """The subscribers of one topic filter.
 
     last_logged: no entry above this offset matches it. durable: how many durable consumers have it.
@@ -70,7 +70,7 @@ class Audience:
 
     __slots__ = ("away", "direct", "durable", "local", "log")
 
-    def __init__(self, places: Iterable[Place], origin: bytes | None = None) -> None:
+    def __init__(self, places: Iterable[FilterSubscribers], origin: bytes | None = None) -> None:
         self.log = self.away = False
         self.local: dict[bytes, None] = {}
         receivers: dict[Receiver, tuple[int, Options]] = {}

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from broker_ext.metrics.counters import Drop, Figures
+from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.routing.options import options_of
 from broker_ext.routing.topics import TopicTree
 from storage.api import Entry, Retain, RetainedDue, Store, Subscription
@@ -71,7 +71,7 @@ class RetainedStore:
     def __init__(
         self,
         committer: Committer,
-        figures: Figures,
+        figures: Metrics,
         *,
         boot: int,
         messages_max: int,
@@ -157,7 +157,7 @@ class RetainedStore:
 
     def _delete(self, message: Entry) -> None:
         """Delete an expired message from the store and the mirror."""
-        self.figures.drop(Drop.EXPIRED)
+        self.figures.drop(DropReason.EXPIRED)
         removed = Entry(0, message.topic, b"", 0)
         self.committer.submit(Retain(removed))
         if self.on_change is not None:
@@ -216,7 +216,7 @@ class RetainedStore:
         return old is not None and growth <= 0  # above a limit that was lowered
 
     def _refuse(self) -> None:
-        self.figures.drop(Drop.RETAINED_FULL)
+        self.figures.drop(DropReason.RETAINED_FULL)
         if not self._full_logged:
             self._full_logged = True
             log.warning(

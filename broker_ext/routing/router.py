@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from broker_ext.metrics.counters import Drop, Figures
-from broker_ext.routing.audience import Audience, Place, Receiver
+from broker_ext.metrics.counters import DropReason, Metrics
+from broker_ext.routing.audience import Audience, FilterSubscribers, Receiver
 from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.rules import Rules
@@ -63,7 +63,7 @@ class Route:
 
     expire_after_ms: int
     keeps_latest: bool
-    places: tuple[Place, ...] = ()
+    places: tuple[FilterSubscribers, ...] = ()
     filters_added: int = 0
 
 
@@ -74,7 +74,7 @@ class Router:
         self,
         committer: Committer,
         retained: RetainedStore,
-        figures: Figures,
+        figures: Metrics,
         rules: Rules,
         *,
         allows_name: Callable[[bytes], bool] = bool,
@@ -94,11 +94,11 @@ class Router:
         """The message that is being routed, if the open batch stores its packet id."""
         self._last_with_packet_id = 0
         """Offset of the last such message that was logged."""
-        self._places: Filters[Place] = Filters()
+        self._places: Filters[FilterSubscribers] = Filters()
         self._filters_added = 0
         self._routes: NameCache[bytes, Route] = NameCache(ROUTES_MAX, ROUTES_BYTES_MAX)
-        self._joined: NameCache[tuple[tuple[Place, ...], bytes | None], Audience] = NameCache(
-            ROUTES_MAX, ROUTES_BYTES_MAX
+        self._joined: NameCache[tuple[tuple[FilterSubscribers, ...], bytes | None], Audience] = (
+            NameCache(ROUTES_MAX, ROUTES_BYTES_MAX)
         )
         """Audiences of overlapping filters, or without a publisher, since the last change. Making
         one costs less than delivering one message to it."""
@@ -157,14 +157,14 @@ class Router:
             place.subscribers.pop(session, None)
             self._changed(topic_filter, place)
 
-    def _place(self, topic_filter: bytes) -> Place:
+    def _place(self, topic_filter: bytes) -> FilterSubscribers:
         place = self._places.get(topic_filter)
         if place is None:
-            place = self._places[topic_filter] = Place(self.committer.last)
+            place = self._places[topic_filter] = FilterSubscribers(self.committer.last)
             self._filters_added += 1
         return place
 
-    def _changed(self, topic_filter: bytes, place: Place) -> None:
+    def _changed(self, topic_filter: bytes, place: FilterSubscribers) -> None:
         place.audience = None
         if self._joined:
             self._joined.clear()
@@ -202,7 +202,7 @@ class Router:
         route = self.route(topic)
         return None if route is None else self._audience(route.places, origin)
 
-    def _audience(self, places: tuple[Place, ...], origin: bytes) -> Audience:
+    def _audience(self, places: tuple[FilterSubscribers, ...], origin: bytes) -> Audience:
         if len(places) != 1:
             audience = self._join(places, None)
         elif (known := places[0].audience) is not None:
@@ -211,7 +211,7 @@ class Router:
             audience = places[0].audience = Audience(places)
         return self._join(places, origin) if origin in audience.local else audience
 
-    def _join(self, places: tuple[Place, ...], origin: bytes | None) -> Audience:
+    def _join(self, places: tuple[FilterSubscribers, ...], origin: bytes | None) -> Audience:
         audience = self._joined.get((places, origin))
         if audience is None:
             audience = Audience(places, origin)
@@ -240,7 +240,7 @@ class Router:
         route = self.route(topic)
         if route is None:
             self.refuse(topic)
-            self.figures.drop(Drop.PUBLISH_DENIED)
+            self.figures.drop(DropReason.PUBLISH_DENIED)
             return False
         audience = self._audience(route.places, origin)
         stored, flags = False, 0
@@ -285,7 +285,7 @@ class Router:
     def has_expired(self, message: Entry) -> bool:
         """Whether the message has expired [MQTT5-3.3.2-5]. Counts it then."""
         if 0 < message.expires_ms <= self.committer.clock.now_ms():
-            self.figures.drop(Drop.EXPIRED)
+            self.figures.drop(DropReason.EXPIRED)
             return True
         return False
 
@@ -293,7 +293,7 @@ class Router:
         """Whether the topic has ``keep: latest`` and a newer message. Counts it then."""
         newest = self.rules.newest
         if newest is not None and newest.supersedes(entry):
-            self.figures.drop(Drop.SUPERSEDED)
+            self.figures.drop(DropReason.SUPERSEDED)
             return True
         return False
 
@@ -327,7 +327,7 @@ class Router:
         if logged and not self.committer.has_spare_room:
             logged = False
             if away:
-                self.figures.drop(Drop.SLOW_CLIENT)
+                self.figures.drop(DropReason.SLOW_CLIENT)
         if logged:
             kept = message
             if route.expire_after_ms:

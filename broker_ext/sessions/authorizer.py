@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Awaitable, Coroutine
 from typing import Final, NamedTuple
 
-from broker_ext.delivery.ledger import PAST, Flight
+from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import Denials, denied_of, is_in_grace
 from broker_ext.sessions.peer import End
@@ -44,8 +44,8 @@ UNDECIDED_MAX: Final = 100
 class _Question(NamedTuple):
     """A delivery that was not permitted at once."""
 
-    queue: deque[Flight]
-    flight: Flight
+    queue: deque[InFlightMessage]
+    flight: InFlightMessage
     entry: Entry
     answer: bool | Awaitable[bool | None]
 
@@ -63,7 +63,7 @@ async def _raising(error: Exception) -> bool:
     raise error
 
 
-class Gate:
+class Authorizer:
     """The gate of one session."""
 
     __slots__ = (
@@ -83,7 +83,7 @@ class Gate:
         self._peer = subscriber.client.peer
         self._denials = denials
         self._question: _Question | None = None
-        self._permitted: Flight | None = None
+        self._permitted: InFlightMessage | None = None
         self._task: asyncio.Task[None] | None = None
         self._logged: tuple[bytes, ...] = ()
         self._repeats = REPEATS
@@ -93,7 +93,7 @@ class Gate:
     def is_asking(self) -> bool:
         return self._question is not None
 
-    def permits(self, queue: deque[Flight], entry: Entry) -> bool:
+    def permits(self, queue: deque[InFlightMessage], entry: Entry) -> bool:
         """Whether the first delivery of a queue may be sent now. If not, the gate ``is_asking`` and
         will call ``send_more``, or it has taken the delivery out of the queue."""
         flight = queue[0]
@@ -119,7 +119,7 @@ class Gate:
             self._task = asyncio.ensure_future(self._ask())
         return False
 
-    def _is_stored(self, flight: Flight) -> bool:
+    def _is_stored(self, flight: InFlightMessage) -> bool:
         """Whether the client could get a delivery later."""
         return flight.owner is not None or bool(self._subscriber.feeds)
 
@@ -188,7 +188,7 @@ class Gate:
             self._undecided_ms, topic, now_ms, grace_s=grace_s, topics_max=UNDECIDED_MAX
         )
 
-    def _skip(self, flight: Flight, entry: Entry) -> None:
+    def _skip(self, flight: InFlightMessage, entry: Entry) -> None:
         if len(self._logged) < TOPICS_LOGGED_MAX and entry.topic not in self._logged:
             self._logged += (entry.topic,)
             log.info("%r is not allowed to receive %r", self._subscriber.client_id, entry.topic)

@@ -12,13 +12,13 @@ from broker_ext.history.record import Record
 from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
 from broker_ext.routing.router import Router
-from broker_ext.sessions.peer import FENCED, End, Request, reset_by
+from broker_ext.sessions.peer import FENCED, ConnectRequest, End, reset_by
 from storage.api.errors import ResumeHistoryUnavailable
 
 log = logging.getLogger("amqtt_durable.session")
 
 
-class State(Enum):
+class SessionState(Enum):
     """The life of a session on one connection. It only moves forward."""
 
     CONNECTING = "connecting"
@@ -29,8 +29,8 @@ class State(Enum):
 
 
 # for each delivery: in Python 3.11 a global is several times faster than an enum's attribute
-ACTIVE: Final = State.ACTIVE
-ENDED: Final = State.ENDED
+ACTIVE: Final = SessionState.ACTIVE
+ENDED: Final = SessionState.ENDED
 
 
 class BrokerParts(NamedTuple):
@@ -47,14 +47,14 @@ class Client:
 
     __slots__ = ("committer", "figures", "id", "parts", "peer", "record", "router", "state")
 
-    def __init__(self, parts: BrokerParts, request: Request, *, durable: bool) -> None:
+    def __init__(self, parts: BrokerParts, request: ConnectRequest, *, durable: bool) -> None:
         self.parts = parts
         self.router = parts.router
         self.committer = parts.router.committer
         self.figures = parts.router.figures
         self.peer = request.connection
         self.id = request.packet.client_id
-        self.state = State.CONNECTING
+        self.state = SessionState.CONNECTING
         self.record = Record(self.committer, self.figures, request.incarnation) if durable else None
 
     def close(self, end: End) -> None:

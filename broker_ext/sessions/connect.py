@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager
 from itertools import count
 from typing import Final, NamedTuple
 
-from broker_ext.access.rate_limits import Allowance
+from broker_ext.access.rate_limits import RateLimit
 from broker_ext.history.record import acquire
 from broker_ext.history.resume import (
     DELETED,
@@ -41,10 +41,10 @@ from broker_ext.history.resume import (
 )
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
-from broker_ext.sessions.peer import DISCONNECTED, End, Peer, Request
+from broker_ext.sessions.peer import DISCONNECTED, ConnectRequest, End, Peer
 from broker_ext.sessions.session import TRANSIENT, Session
 from broker_ext.sessions.wills import Wills
-from broker_ext.wire import NO_WORDS, Connect, ConnectWill, Property, Reason, Words
+from broker_ext.wire import NO_WORDS, Connect, ConnectWill, Property, Reason, ReasonString
 from storage.api import (
     INCARNATION_BYTES,
     RETAINED,
@@ -71,11 +71,11 @@ FORGOTTEN: Final = End("forgotten", reason=Reason.ADMINISTRATIVE_ACTION, words=D
 ASSIGNED: Final = End(
     "assigned",
     reason=Reason.ADMINISTRATIVE_ACTION,
-    words=Words(b"an operator has given the session to another user"),
+    words=ReasonString(b"an operator has given the session to another user"),
 )
 
 
-class _Opened(NamedTuple):
+class _PendingSession(NamedTuple):
     """The session of a CONNECT that is not answered yet.
 
     denied: stored filters that the ACL denies now. is_fresh: this CONNECT has made the record.
@@ -84,7 +84,7 @@ class _Opened(NamedTuple):
     session: Session
     denied: set[bytes]
     present: bool = False
-    words: Words = NO_WORDS
+    words: ReasonString = NO_WORDS
     is_fresh: bool = False
 
 
@@ -106,11 +106,11 @@ class Registry:
         self.stopping = False
         """The broker stops, and accepts no CONNECT."""
         self.owners: dict[bytes, Session] = {}
-        self.allowance = Allowance(self.settings.max_connects_per_second)
+        self.allowance = RateLimit(self.settings.max_connects_per_second)
         self._arrivals = count()
         self._lines: dict[bytes, asyncio.Future[None]] = {}
 
-    def clean_up(self, gone: Expired, words: Words) -> None:
+    def clean_up(self, gone: Expired, words: ReasonString) -> None:
         """Clean up after the stored session of a client that is away was deleted."""
         self.losses.report_reset(gone.client_id, words)
         self.losses.deleted(gone.lost)
@@ -268,7 +268,7 @@ class Registry:
         if has_reconnected or _is_gone(connection):
             return
         incarnation = os.urandom(INCARNATION_BYTES)
-        request = Request(connection, packet, user, incarnation, expiry_s, arrival)
+        request = ConnectRequest(connection, packet, user, incarnation, expiry_s, arrival)
         will = _will(request, packet.will)
         if not self.wills.has_room(will, older):
             connection.refuse(Reason.QUOTA_EXCEEDED, b"too many wills with a delay")
@@ -278,7 +278,7 @@ class Registry:
             older.peer.finish(TAKEN_OVER)
         if will is not None:
             self.wills.store(will)
-        opened: _Opened | None = None
+        opened: _PendingSession | None = None
         is_accepted = False
         try:
             opened = await self._open(request, is_stored=stored is not None)
@@ -301,7 +301,7 @@ class Registry:
             if _is_gone(connection):
                 await self.wills.wait_again(deleted)
 
-    def _accept(self, request: Request, opened: _Opened) -> None:
+    def _accept(self, request: ConnectRequest, opened: _PendingSession) -> None:
         """Answer, and start the session."""
         connection, packet = request.connection, request.packet
         if opened.words == NO_WORDS:
@@ -313,15 +313,15 @@ class Registry:
         connection.accept(packet, session_present=opened.present, words=opened.words)
         opened.session.start(opened.denied)
 
-    async def _open(self, request: Request, *, is_stored: bool) -> _Opened:
+    async def _open(self, request: ConnectRequest, *, is_stored: bool) -> _PendingSession:
         """Make the session. is_stored: it has a record; known only if it may be transient."""
         if request.expiry_s != 0 or (is_stored and not request.packet.clean_start):
             return await self._durable(request)
         if is_stored:  # delete the old session first [MQTT-3.1.2-6]
             await self._acquire(request, clean=True, create=False)
-        return _Opened(Session(self.parts, request, TRANSIENT), set())
+        return _PendingSession(Session(self.parts, request, TRANSIENT), set())
 
-    async def _durable(self, request: Request) -> _Opened:
+    async def _durable(self, request: ConnectRequest) -> _PendingSession:
         """Acquire the stored session, and check its position."""
         connection, packet = request.connection, request.packet
         # a report may outlive the record that stood for it
@@ -365,7 +365,7 @@ class Registry:
             words = self.losses.resets_to_report.get(packet.client_id, GONE if was_reset else words)
         needs_bind = finding.verdict is Verdict.REBIND
         session = Session(self.parts, request, snapshot, needs_bind=needs_bind)
-        return _Opened(session, denied, present, words, not (outcome.existed or was_reset))
+        return _PendingSession(session, denied, present, words, not (outcome.existed or was_reset))
 
     def _note(self, client_id: bytes, finding: Finding, *, present: bool) -> None:
         """Count the finding of a CONNECT, and have it reported."""
@@ -381,7 +381,7 @@ class Registry:
             self.figures.resumed += 1
 
     async def _acquire(
-        self, request: Request, finding: Finding | None = None, **how: bool
+        self, request: ConnectRequest, finding: Finding | None = None, **how: bool
     ) -> Acquired:
         """Write the new incarnation on the record. finding: of a reset. how: see ``Acquire``."""
         now_ms = self.committer.clock.now_ms()
@@ -444,7 +444,7 @@ def _is_gone(connection: Peer) -> bool:
     return connection.ended is not None
 
 
-def _will(request: Request, will: ConnectWill | None) -> Will | None:
+def _will(request: ConnectRequest, will: ConnectWill | None) -> Will | None:
     """Return the will of a CONNECT as it is stored. It has no delay if the session ends with its
     connection [MQTT5-3.1.3-9]."""
     if will is None:

@@ -23,9 +23,9 @@ from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Final
 
-from broker_ext.delivery.ledger import PAST, Flight
+from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.history.reader import Reader, began
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import Options
 from broker_ext.routing.topics import plain_filter
@@ -111,7 +111,7 @@ class _DropCounter:
         can_queue = entry.qos or client.router.queues_qos0
         matching = self.subscriber.subscriptions.match(entry.topic)
         if all(s.denied_ms and not (s.qos and can_queue) for s in matching):
-            client.figures.drop(Drop.FORBIDDEN)
+            client.figures.drop(DropReason.FORBIDDEN)
 
     offer = deliver
 
@@ -257,23 +257,23 @@ class Denials:
 
     # ------------------------------------------------------------------------- deliveries
 
-    def _group_of(self, flight: Flight) -> bytes | None:
+    def _group_of(self, flight: InFlightMessage) -> bytes | None:
         member = self._subscriber.member
         return None if member is None else member.group_of(flight)
 
-    def subscriptions_of(self, flight: Flight, entry: Entry) -> list[Subscription]:
+    def subscriptions_of(self, flight: InFlightMessage, entry: Entry) -> list[Subscription]:
         """Return the subscriptions that a delivery is for."""
         subscriptions, group = self._subscriber.subscriptions, self._group_of(flight)
         if group is not None:
             return [subscriptions[group]] if group in subscriptions else []
         return [s for s in subscriptions.match(entry.topic) if s.qos or not flight.qos]
 
-    def covers(self, flight: Flight, entry: Entry) -> bool:
+    def covers(self, flight: InFlightMessage, entry: Entry) -> bool:
         """Whether a delivery is for paused subscriptions only."""
         behind = self.subscriptions_of(flight, entry)
         return bool(behind) and all(s.denied_ms for s in behind)
 
-    def set_aside(self, flight: Flight) -> None:
+    def set_aside(self, flight: InFlightMessage) -> None:
         """Take a delivery that ``covers`` has found, and that has left its queue."""
         out, member = self._subscriber.out, self._subscriber.member
         assert flight.entry is not None
@@ -286,7 +286,7 @@ class Denials:
         else:
             out.discard(flight)  # it lies above the position of the paused subscription
 
-    def forbid(self, flight: Flight, entry: Entry) -> None:
+    def forbid(self, flight: InFlightMessage, entry: Entry) -> None:
         """End a delivery that the client may not have. One of a group may go to another member."""
         subscriber = self._subscriber
         if flight.dup and flight.qos == 2:
@@ -297,7 +297,7 @@ class Denials:
             return
         else:
             subscriber.out.discard(flight)
-        self._client.figures.drop(Drop.FORBIDDEN)
+        self._client.figures.drop(DropReason.FORBIDDEN)
 
     # ----------------------------------------------------------------------- asking again
 
@@ -358,7 +358,7 @@ class Denials:
         subscriber, client = self._subscriber, self._client
         head = client.committer.head
         messages = await self._count_backlog([s for s in overdue if _has_backlog(s)], head)
-        client.figures.drop(Drop.FORBIDDEN, messages)
+        client.figures.drop(DropReason.FORBIDDEN, messages)
         parked = subscriber.out.parked.copy()
         subscriber.out.unpark()
         for flight in parked:

@@ -31,7 +31,7 @@ from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.peer import End, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
-from broker_ext.wire import NO_WORDS, Properties, Property, Reason, Words
+from broker_ext.wire import NO_WORDS, Properties, Property, Reason, ReasonString
 from storage.api import Entry, Position, Subscription
 from storage.api.errors import DatabaseGenerationChanged, ResumeRefused, StoreError
 
@@ -48,7 +48,9 @@ POSITION: Final = b"resume-position"
 PREVIOUS: Final = b"previous-count"
 _NAMES: Final = frozenset({GENERATION, POSITION, PREVIOUS})
 
-STORED_SESSION: Final = Words(b"resume: 400 stored-session", ((b"resume", b"400 stored-session"),))
+STORED_SESSION: Final = ReasonString(
+    b"resume: 400 stored-session", ((b"resume", b"400 stored-session"),)
+)
 """A stored session has a position already."""
 NOT_RESUMABLE: Final = b"history_filters does not cover every filter: a resume will get 410"
 """Reason String of a SUBACK that grants such filters."""
@@ -60,7 +62,7 @@ class BadAskError(Exception):
     def __init__(self, what: str) -> None:
         super().__init__(what)
         told = f"400 {what}".encode()
-        self.words = Words(b"resume: " + told, ((b"resume", told),))
+        self.words = ReasonString(b"resume: " + told, ((b"resume", told),))
 
 
 class Ask(NamedTuple):
@@ -96,7 +98,7 @@ def _number(digits: bytes) -> int:
     return int(digits)
 
 
-def words_for(error: ResumeRefused) -> Words:
+def words_for(error: ResumeRefused) -> ReasonString:
     """Return the words for a refused position, as for sessions (``resume: 410 history-pruned``)."""
     reason = "history-pruned"
     if isinstance(error, DatabaseGenerationChanged):
@@ -197,9 +199,9 @@ class Feed:
             self._disconnect(Reason.IMPLEMENTATION_SPECIFIC_ERROR, words_for(error))
         except StoreError as error:
             log.warning("%r: cannot read (%s); closing", self, error)
-            self._disconnect(Reason.UNSPECIFIED_ERROR, Words(b"the store does not answer"))
+            self._disconnect(Reason.UNSPECIFIED_ERROR, ReasonString(b"the store does not answer"))
 
-    def _disconnect(self, reason: Reason, words: Words) -> None:
+    def _disconnect(self, reason: Reason, words: ReasonString) -> None:
         self.session.client.close(End("resume refused", reason=reason, words=words))
 
     def _done(self, task: asyncio.Task[None]) -> None:
@@ -211,7 +213,7 @@ class Feed:
 
 async def open_feed(
     session: Subscriber, grants: list[Grant], ask: Ask
-) -> tuple[Feed | None, list[int], Words]:
+) -> tuple[Feed | None, list[int], ReasonString]:
     """Make a feed for subscriptions from a position, None = they are refused. Also returns the
     SUBACK reason codes and words for that."""
     figures, history = session.client.figures, session.client.parts.history
@@ -236,7 +238,7 @@ async def open_feed(
     figures.feeds += 1
     start = messages.progress()
     told = (b"position", b"%d" % start.offset), (b"generation", start.generation.encode())
-    return feed, [], Words(b"" if messages.is_resumable else NOT_RESUMABLE, told)
+    return feed, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, told)
 
 
 def _user_property(name: bytes, value: bytes) -> bytes:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker_ext.history.resume import Finding, words_of
-from broker_ext.wire import NO_WORDS, Connect, Reason, Words
+from broker_ext.wire import NO_WORDS, Connect, Reason, ReasonString
 from storage.api import Cause, Entry
 
 REFUSED: Final = 0x80
@@ -24,7 +24,7 @@ class End(NamedTuple):
     name: str
     publish_will: bool = True
     reason: int = 0
-    words: Words = NO_WORDS
+    words: ReasonString = NO_WORDS
     resets: bool = False
     finding: Finding | None = None
 
@@ -101,7 +101,7 @@ class Peer(Protocol):
     def may_subscribe(self, topic_filter: bytes) -> bool | Awaitable[bool | None]: ...
     def may_receive(self, topic: bytes) -> bool | Awaitable[bool | None]: ...
     def refuse(self, reason: Reason, text: bytes = b"") -> None: ...
-    def accept(self, connect: Connect, *, session_present: bool, words: Words) -> None: ...
+    def accept(self, connect: Connect, *, session_present: bool, words: ReasonString) -> None: ...
 
     @property
     def awaiting(self) -> bool: ...
@@ -120,7 +120,7 @@ class Peer(Protocol):
     def finish(self, end: End) -> None: ...
 
 
-class Request(NamedTuple):
+class ConnectRequest(NamedTuple):
     """A CONNECT in its turn.
 
     user: b"" = anonymous. incarnation: of the session. expiry_s: how long the session is kept after

@@ -31,7 +31,7 @@ LOOK_MAX: Final = 64
 """Letters that are delivered at a time."""
 
 
-class Reissued:
+class ReissuedLetters:
     """Delivers reissued dead letters."""
 
     def __init__(

@@ -25,10 +25,10 @@ from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
-from broker_ext.delivery.ledger import COPY, PAST, Flight
+from broker_ext.delivery.ledger import COPY, PAST, InFlightMessage
 from broker_ext.delivery.window import Window, qos0_bytes
 from broker_ext.history.record import FETCH_MAX
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ACTIVE, Client
 from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
@@ -53,7 +53,7 @@ def publish_bytes(entry: Entry, qos: int, identifiers: bytes) -> int:
     return 1 + len(variable_length(rest)) + rest
 
 
-def _is_kept(flight: Flight) -> bool:
+def _is_kept(flight: InFlightMessage) -> bool:
     """Whether a QoS 0 delivery is still stored as unsent: a retained message, or one of a group's
     backlog. Both wait for the commit that calls them sent."""
     return not flight.is_due and flight.state & (HELD | COPY) != 0
@@ -64,7 +64,7 @@ class Permission(Protocol):
 
     @property
     def is_asking(self) -> bool: ...
-    def permits(self, queue: deque[Flight], entry: Entry) -> bool: ...
+    def permits(self, queue: deque[InFlightMessage], entry: Entry) -> bool: ...
 
 
 class Sender:
@@ -95,9 +95,9 @@ class Sender:
         self._out = out
         self.packet_bytes_max = client.peer.packet_bytes_max
         self.gate: Permission | None = None
-        self.shared: deque[Flight] | None = None
-        self.deferred: deque[tuple[int, Flight]] | None = None
-        self._overtaking: deque[Flight] | None = None
+        self.shared: deque[InFlightMessage] | None = None
+        self.deferred: deque[tuple[int, InFlightMessage]] | None = None
+        self._overtaking: deque[InFlightMessage] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._has_moved = False
         self._is_behind = False
@@ -153,23 +153,23 @@ class Sender:
         if self._checks_each and self._client.record is not None:
             self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
 
-    def send_after_commit(self, flight: Flight) -> None:
+    def send_after_commit(self, flight: InFlightMessage) -> None:
         """Keep a delivery that has no claim in its queue until the open batch is committed."""
         flight.is_due = False
         self._client.committer.after(partial(self._committed, flight))
 
-    def _committed(self, flight: Flight) -> None:
+    def _committed(self, flight: InFlightMessage) -> None:
         flight.is_due = True
         self.send()
         if self._out.qos0_bytes and self._stall_timer is None and self._client.state is ACTIVE:
             self._watch_for_stall()
 
-    def _retransmit(self, queue: deque[Flight]) -> bool:
+    def _retransmit(self, queue: deque[InFlightMessage]) -> bool:
         """Send what earlier connections left in a queue. Returns whether none of it is left."""
         self._send(queue, only_dup=True)
         return not (queue and queue[0].dup)
 
-    def _send(self, queue: deque[Flight], *, only_dup: bool = False) -> None:
+    def _send(self, queue: deque[InFlightMessage], *, only_dup: bool = False) -> None:
         out, gate, peer, figures = self._out, self.gate, self._client.peer, self._client.figures
         while queue and not peer.congested:
             flight = queue[0]
@@ -207,7 +207,7 @@ class Sender:
                 identifiers=options.identifiers,
             )
 
-    def _fetch(self, queue: deque[Flight]) -> None:
+    def _fetch(self, queue: deque[InFlightMessage]) -> None:
         """Read the messages of the next deliveries, which an earlier connection left."""
         owner = queue[0].owner
         some = (f for f in islice(queue, FETCH_MAX) if f.owner is owner)
@@ -245,12 +245,12 @@ class Sender:
         is_full = self._out.qos0_bytes >= client.parts.settings.max_queued_bytes
         return not (is_full or client.peer.congested)
 
-    def add_live_qos0(self, flight: Flight, queue: deque[Flight] | None) -> None:
+    def add_live_qos0(self, flight: InFlightMessage, queue: deque[InFlightMessage] | None) -> None:
         """Add a QoS 0 message that was just published. If it is not due, it will be with the commit
         of the open batch. queue: None = defer it."""
         client, out = self._client, self._out
         if not self.takes_qos0:
-            client.figures.drop(Drop.SLOW_CLIENT)
+            client.figures.drop(DropReason.SLOW_CLIENT)
             return
         if not flight.is_due:
             self.send_after_commit(flight)
@@ -281,7 +281,7 @@ class Sender:
     def defer_behind_unsent(self) -> None:
         """Defer the QoS 0 messages behind deliveries that are about to be given back."""
         out, after = self._out, 0
-        behind: deque[tuple[int, Flight]] = deque()
+        behind: deque[tuple[int, InFlightMessage]] = deque()
         for _ in range(len(out.ready)):
             flight = out.ready.popleft()
             if not (flight.dup or flight.state & (HELD | PAST)):
@@ -326,10 +326,10 @@ class Sender:
                 self._move_ahead(queue, {f for f in queue if f.is_due and not f.qos})
         self.send()
 
-    def expedite(self, retained: Iterable[Flight]) -> None:
+    def expedite(self, retained: Iterable[InFlightMessage]) -> None:
         """Let retained QoS 0 messages pass those of other topics. The store has them as sent, so
         they would be lost if the connection ended while they waited for the window."""
-        first: dict[bytes, Flight] = {}
+        first: dict[bytes, InFlightMessage] = {}
         for flight in self._out.ready:
             if flight.entry is not None:
                 first.setdefault(flight.entry.topic, flight)
@@ -337,7 +337,7 @@ class Sender:
                 break  # its topic is not read yet
         self._move_ahead(self._out.ready, set(retained).intersection(first.values()))
 
-    def _move_ahead(self, queue: deque[Flight], flights: set[Flight]) -> None:
+    def _move_ahead(self, queue: deque[InFlightMessage], flights: set[InFlightMessage]) -> None:
         if self._overtaking is None:
             self._overtaking = deque()
         for _ in range(len(queue)):
@@ -346,7 +346,7 @@ class Sender:
 
     # ----------------------------------------------------------- messages that are not sent
 
-    def _may_send(self, flight: Flight, entry: Entry) -> bool:
+    def _may_send(self, flight: InFlightMessage, entry: Entry) -> bool:
         """Whether to send a delivery. If not, it is settled, and may become a dead letter."""
         failure = self._failure(flight, entry)
         if failure is None:
@@ -359,7 +359,7 @@ class Sender:
         self._out.discard(flight)
         return False
 
-    def _failure(self, flight: Flight, entry: Entry) -> Failure | None:
+    def _failure(self, flight: InFlightMessage, entry: Entry) -> Failure | None:
         """Return why a delivery is not sent, None = it is. Failure.NONE: and there is no dead
         letter.
 
@@ -368,7 +368,7 @@ class Sender:
         """
         client = self._client
         if 0 < client.parts.settings.max_delivery_attempts <= flight.attempts:
-            client.figures.drop(Drop.NEVER_ACKNOWLEDGED)
+            client.figures.drop(DropReason.NEVER_ACKNOWLEDGED)
             log.warning(
                 "session %r: %s %d was not acknowledged in %d attempts: a dead letter",
                 client.id,
@@ -391,7 +391,7 @@ class Sender:
         """Whether a message is too large for the client [MQTT5-3.1.2-24]. Counts it then."""
         if publish_bytes(entry, qos, options.identifiers) <= self.packet_bytes_max:
             return False
-        self._client.figures.drop(Drop.TOO_LARGE)
+        self._client.figures.drop(DropReason.TOO_LARGE)
         return True
 
     def end(self) -> int | None:
@@ -406,5 +406,5 @@ class Sender:
         self.release_deferred(self._client.committer.last)
         queued = (*(self._overtaking or ()), *(self.shared or ()), *self._out.ready)
         offsets = [f.offset for f in queued if not f.qos and not _is_kept(f)]
-        self._client.figures.drop(Drop.SLOW_CLIENT, sum(offset <= 0 for offset in offsets))
+        self._client.figures.drop(DropReason.SLOW_CLIENT, sum(offset <= 0 for offset in offsets))
         return min((offset - 1 for offset in offsets if offset > 0), default=None)

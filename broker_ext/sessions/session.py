@@ -17,16 +17,16 @@ from __future__ import annotations
 from typing import Final
 
 from broker_ext.history.record import Record
-from broker_ext.metrics.counters import Drop
-from broker_ext.sessions.authorizer import Gate
+from broker_ext.metrics.counters import DropReason
+from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.client import ACTIVE, ENDED, BrokerParts, Client
 from broker_ext.sessions.feed import Ask
-from broker_ext.sessions.peer import End, Grant, Request
+from broker_ext.sessions.peer import ConnectRequest, End, Grant
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.receipt import Receipt
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
-from broker_ext.wire import Words
+from broker_ext.wire import ReasonString
 from storage.api import RECEIVED, Consumer, Entry, LostBacklog, Snapshot
 
 TRANSIENT: Final = Snapshot(Consumer(0, b"", b"", b"", "", 1 << 62), (), (), {}, frozenset())
@@ -66,7 +66,12 @@ class Session:
     )
 
     def __init__(
-        self, parts: BrokerParts, request: Request, snapshot: Snapshot, *, needs_bind: bool = False
+        self,
+        parts: BrokerParts,
+        request: ConnectRequest,
+        snapshot: Snapshot,
+        *,
+        needs_bind: bool = False,
     ) -> None:
         self.peer = request.connection
         self.client_id = request.packet.client_id
@@ -83,7 +88,7 @@ class Session:
         subscriber = self.subscriber = Subscriber(client, snapshot, needs_bind=needs_bind)
         self._changes = Subscriptions(subscriber)
         self.denials = self._changes.denials
-        self._gate = Gate(subscriber, self.denials) if parts.router.guarded else None
+        self._gate = Authorizer(subscriber, self.denials) if parts.router.guarded else None
         subscriber.sender.gate = self._gate
 
         self.receipt: Receipt | None = None
@@ -139,7 +144,7 @@ class Session:
     async def subscribe(self, grants: list[Grant]) -> list[int]:
         return await self._changes.subscribe(grants)
 
-    async def read_history(self, grants: list[Grant], ask: Ask) -> tuple[list[int], Words]:
+    async def read_history(self, grants: list[Grant], ask: Ask) -> tuple[list[int], ReasonString]:
         return await self._changes.read_history(grants, ask)
 
     def suback_sent(self) -> None:
@@ -166,7 +171,7 @@ class Session:
             subscriber.member.end(for_good=record is None or not keeps)
         if record is None:
             unacknowledged = sum(not f.state & RECEIVED for f in self.out.flights.values())
-            client.figures.drop(Drop.SESSION_ENDED, unacknowledged)
+            client.figures.drop(DropReason.SESSION_ENDED, unacknowledged)
         elif keeps:
             self._save(record, unsent_qos0_after)
         else:

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Protocol
 
-from broker_ext.delivery.ledger import Changes, Flight
+from broker_ext.delivery.ledger import Changes, InFlightMessage
 from broker_ext.delivery.window import PACKET_IDS, Window
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.reader import Reader
 from broker_ext.history.retained import RetainedBacklog
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.sessions.client import ACTIVE, ENDED, Client
 from broker_ext.sessions.peer import STORE
@@ -39,14 +39,14 @@ class Source(Protocol):
 class Membership(Source, Protocol):
     """A session as a member of groups (``broker_ext.groups.member``)."""
 
-    def group_of(self, flight: Flight) -> bytes | None: ...
-    def forbidden(self, flight: Flight, entry: Entry) -> None: ...
-    def hand_back(self, flight: Flight) -> None: ...
+    def group_of(self, flight: InFlightMessage) -> bytes | None: ...
+    def forbidden(self, flight: InFlightMessage, entry: Entry) -> None: ...
+    def hand_back(self, flight: InFlightMessage) -> None: ...
     def end(self, *, for_good: bool) -> None: ...
 
 
 class Subscriber:
-    """One client as a ``Receiver`` of the router and a ``Taker`` of the history.
+    """One client as a ``Receiver`` of the router and a ``HistoryConsumer`` of the history.
 
     needs_bind: its position is of another generation. out: its deliveries. member: None = it has
     never been in a group. subscriptions: by filter, as stored. saving: filters that are being saved
@@ -151,7 +151,7 @@ class Subscriber:
             return  # the subscription that is being saved will read it
         is_lagging = self.durable and not self.cursor.live
         if waits or is_lagging or not sender.send_at_once(entry, 0, options):
-            flight = Flight(None, 0, entry, 0, SENT, options, is_due=not waits)
+            flight = InFlightMessage(None, 0, entry, 0, SENT, options, is_due=not waits)
             sender.add_live_qos0(flight, None if is_lagging else self.out.ready)
 
     def _hold(self, entry: Entry, qos: int, options: Options) -> None:
@@ -171,7 +171,7 @@ class Subscriber:
             or out.unsent_bytes - out.qos0_bytes >= settings.max_queued_bytes
             or len(out.flights) >= PACKET_IDS
         ):
-            self.client.figures.drop(Drop.QUEUE_FULL)
+            self.client.figures.drop(DropReason.QUEUE_FULL)
         elif waits:
             self.sender.send_after_commit(out.queue(entry, qos, options))
         else:
@@ -211,14 +211,14 @@ class Subscriber:
         if changes.rows or changes.qos0 or not self.cursor.live:
             self.send_more()
 
-    def found(self, flights: list[Flight]) -> None:
+    def found(self, flights: list[InFlightMessage]) -> None:
         """Send deliveries whose messages were read."""
         for flight in flights:
             if flight.entry is not None:
                 flight.options = self.cursor.reader.options(flight.entry)
         self.send_more()
 
-    def drop(self, flight: Flight) -> None:
+    def drop(self, flight: InFlightMessage) -> None:
         self.out.discard(flight)
 
     def fenced(self, error: BaseException) -> None:
@@ -251,7 +251,7 @@ class Subscriber:
         if waits or not sender.send_at_once(entry, 0, options):
             if not (out.room and sender.takes_qos0):
                 return False
-            flight = Flight(None, entry.offset, entry, 0, SENT, options)
+            flight = InFlightMessage(None, entry.offset, entry, 0, SENT, options)
             out.add_qos0(flight, out.ready)
             if waits:
                 sender.send_after_commit(flight)

@@ -12,14 +12,14 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from broker_ext.history.record import Record
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.audience import Receiver
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import Denials
 from broker_ext.sessions.feed import FEEDS_MAX, STORED_SESSION, Ask, Feed, open_feed
 from broker_ext.sessions.peer import REFUSED, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
-from broker_ext.wire import NO_WORDS, Reason, Words
+from broker_ext.wire import NO_WORDS, Reason, ReasonString
 from storage.api import (
     RetainedDue,
     Subscribe,
@@ -244,7 +244,7 @@ class Subscriptions:
             self._forget(filters)
             self._uncount(filters)
         # one for each: to know their sizes, the UNSUBACK would have to wait for a scan
-        self._client.figures.drop(Drop.SESSION_ENDED, backlogs)
+        self._client.figures.drop(DropReason.SESSION_ENDED, backlogs)
         return codes
 
     def _has_backlog(self, topic_filter: bytes) -> bool:
@@ -264,7 +264,7 @@ class Subscriptions:
 
     # --------------------------------------------------- positions that clients keep
 
-    async def read_history(self, grants: list[Grant], ask: Ask) -> tuple[list[int], Words]:
+    async def read_history(self, grants: list[Grant], ask: Ask) -> tuple[list[int], ReasonString]:
         """Make subscriptions that read from the client's own position (``sessions.feed``). Returns
         the SUBACK reason codes and words."""
         if self._client.record is not None:

@@ -39,7 +39,7 @@ from typing import Any, Final, NamedTuple
 from sortedcontainers import SortedKeyList
 
 from broker_ext.config.settings import Settings
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import Events, text_of
 from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
@@ -62,7 +62,7 @@ EVENT_TOPIC_MAX: Final = 200
 """Characters of a will's topic that its event keeps."""
 
 
-class Waiting(NamedTuple):
+class PendingWill(NamedTuple):
     """A will whose connection has ended. orphan: the connection died with the broker.
 
     outage: of a recovered will; retained messages with a higher number are newer than it. None =
@@ -75,7 +75,7 @@ class Waiting(NamedTuple):
     outage: int | None = None
 
 
-class _Undecided(NamedTuple):
+class _UndecidedWill(NamedTuple):
     """When a will was first undecided, and the session to ask with."""
 
     since_ms: int
@@ -104,10 +104,10 @@ class Wills:
         """Asks the topic plugins, if there are some."""
         self._connected: dict[bytes, WillHeader] = {}  # by incarnation
         self._saving: dict[bytes, asyncio.Future[Outcome]] = {}
-        self._waiting: dict[bytes, list[Waiting]] = {}  # by client id
+        self._waiting: dict[bytes, list[PendingWill]] = {}  # by client id
         self._due = SortedKeyList(key=lambda waiting: (waiting.due_ms, waiting.will.number))
         self._kept: dict[bytes, _OfUser] = {}  # by user
-        self._undecided: dict[bytes, _Undecided] = {}  # by incarnation
+        self._undecided: dict[bytes, _UndecidedWill] = {}  # by incarnation
         self._last = router.retained.base
         self._retained: dict[bytes, int] = {}
         """Topic -> number of the retained message that a recovered will has left there."""
@@ -198,10 +198,10 @@ class Wills:
         if end is NODE_LOST:
             wait_ms = int(max(delay_s, self.settings.will_recovery_delay_s) * 1000)
             due_ms = self.committer.clock.now_ms() + wait_ms
-            self._wait(Waiting(due_ms, will, orphan=True, outage=self.router.retained.newest))
+            self._wait(PendingWill(due_ms, will, orphan=True, outage=self.router.retained.newest))
         elif end.publish_will and delay_s:
             due_ms = self.committer.clock.now_ms() + delay_s * 1000
-            self._wait(Waiting(due_ms, self._remember(will, due_ms)))
+            self._wait(PendingWill(due_ms, self._remember(will, due_ms)))
         elif end.publish_will:
             self._publish(will, session)
         elif end.name != "shutdown":  # else it stays in the store, as after a crash
@@ -217,7 +217,7 @@ class Wills:
     def _publish(
         self, will: WillHeader, session: Session | None = None, outage: int | None = None
     ) -> None:
-        """Publish a will, after the earlier ones of its client. outage: see ``Waiting``."""
+        """Publish a will, after the earlier ones of its client. outage: see ``PendingWill``."""
         before = self._publishing.get(will.client_id)
         task = asyncio.ensure_future(self._publish_stored(will, session, outage, before))
         self._publishing[will.client_id] = task
@@ -239,7 +239,7 @@ class Wills:
         if before is not None:
             await asyncio.wait([before])
         for earlier in self._take_undecided(header.client_id):  # it must not follow this one
-            self.figures.drop(Drop.PUBLISH_DENIED)
+            self.figures.drop(DropReason.PUBLISH_DENIED)
             self._delete(earlier.will)
             if earlier.outage is not None:
                 self._report(earlier.will, "denied")
@@ -254,7 +254,7 @@ class Wills:
             self._is_unreadable = False
             if will is None:
                 log.error("the will of %r is damaged: it is not published", header.client_id)
-                self.figures.drop(Drop.DAMAGED)
+                self.figures.drop(DropReason.DAMAGED)
                 outcome = "damaged"
             elif answer := await self._is_permitted(will, session):
                 await self._has_room_to_write()
@@ -262,7 +262,7 @@ class Wills:
             elif answer is None and self._ask_later(header, session, outage):
                 return
             else:
-                self.figures.drop(Drop.PUBLISH_DENIED)
+                self.figures.drop(DropReason.PUBLISH_DENIED)
                 outcome = "denied"
             self._delete(header)
             if outage is not None:
@@ -277,7 +277,7 @@ class Wills:
 
     def _unreadable(self, will: WillHeader, outage: int | None, error: StoreError) -> None:
         """Let a will wait until the store can be read. ``publish_due`` tries again."""
-        self._wait(Waiting(self.committer.clock.now_ms(), will, outage=outage))
+        self._wait(PendingWill(self.committer.clock.now_ms(), will, outage=outage))
         if not self._is_unreadable:
             self._is_unreadable = True
             log.error("wills wait until the store can be read: %s", error)
@@ -309,7 +309,7 @@ class Wills:
     def _ask_later(self, will: WillHeader, session: Session | None, outage: int | None) -> bool:
         """Let an undecided will wait, with doubling pauses. False: it may not wait any more."""
         now_ms, undecided = self.committer.clock.now_ms(), self._undecided
-        first = _Undecided(now_ms, session if len(undecided) < SESSIONS_KEPT_MAX else None)
+        first = _UndecidedWill(now_ms, session if len(undecided) < SESSIONS_KEPT_MAX else None)
         waited_ms = now_ms - undecided.setdefault(will.incarnation, first).since_ms
         if waited_ms >= self.settings.denial_grace_s * 1000 or len(undecided) > UNDECIDED_MAX:
             log.warning("the will of %r is dropped: topic plugins did not decide", will.client_id)
@@ -317,7 +317,7 @@ class Wills:
         if not will.due_ms:  # or a restart would take it for an orphan
             will = self._remember(will, now_ms)
         pause_ms = min(max(waited_ms, RECHECK_MS_MIN), RECHECK_MS_MAX)
-        self._wait(Waiting(now_ms + pause_ms, will, outage=outage))
+        self._wait(PendingWill(now_ms + pause_ms, will, outage=outage))
         return True
 
     async def _has_room_to_write(self) -> None:
@@ -338,7 +338,7 @@ class Wills:
         current = retained.get(topic)
         # recovered wills that share a topic are all published
         if current and current.offset > outage and current.offset != self._retained.get(topic):
-            self.figures.drop(Drop.SUPERSEDED)
+            self.figures.drop(DropReason.SUPERSEDED)
             return "superseded"
         self._send(will)
         if left := retained.get(topic):
@@ -375,7 +375,7 @@ class Wills:
         settings = self.settings
         now_ms = self.committer.clock.now_ms()
         recovered_ms = now_ms + int(settings.will_recovery_delay_s * 1000)
-        found: list[Waiting] = []
+        found: list[PendingWill] = []
         latest_ms: dict[bytes, int] = {}  # by client id
         for will in sorted(wills, key=attrgetter("number"), reverse=True):
             due_ms = now_ms if will.due_ms == OVERDUE else max(will.due_ms, recovered_ms)
@@ -384,7 +384,9 @@ class Wills:
                 due_ms = max(due_ms, now_ms + will.delay_s * 1000)
             due_ms = latest_ms[will.client_id] = min(due_ms, latest_ms.get(will.client_id, due_ms))
             kept = self._remember(will, due_ms) if is_delayed else will
-            found.append(Waiting(due_ms, kept, orphan=not will.due_ms, outage=self._outage(will)))
+            found.append(
+                PendingWill(due_ms, kept, orphan=not will.due_ms, outage=self._outage(will))
+            )
         for waiting in reversed(found):
             self._count(waiting.will, 1)
             self._wait(waiting)
@@ -401,20 +403,20 @@ class Wills:
         self.committer.submit(DelayWill(will.incarnation, due_ms))
         return will._replace(due_ms=due_ms)
 
-    def _wait(self, waiting: Waiting) -> None:
+    def _wait(self, waiting: PendingWill) -> None:
         self._waiting.setdefault(waiting.will.client_id, []).append(waiting)
         self._due.add(waiting)
 
-    def _take(self, client_id: bytes) -> list[Waiting]:
+    def _take(self, client_id: bytes) -> list[PendingWill]:
         """The wills of a client that wait; they do not any more."""
         taken = self._waiting.pop(client_id, [])
         for waiting in taken:
             self._due.remove(waiting)
         return taken
 
-    def _take_undecided(self, client_id: bytes) -> list[Waiting]:
+    def _take_undecided(self, client_id: bytes) -> list[PendingWill]:
         """Like ``_take``, but only the undecided ones."""
-        taken: list[Waiting] = []
+        taken: list[PendingWill] = []
         for waiting in self._take(client_id):
             if waiting.will.incarnation in self._undecided:
                 taken.append(waiting)
@@ -422,7 +424,7 @@ class Wills:
                 self._wait(waiting)
         return taken
 
-    async def returned(self, client_id: bytes, *, clean: bool) -> list[tuple[Waiting, Will]]:
+    async def returned(self, client_id: bytes, *, clean: bool) -> list[tuple[PendingWill, Will]]:
         """Delete the wills that waited for this client: it has returned. This is committed before
         CONNACK, so that a crash does not bring them back.
 
@@ -459,7 +461,7 @@ class Wills:
             if will is not None
         ]
 
-    async def _all_published(self, client_id: bytes) -> list[Waiting]:
+    async def _all_published(self, client_id: bytes) -> list[PendingWill]:
         """Wait until the wills of a client that are due are published. Takes and returns those
         that stay undecided. Raises StoreUnavailable."""
         while client_id in self._publishing:
@@ -468,7 +470,7 @@ class Wills:
             raise StoreUnavailable("a will that is due cannot be read")
         return self._take(client_id)
 
-    async def wait_again(self, deleted: list[tuple[Waiting, Will]]) -> None:
+    async def wait_again(self, deleted: list[tuple[PendingWill, Will]]) -> None:
         """Store deleted wills again: the client left before its CONNACK."""
         apply = self.committer.apply
         await asyncio.gather(*(apply(StoreWill(will), retry=True) for _, will in deleted))
@@ -495,7 +497,7 @@ class Wills:
             if self._is_unreadable:
                 return  # one attempt is enough
 
-    def _finish(self, waiting: Waiting) -> None:
+    def _finish(self, waiting: PendingWill) -> None:
         if waiting.orphan and not self.settings.publish_wills_after_crash:
             self._delete(waiting.will)
             self._report(waiting.will, "discarded")

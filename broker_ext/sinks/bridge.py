@@ -80,7 +80,7 @@ def failure_of(reason: int) -> Failure:
     return Failure.REJECTED if reason in _REJECTED else Failure.INDETERMINATE
 
 
-class _Flight:
+class _BridgeMessage:
     """A message on its way. packet_id: 0 = not sent yet. is_received: the PUBREC came. is_resent:
     it was in flight when a connection ended."""
 
@@ -116,10 +116,10 @@ class Bridge:
         self._retains = settings.retain
         self._ping_s = 0.0
         self._next_id = 0
-        self._flying: dict[int, _Flight] = {}
-        self._waiting: deque[_Flight] = deque()
+        self._flying: dict[int, _BridgeMessage] = {}
+        self._waiting: deque[_BridgeMessage] = deque()
         self._losses = 0
-        self._overdue: _Flight | None = None
+        self._overdue: _BridgeMessage | None = None
         """The oldest message in flight when the last PINGRESP came."""
         self._on_change: Callable[[], None]
         self._keeping: asyncio.Task[None] | None = None
@@ -305,7 +305,7 @@ class Bridge:
     # ------------------------------------------------------------------------- a message
 
     async def send(self, out: Outgoing) -> Sent:
-        flight = _Flight(out)
+        flight = _BridgeMessage(out)
         self._waiting.append(flight)
         self._send_waiting()
         return await flight.settled
@@ -326,7 +326,7 @@ class Bridge:
             self._flying[flight.packet_id] = flight
             self._write(data)
 
-    def _packet(self, flight: _Flight) -> bytes:
+    def _packet(self, flight: _BridgeMessage) -> bytes:
         """The PUBLISH of a message, or its PUBREL. Raises UnencodablePacket."""
         if flight.is_received:
             return PUBREL_HEAD + PACKET_ID[flight.packet_id]
@@ -378,6 +378,6 @@ class Bridge:
         self._send_waiting()
 
 
-def _settle(flight: _Flight, sent: Sent) -> None:
+def _settle(flight: _BridgeMessage, sent: Sent) -> None:
     if not flight.settled.done():  # else its ``send`` was cancelled
         flight.settled.set_result(sent)

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from broker_ext.metrics.counters import Drop, SinkFigures
+from broker_ext.metrics.counters import DropReason, SinkFigures
 from storage.api import Entry, Outcome
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
@@ -89,7 +89,7 @@ class Sent(NamedTuple):
         return f"Sent({self.failure.name}, {self.detail!r})"
 
 
-class Sender(Protocol):
+class Destination(Protocol):
     """Sends to one kind of destination."""
 
     window: int
@@ -198,7 +198,7 @@ class Dispatcher:
     def __init__(
         self,
         name: str,
-        sender: Sender,
+        sender: Destination,
         committer: Committer,
         figures: SinkFigures,
         *,
@@ -207,7 +207,7 @@ class Dispatcher:
         join: Callable[[], None],
         on_ended: Callable[[int | None], None],
         on_trouble: Callable[[str], None],
-        drop: Callable[[Drop, int], None],
+        drop: Callable[[DropReason, int], None],
     ) -> None:
         self.name = name
         self.pauses = Pauses()
@@ -302,8 +302,8 @@ class Dispatcher:
             )
         self._figures.dead += len(claimed.unreadable)
         self._figures.expired += len(claimed.expired)
-        self._drop(Drop.DAMAGED, len(claimed.unreadable))
-        self._drop(Drop.EXPIRED, len(claimed.expired))
+        self._drop(DropReason.DAMAGED, len(claimed.unreadable))
+        self._drop(DropReason.EXPIRED, len(claimed.expired))
         for _ in claimed.expired + claimed.unreadable:
             self._on_ended(None)
         self.is_due |= claimed.more
@@ -400,7 +400,7 @@ class Dispatcher:
             figures.last_done_ms = self._clock.now_ms()
         elif state is State.DEAD:
             figures.dead += 1
-            self._drop(Drop.SINK_FAILED, 1)
+            self._drop(DropReason.SINK_FAILED, 1)
             log.warning(
                 "sink %r: message %d is a dead letter after attempt %d: %s (%s)",
                 self.name,
@@ -411,7 +411,7 @@ class Dispatcher:
             )
         elif state is State.EXPIRED:
             figures.expired += 1
-            self._drop(Drop.EXPIRED, 1)
+            self._drop(DropReason.EXPIRED, 1)
         else:
             figures.retried += 1
         if state not in LIVE:

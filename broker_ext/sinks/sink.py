@@ -31,7 +31,7 @@ from broker_ext.history.resume import Finding, Verdict, verdict
 from broker_ext.metrics.counters import SinkFigures
 from broker_ext.routing.options import Options
 from broker_ext.routing.router import Router
-from broker_ext.sinks.dispatcher import Dispatcher, Sender
+from broker_ext.sinks.dispatcher import Destination, Dispatcher
 from storage.api import (
     INCARNATION_BYTES,
     Advance,
@@ -60,9 +60,9 @@ ENQUEUE_MAX: Final = 256
 DAMAGED: Final = "its stored position is damaged; see amqtt-durable check"
 
 
-def sender_of(settings: SinkSettings, clock: Clock) -> Sender:
+def sender_of(settings: SinkSettings, clock: Clock) -> Destination:
     """Make the sender of a sink, and read its files; it is not open yet. Raises ValueError."""
-    sender: Sender
+    sender: Destination
     if isinstance(settings, WebhookSettings):
         from broker_ext.sinks.webhook import Webhook  # noqa: PLC0415 - aiohttp takes 0.2 s
 
@@ -95,7 +95,7 @@ class Sink:
         losses: Losses,
         log_state: LogState,
         *,
-        sender: Sender,
+        sender: Destination,
     ) -> None:
         self.router = router
         self.committer = router.committer

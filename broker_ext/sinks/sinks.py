@@ -18,13 +18,13 @@ from broker_ext.config.settings import Settings
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.router import Router
-from broker_ext.sinks.dispatcher import Sender
+from broker_ext.sinks.dispatcher import Destination
 from broker_ext.sinks.sink import SINK_PREFIX, Sink, sender_of
 from storage.api import INCARNATION_BYTES, Detach, LogState
 from storage.api.errors import RecordDamaged
-from storage.api.outbox import Backlog, Purge, Purged, Reap, Reaped, Trim, Trimmed
+from storage.api.outbox import Backlog, Purge, PurgeOutcome, Reap, Reaped, Trim, Trimmed
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -36,7 +36,7 @@ ALL_QUEUES: Final = 4
 """All queues together keep this many times as many dead letters as one queue."""
 
 
-def reload_senders(senders: Mapping[str, Sender]) -> dict[str, str]:
+def reload_senders(senders: Mapping[str, Destination]) -> dict[str, str]:
     """Read secrets and certificates again. Returns, by name, why a sink keeps its old ones."""
     failures = {}
     for name, sender in senders.items():
@@ -59,7 +59,7 @@ class Sinks:
         self.committer = router.committer
         self.settings = settings
         self.sinks: list[Sink] = []
-        self.prepared: Mapping[str, Sender] = {}
+        self.prepared: Mapping[str, Destination] = {}
         """Senders that have read their files already, by name. ``start`` makes the others."""
         self.losses = losses
         self.log_state = log_state
@@ -149,7 +149,7 @@ class Sinks:
             reaped = cast("Reaped", await self.committer.apply(op))
             for message_id in reaped.waiting + reaped.dead:
                 log.warning("outbox: the lease of message %d has ended", message_id)
-            self.router.figures.drop(Drop.SINK_FAILED, len(reaped.dead))
+            self.router.figures.drop(DropReason.SINK_FAILED, len(reaped.dead))
             more = reaped.more
 
     async def _trim(self, queues: Sequence[Backlog]) -> None:
@@ -187,5 +187,5 @@ class Sinks:
                 limit=STEP_MAX,
                 audit_before_ms=max(0, now_ms - AUDIT_KEPT_MS),
             )
-            more = cast("Purged", await self.committer.delete(op)).more
+            more = cast("PurgeOutcome", await self.committer.delete(op)).more
             await asyncio.sleep(0.05 if more else 0)  # let other commits go first

@@ -67,7 +67,7 @@ class Reason(IntEnum):
         return self.name.replace("_", " ").lower()
 
 
-class Words(NamedTuple):
+class ReasonString(NamedTuple):
     """What a client is told beside a reason code: our own words, never those of an exception or of
     a packet. text: the Reason String. pairs: User Properties."""
 
@@ -75,7 +75,7 @@ class Words(NamedTuple):
     pairs: tuple[tuple[bytes, bytes], ...] = ()
 
 
-NO_WORDS: Final = Words()
+NO_WORDS: Final = ReasonString()
 
 _RETURN_CODES: Final = {
     Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,

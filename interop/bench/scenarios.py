@@ -1,6 +1,6 @@
 """What is measured on every broker. Each scenario gets a broker with an empty data directory.
 
-Clients publish 100-byte payloads in sessions of their own process. ``Figures`` are the cells of the
+Clients publish 100-byte payloads in sessions of their own process. ``Metrics`` are the cells of the
 table: a name that a row of ``rows.py`` knows, and a number. ``lost`` and ``again`` are counted by
 every scenario that can: acknowledged and never delivered; delivered twice.
 """

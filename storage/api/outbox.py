@@ -110,7 +110,7 @@ class Failure(IntEnum):
 
 
 @unique
-class Event(Enum):
+class MessageEvent(Enum):
     """An event in the life of a message."""
 
     CLAIM = "a worker claimed it"
@@ -125,25 +125,25 @@ class Event(Enum):
     REISSUE = "an operator reissued it"
 
 
-MOVES: Final[dict[State, dict[Event, State]]] = {
+MOVES: Final[dict[State, dict[MessageEvent, State]]] = {
     State.WAITING: {
-        Event.CLAIM: State.CLAIMED,
-        Event.EXPIRE: State.EXPIRED,
-        Event.SUPERSEDE: State.SUPERSEDED,
-        Event.DEAD: State.DEAD,
+        MessageEvent.CLAIM: State.CLAIMED,
+        MessageEvent.EXPIRE: State.EXPIRED,
+        MessageEvent.SUPERSEDE: State.SUPERSEDED,
+        MessageEvent.DEAD: State.DEAD,
     },
     State.CLAIMED: {
-        Event.EXTEND: State.CLAIMED,
-        Event.RELEASE: State.WAITING,
-        Event.DONE: State.DONE,
-        Event.RETRY: State.WAITING,
-        Event.EXHAUST: State.DEAD,
-        Event.DEAD: State.DEAD,
-        Event.EXPIRE: State.EXPIRED,
-        Event.SUPERSEDE: State.SUPERSEDED,
+        MessageEvent.EXTEND: State.CLAIMED,
+        MessageEvent.RELEASE: State.WAITING,
+        MessageEvent.DONE: State.DONE,
+        MessageEvent.RETRY: State.WAITING,
+        MessageEvent.EXHAUST: State.DEAD,
+        MessageEvent.DEAD: State.DEAD,
+        MessageEvent.EXPIRE: State.EXPIRED,
+        MessageEvent.SUPERSEDE: State.SUPERSEDED,
     },
     State.DONE: {},
-    State.DEAD: {Event.REISSUE: State.REISSUED},
+    State.DEAD: {MessageEvent.REISSUE: State.REISSUED},
     State.SUPERSEDED: {},
     State.EXPIRED: {},
     State.REISSUED: {},
@@ -151,15 +151,15 @@ MOVES: Final[dict[State, dict[Event, State]]] = {
 """State -> event -> state. A missing key is an illegal move. Only Purge, Trim and Drop delete
 messages."""
 
-SETTLED_BY: Final[dict[Failure, Event]] = {
-    Failure.NONE: Event.DONE,
-    Failure.REJECTED: Event.DEAD,
-    Failure.THROTTLED: Event.RETRY,
-    Failure.UNAVAILABLE: Event.RETRY,
-    Failure.INDETERMINATE: Event.RETRY,
-    Failure.EXPIRED: Event.EXPIRE,
-    Failure.UNREADABLE: Event.DEAD,
-    Failure.UNEXPECTED: Event.RETRY,
+SETTLED_BY: Final[dict[Failure, MessageEvent]] = {
+    Failure.NONE: MessageEvent.DONE,
+    Failure.REJECTED: MessageEvent.DEAD,
+    Failure.THROTTLED: MessageEvent.RETRY,
+    Failure.UNAVAILABLE: MessageEvent.RETRY,
+    Failure.INDETERMINATE: MessageEvent.RETRY,
+    Failure.EXPIRED: MessageEvent.EXPIRE,
+    Failure.UNREADABLE: MessageEvent.DEAD,
+    Failure.UNEXPECTED: MessageEvent.RETRY,
 }
 """The report of a worker -> the event of the message."""
 
@@ -408,7 +408,7 @@ class Reissue:
     actor: bytes
 
 
-class Reissued(NamedTuple):
+class ReissueOutcome(NamedTuple):
     """Outcome of Reissue."""
 
     id: int
@@ -441,7 +441,7 @@ class Purge:
     audit_before_ms: int = 0
 
 
-class Purged(NamedTuple):
+class PurgeOutcome(NamedTuple):
     """Outcome of Purge. more: another Purge would delete more."""
 
     messages: int

@@ -246,7 +246,7 @@ class Loss(NamedTuple):
     pruned_through: int
 
 
-class Queued(NamedTuple):
+class ConsumerBacklog(NamedTuple):
     """The backlog of a consumer: messages in flight, and matching ones behind its cursor."""
 
     messages: int

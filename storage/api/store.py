@@ -29,11 +29,11 @@ from storage.api.operations import Op, Outcome, Snapshot
 from storage.api.outbox import OutboxReads
 from storage.api.records import (
     Consumer,
+    ConsumerBacklog,
     Headroom,
     LogState,
     Loss,
     LostBacklog,
-    Queued,
     Will,
     WillHeader,
 )
@@ -69,7 +69,7 @@ def settle(future: asyncio.Future[T], result: T | BaseException) -> None:
 # ------------------------------------------------------------------------------------ reads
 
 
-class Chunk(NamedTuple):
+class HistoryRange(NamedTuple):
     """A piece of history, read and checked in one transaction.
 
     entries: (entry, qos) in the order of offsets; qos: the result of ``accept``.
@@ -105,7 +105,7 @@ class Opened:
     headroom: Headroom | None = None
 
 
-class Holder(NamedTuple):
+class BacklogOwner(NamedTuple):
     """A consumer that needs history.
 
     position: it needs nothing up to here.
@@ -179,7 +179,7 @@ class Store(Protocol):
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
-    ) -> Chunk:
+    ) -> HistoryRange:
         """Read the entries after an offset that ``accept`` takes, in order.
 
         filters: those of ``accept``: then the store passes over other topics. Empty = not known.
@@ -207,7 +207,9 @@ class Store(Protocol):
         deleted entries it is a time between those of their neighbours."""
         ...
 
-    async def holders(self, after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
+    async def holders(
+        self, after: tuple[int, int] = (0, -1), limit: int = 1000
+    ) -> list[BacklogOwner]:
         """List consumers that need history, in the order of their ids. after: position and
         consumer_id of the last one of the page before."""
         ...
@@ -217,7 +219,7 @@ class Store(Protocol):
         and ``after`` for the next page, b"" = there is none. A topic may be in several pages."""
         ...
 
-    async def backlog(self, client_id: bytes) -> Queued:
+    async def backlog(self, client_id: bytes) -> ConsumerBacklog:
         """Count what is queued for a consumer; nothing if there is no such consumer."""
         ...
 

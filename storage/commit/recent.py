@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Final
 
 from storage.api import Entry
-from storage.topics.prefilter import Sieve, text_of
+from storage.topics.prefilter import Prefilter, text_of
 
 STRETCH_ENTRIES_MAX: Final = 1024
 STRETCH_BYTES_MAX: Final = 256 << 10
@@ -24,7 +24,7 @@ _OFFSET: Final = attrgetter("offset")
 _TOPIC: Final = attrgetter("topic")
 
 
-class _Stretch:
+class _CachedRange:
     """Messages of some batches. size: their bytes."""
 
     __slots__ = ("_indexed", "_joined", "_of_topic", "_text", "entries", "first", "size")
@@ -46,7 +46,7 @@ class _Stretch:
         )
 
     def wanted(
-        self, after: int, sieve: Sieve, accepts: Callable[[bytes], object]
+        self, after: int, sieve: Prefilter, accepts: Callable[[bytes], object]
     ) -> Iterable[Entry]:
         """Return the messages behind an offset whose topics ``accepts`` takes, in order."""
         entries = self.entries
@@ -72,7 +72,7 @@ class Recent:
     """The newest messages in order, without those of the open batch."""
 
     def __init__(self) -> None:
-        self._stretches: deque[_Stretch] = deque()
+        self._stretches: deque[_CachedRange] = deque()
         self.size = 0
 
     def add(self, entries: list[Entry], size: int) -> None:
@@ -83,7 +83,7 @@ class Recent:
             last.entries += entries
             last.size += size
         else:
-            self._stretches.append(_Stretch(entries, size))
+            self._stretches.append(_CachedRange(entries, size))
 
     def trim(self, size_max: int, head: int) -> None:
         """Forget the oldest messages above ``size_max`` bytes, but none above ``head``."""
@@ -100,7 +100,7 @@ class Recent:
         stretches_max: int,
     ) -> Iterator[Entry] | None:
         """See Committer.since. following: messages of the open batch."""
-        stretches: list[_Stretch] = []
+        stretches: list[_CachedRange] = []
         if not following or following[0].offset > offset + 1:
             for stretch in reversed(self._stretches):
                 if len(stretches) == stretches_max:
@@ -110,18 +110,18 @@ class Recent:
                     break
             else:
                 return None
-        return self._walk(offset, stretches, following, accepts, Sieve(filters))
+        return self._walk(offset, stretches, following, accepts, Prefilter(filters))
 
     @staticmethod
     def _walk(
         offset: int,
-        stretches: list[_Stretch],
+        stretches: list[_CachedRange],
         following: list[Entry],
         accepts: Callable[[bytes], object],
-        sieve: Sieve,
+        sieve: Prefilter,
     ) -> Iterator[Entry]:
         for stretch in reversed(stretches):
             yield from stretch.wanted(offset, sieve, accepts)
         begin = max(offset + 1 - following[0].offset, 0) if following else 0
         if rest := following[begin:]:
-            yield from _Stretch(rest, 0).wanted(offset, sieve, accepts)
+            yield from _CachedRange(rest, 0).wanted(offset, sieve, accepts)

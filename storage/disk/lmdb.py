@@ -33,7 +33,7 @@ from lmdb.verify import VerifyError, verify
 from storage.api.errors import NO_SPACE, StoreFull, StoreUnavailable
 from storage.disk.ownership import own
 from storage.disk.store import Durability, DurableStore
-from storage.disk.thread import Worker
+from storage.disk.thread import StoreThread
 from storage.disk.trees import ENDS, PREFIXES, trees
 from storage.encryption.keys import Keyring
 from storage.rows.kv import ReadTxn, Space, WriteTxn
@@ -73,7 +73,7 @@ _DAMAGE: Final = (
 )
 
 
-class _Txn:
+class _LmdbTxn:
     """storage.rows.kv.WriteTxn over a transaction of LMDB."""
 
     __slots__ = ("_dbs", "_txn")
@@ -169,7 +169,7 @@ class LmdbDatabase:
                     dbs.append(env.open_db(tree.encode(), txn, create=create))
                     if space is Space.META and not create:
                         with suppress(MetaDamaged):  # the store checks it again
-                            check_format(_Txn(txn, dbs), self._file.parent)
+                            check_format(_LmdbTxn(txn, dbs), self._file.parent)
                 _must_be_ours(dbs)
                 return env, dbs
         except BaseException:
@@ -258,7 +258,7 @@ class LmdbDatabase:
     def _write_once(self, work: Callable[[WriteTxn], T]) -> T:
         txn = self._env.begin(write=True)
         try:
-            result = work(_Txn(txn, self._dbs))
+            result = work(_LmdbTxn(txn, self._dbs))
         except BaseException:
             txn.abort()
             raise
@@ -272,7 +272,7 @@ class LmdbDatabase:
             try:
                 txn = self._env.begin()
                 try:
-                    return work(_Txn(txn, self._dbs))
+                    return work(_LmdbTxn(txn, self._dbs))
                 finally:
                     txn.abort()
             except lmdb.Error as error:
@@ -392,7 +392,7 @@ def _mapped(error: lmdb.Error) -> Exception:
     return error
 
 
-class _Thread(Worker):
+class _LmdbThread(StoreThread):
     """A thread. Both threads of a store share the database."""
 
     def __init__(self, name: str) -> None:
@@ -428,8 +428,8 @@ class LmdbStore(DurableStore):
         self._map_bytes_max = map_bytes_max
 
     async def _connect(self, file: Path, *, create: bool) -> None:
-        self._writer = writer = _Thread("store-writer")
-        self._reader = reader = _Thread("store-reader")
+        self._writer = writer = _LmdbThread("store-writer")
+        self._reader = reader = _LmdbThread("store-reader")
         writer.database = reader.database = await writer.run(
             lambda _: LmdbDatabase(file, self.durability, self._map_bytes_max, create=create)
         )

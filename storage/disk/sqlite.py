@@ -41,7 +41,7 @@ import aiosqlite
 
 from storage.api.errors import StoreFull, StoreUnavailable, StoreUnusable
 from storage.disk.store import Durability, DurableStore
-from storage.disk.thread import Worker
+from storage.disk.thread import StoreThread
 from storage.disk.trees import ENDS, PREFIXES, trees
 from storage.disk.wal_index import WalIndex
 from storage.rows.kv import (
@@ -133,7 +133,7 @@ def _place(space: Space, key: bytes) -> bytearray | int:
     return min(int.from_bytes(key[:8], "big") + (len(key) > U64.size), MAX_OFFSET)
 
 
-class _Txn:
+class _SqliteTxn:
     """storage.rows.kv.WriteTxn over a connection with an open transaction."""
 
     __slots__ = ("_execute", "_scans")
@@ -217,7 +217,7 @@ class SqliteDatabase:
         found = {name: sql for _, name, sql in rows}
         if found.get("meta") == _TABLES["meta"]:
             with suppress(MetaDamaged):  # the store checks it again
-                check_format(_Txn(self._connection), self._directory)
+                check_format(_SqliteTxn(self._connection), self._directory)
         strange = [
             f": it has a {kind} {name[:100]!r}"
             for kind, name, sql in rows
@@ -275,7 +275,7 @@ class SqliteDatabase:
             connection.execute(_BEGIN_WRITE)
             try:
                 wal = self._wal_index()
-                result = _Txn(connection).run(work)
+                result = _SqliteTxn(connection).run(work)
                 connection.execute(_COMMIT)
             except BaseException:
                 if connection.in_transaction:
@@ -376,7 +376,7 @@ class SqliteDatabase:
         try:
             connection.execute(_BEGIN_READ)
             try:
-                return _Txn(connection).run(work)
+                return _SqliteTxn(connection).run(work)
             finally:
                 if connection.in_transaction:
                     connection.execute(_ROLLBACK)
@@ -452,11 +452,11 @@ _UNAVAILABLE: Final = (
 )
 
 
-class _Connection(sqlite3.Connection):
+class _JobConnection(sqlite3.Connection):
     """A connection whose ``commit`` does jobs until the store closes. aiosqlite calls it in its
     thread."""
 
-    worker: _Thread
+    worker: _SqliteThread
 
     def commit(self) -> None:
         """Do jobs, then close."""
@@ -464,7 +464,7 @@ class _Connection(sqlite3.Connection):
         self.worker.database.close()
 
 
-class _Thread(Worker):
+class _SqliteThread(StoreThread):
     """A connection of aiosqlite and its thread."""
 
     def __init__(self, file: Path, *, create: bool) -> None:
@@ -485,7 +485,7 @@ class _Thread(Worker):
         thread.daemon = True
 
     def _made(self, *args: Any, **kwargs: Any) -> sqlite3.Connection:
-        connection = _Connection(*args, **kwargs)
+        connection = _JobConnection(*args, **kwargs)
         connection.worker = self
         self.database = SqliteDatabase(connection, self._directory)
         return connection
@@ -517,8 +517,8 @@ class SqliteStore(DurableStore):
         if not create:
             await writer.run(SqliteDatabase.start_log)
 
-    async def _connected(self, file: Path, *, create: bool, writes: bool) -> _Thread:
-        worker = _Thread(file, create=create)
+    async def _connected(self, file: Path, *, create: bool, writes: bool) -> _SqliteThread:
+        worker = _SqliteThread(file, create=create)
         try:
             await worker.start()
         except sqlite3.Error as error:

@@ -22,13 +22,13 @@ from typing import Any, Concatenate, Final, Literal, ParamSpec, TypeVar, cast
 from storage.api import (
     Accept,
     Batch,
-    Chunk,
+    ConsumerBacklog,
+    HistoryRange,
     LogState,
     Loss,
     Missed,
     Opened,
     Outcome,
-    Queued,
     TakeOver,
 )
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
@@ -36,16 +36,16 @@ from storage.api.outbox import OutboxReads
 from storage.disk.identity import Witness, mint, new_identity
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
-from storage.disk.thread import Worker
-from storage.encryption.database import Seals, guarded, unlock
+from storage.disk.thread import StoreThread
+from storage.encryption.database import DatabaseKeys, guarded, unlock
 from storage.encryption.keys import Keyring
-from storage.encryption.rekey import Resealing, reseal
+from storage.encryption.rekey import RekeyStep, reseal
 from storage.engine import backlogs, losses, reading, records
 from storage.engine import batch as engine
-from storage.engine.block_ranges import Tail
+from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.check import findings
 from storage.engine.consumers import rest_all
-from storage.engine.history import History
+from storage.engine.history import WriterState
 from storage.engine.journal import Journal
 from storage.outbox.reads import Reads
 from storage.rows.kv import Database, ReadTxn, WriteTxn
@@ -127,20 +127,20 @@ class DurableStore(ABC):
         """Set it before opening, with a keyring, to seal topics and filters, too."""
         self.upgrade: Callable[[DurableStore], Awaitable[None]] | None = None
         """Migrates a database of an older format, while the directory is locked."""
-        self._seals: Seals | None = None
+        self._seals: DatabaseKeys | None = None
         self._file = directory / FILES[self.name]
         self._sidecar = directory / f"{FILES[self.name]}{SIDECAR}"
         self._lock = DirectoryLock(directory)
-        self._history: History | None = None
-        self._journal, self._tail = Journal(), Tail()
+        self._history: WriterState | None = None
+        self._journal, self._tail = Journal(), UnindexedBlocks()
         """Caches of the thread that reads."""
         self._inodes: dict[Path, int] = {}
         """Inodes of the open files."""
         self._looked_ms = 0
         self._is_open = False
         self._is_copy = False
-        self._writer: Worker | None = None
-        self._reader: Worker | None = None
+        self._writer: StoreThread | None = None
+        self._reader: StoreThread | None = None
         self.outbox: OutboxReads = Reads(self._read)
 
     # -------------------------------------------------------------------------------- threads
@@ -200,7 +200,7 @@ class DurableStore(ABC):
             if isinstance(error, OSError):
                 raise StoreUnavailable.of(error) from error
             raise
-        self._journal, self._tail = Journal(), Tail()  # the database may be another one
+        self._journal, self._tail = Journal(), UnindexedBlocks()  # the database may be another one
         self._is_open = True
         return opened
 
@@ -275,7 +275,7 @@ class DurableStore(ABC):
         """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
         await self._ask(self._writer, lambda database: database.sync())
 
-    def _unlock(self, is_new: bool, database: Database) -> tuple[Database, History]:
+    def _unlock(self, is_new: bool, database: Database) -> tuple[Database, WriterState]:
         """Check the format and the keys. Returns the database as it is read with the keys."""
         database.read(partial(check_format, directory=self.directory))
         self._seals = unlock(
@@ -286,7 +286,7 @@ class DurableStore(ABC):
             seal_topics=self.seal_topics,
         )
         database = guarded(database, self._seals)
-        self._history = history = database.read(History.of)
+        self._history = history = database.read(WriterState.of)
         return database, history
 
     def _follow(self, is_new: bool, database: Database) -> tuple[Applied, LogState]:
@@ -456,12 +456,12 @@ class DurableStore(ABC):
 
         return await self._ask(self._writer, job)
 
-    async def reseal(self) -> Resealing:
+    async def reseal(self) -> RekeyStep:
         """Seal some older rows with the current key, in one transaction (storage.encryption.rekey).
         After the last step no other key is needed. Raises StoreFull, StoreUnavailable.
         """
 
-        def job(database: Database) -> Resealing:
+        def job(database: Database) -> RekeyStep:
             assert self._seals is not None, "it is sealed"
             found, self._seals = reseal(database, self._seals)
             return found
@@ -474,7 +474,7 @@ class DurableStore(ABC):
     # --------------------------------------------------------------------------------- reads
 
     async def _ask(
-        self, worker: Worker | None, job: Callable[[Database], T], *, first: bool = False
+        self, worker: StoreThread | None, job: Callable[[Database], T], *, first: bool = False
     ) -> T:
         """Run a job in a thread of the open store. Raises StoreUnavailable, also for damage."""
         if worker is None or not self._is_open:
@@ -516,7 +516,7 @@ class DurableStore(ABC):
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
-    ) -> Chunk:
+    ) -> HistoryRange:
         """See storage.api.Store. If one transaction finds nothing, the read goes on in the next
         one."""
         work = partial(
@@ -541,7 +541,7 @@ class DurableStore(ABC):
     def _current_journal(self, txn: ReadTxn) -> Journal:
         return self._journal.follow(txn, read_ends(txn))
 
-    async def backlog(self, client_id: bytes) -> Queued:
+    async def backlog(self, client_id: bytes) -> ConsumerBacklog:
         """See storage.api.Store."""
         return await self._read(
             lambda txn: backlogs.backlog(txn, self._current_journal(txn), self._tail, client_id)

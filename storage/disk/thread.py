@@ -29,7 +29,7 @@ HEAD_START_S: Final = 0.025
 """How long the loop rests at most: enough for the rows of a thousand clients."""
 
 
-class Worker(ABC):
+class StoreThread(ABC):
     """A thread that does jobs with a database, in their order."""
 
     database: Any = None

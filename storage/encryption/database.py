@@ -59,8 +59,8 @@ _ID_BYTES: Final = 16
 _TOPIC_KEY_BYTES: Final = 32
 
 
-class Seals:
-    """The keys of one database. When they change, new Seals take their place.
+class DatabaseKeys:
+    """The keys of one database. When they change, new DatabaseKeys take their place.
 
     bound_id: of the database, that rows are bound to. ciphers: number -> key, of every key that
     something may be sealed with. has_plain: some messages may not be sealed.
@@ -148,12 +148,12 @@ class Seals:
         row = self._bound_id + self.seal(Space.META, key, bytes((self.has_plain,)) + self.topic_key)
         txn.put(Space.META, key, with_crc(row, crc32(key)))
 
-    def forget_others(self, txn: WriteTxn) -> Seals:
+    def forget_others(self, txn: WriteTxn) -> DatabaseKeys:
         """Forget the other keys, since everything is sealed with the current one."""
         for key, _ in key_rows(txn):
             txn.delete(Space.META, key)
         ciphers = {self.current.number: self.current}
-        done = Seals(
+        done = DatabaseKeys(
             self._bound_id, ciphers, self.current, has_plain=False, topic_key=self.topic_key
         )
         done.write_key(txn)
@@ -190,7 +190,7 @@ def unlock(
     is_new: bool = False,
     is_readonly: bool = False,
     seal_topics: bool = False,
-) -> Seals | None:
+) -> DatabaseKeys | None:
     """Find the keys of a database; None = it is not sealed, and no keys were given.
 
     If the current key is new to the database, new rows are sealed with it from now on.
@@ -221,11 +221,11 @@ def unlock(
         current = ciphers[max(ciphers)]
     change = None
     if current is None:
-        current, change = Xaes(keyring.current, max(ciphers, default=0) + 1), Seals.write_key
+        current, change = Xaes(keyring.current, max(ciphers, default=0) + 1), DatabaseKeys.write_key
         ciphers[current.number] = current
     if seal_topics and not (topic_key or is_readonly):
-        topic_key, change = os.urandom(_TOPIC_KEY_BYTES), Seals.seal_topics
-    seals = Seals(bound_id, ciphers, current, has_plain=has_plain, topic_key=topic_key)
+        topic_key, change = os.urandom(_TOPIC_KEY_BYTES), DatabaseKeys.seal_topics
+    seals = DatabaseKeys(bound_id, ciphers, current, has_plain=has_plain, topic_key=topic_key)
     if change is not None:
         database.write(partial(change, seals))
     return seals
@@ -262,12 +262,12 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
 # -------------------------------------------------------------------------------- the wrapper
 
 
-class SealedTxn:
+class EncryptedTxn:
     """storage.rows.kv.WriteTxn over one of a backend."""
 
     __slots__ = ("_seals", "_txn", "blind")
 
-    def __init__(self, txn: WriteTxn, seals: Seals) -> None:
+    def __init__(self, txn: WriteTxn, seals: DatabaseKeys) -> None:
         self._txn = txn
         self.blind = seals.blind
         self._seals = seals
@@ -299,19 +299,19 @@ class SealedTxn:
         return self._txn.is_in_order()
 
 
-class SealedDatabase:
+class EncryptedDatabase:
     """storage.rows.kv.Database over another one."""
 
-    def __init__(self, database: Database, seals: Seals) -> None:
+    def __init__(self, database: Database, seals: DatabaseKeys) -> None:
         self._database = database
         self._seals = seals
 
     def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
-        return self._database.write(lambda txn: work(SealedTxn(txn, self._seals)), frees=frees)
+        return self._database.write(lambda txn: work(EncryptedTxn(txn, self._seals)), frees=frees)
 
     def read(self, work: Callable[[ReadTxn], T]) -> T:
         # a transaction that only reads is asked for nothing else
-        return self._database.read(lambda txn: work(SealedTxn(txn, self._seals)))  # type: ignore[arg-type]
+        return self._database.read(lambda txn: work(EncryptedTxn(txn, self._seals)))  # type: ignore[arg-type]
 
     def sync(self) -> None:
         self._database.sync()
@@ -323,6 +323,6 @@ class SealedDatabase:
         self._database.close()
 
 
-def guarded(database: Database, seals: Seals | None) -> Database:
+def guarded(database: Database, seals: DatabaseKeys | None) -> Database:
     """Return the database as the engine sees it."""
-    return database if seals is None else SealedDatabase(database, seals)
+    return database if seals is None else EncryptedDatabase(database, seals)

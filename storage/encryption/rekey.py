@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from storage.encryption.database import Seals
+from storage.encryption.database import DatabaseKeys
 from storage.rows.kv import Database, Space, WriteTxn
 from storage.rows.meta import read_ends
 
@@ -22,7 +22,7 @@ STEP_ROWS: Final = 500
 """Looked at in one step: a commit beside it waits for some milliseconds."""
 
 
-class Resealing(NamedTuple):
+class RekeyStep(NamedTuple):
     """The result of one step. looked_at, written, unreadable: rows. key_ids: the keys that are
     needed now, the current one first. is_done: it was the last step.
     space: the kind of rows that it was at. through: about how far through these, 0 to 1."""
@@ -36,12 +36,12 @@ class Resealing(NamedTuple):
     through: float = 1.0
 
 
-def reseal(database: Database, seals: Seals) -> tuple[Resealing, Seals]:
+def reseal(database: Database, seals: DatabaseKeys) -> tuple[RekeyStep, DatabaseKeys]:
     """Do one step. Returns the keys from now on, too. database: the one that is wrapped."""
     order = sorted(seals.spaces)
     space, last = seals.rekeyed or (order[0], b"")
 
-    def work(txn: WriteTxn) -> tuple[list[bytes], int, int, Seals | None]:
+    def work(txn: WriteTxn) -> tuple[list[bytes], int, int, DatabaseKeys | None]:
         keys: list[bytes] = []
         size = unreadable = 0
         old: list[tuple[bytes, bytes]] = []
@@ -68,7 +68,7 @@ def reseal(database: Database, seals: Seals) -> tuple[Resealing, Seals]:
         seals.rekeyed = order[order.index(space) + 1], b""
     now = done or seals
     through = _through(database, space, keys[-1]) if keys else 1.0
-    return Resealing(
+    return RekeyStep(
         len(keys), written, unreadable, now.key_ids, done is not None, space.name.lower(), through
     ), now
 

@@ -6,16 +6,18 @@ from collections.abc import Sequence
 
 from storage.api import Loss, Subscription
 from storage.engine import index, marks
-from storage.engine.filter_state import Account, start_of
-from storage.engine.history import History
-from storage.engine.journal import Progress
+from storage.engine.filter_state import FilterState, start_of
+from storage.engine.history import WriterState
+from storage.engine.journal import ConsumerProgress
 from storage.rows.kv import U64_U16, U64_U64, Rows, Space, WriteTxn
 from storage.rows.records import encode_claim
 from storage.topics.filters import matches
-from storage.topics.prefilter import Sieve
+from storage.topics.prefilter import Prefilter
 
 
-def _rows_at_rest(history: History, progress: Progress, subs: Sequence[Subscription]) -> Rows:
+def _rows_at_rest(
+    history: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
+) -> Rows:
     rows = history.accounts.waiting_rows(progress, subs)
     for number, claim in progress.claims.items():
         rows[Space.CLAIM, U64_U64.pack(progress.id, number)] = encode_claim(progress.id, claim)
@@ -25,7 +27,7 @@ def _rows_at_rest(history: History, progress: Progress, subs: Sequence[Subscript
 
 
 def activate(
-    txn: WriteTxn, history: History, progress: Progress, subs: Sequence[Subscription]
+    txn: WriteTxn, history: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> bool:
     """Move a consumer from its rows to the journal. For an active one, note its incarnation.
 
@@ -47,7 +49,9 @@ def activate(
     return is_whole
 
 
-def rest(txn: WriteTxn, history: History, progress: Progress, subs: Sequence[Subscription]) -> None:
+def rest(
+    txn: WriteTxn, history: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
+) -> None:
     """Move a consumer to its rows. The caller writes its record."""
     if progress.id in history.journal.active:
         history.journal.end(progress)
@@ -58,7 +62,9 @@ def rest(txn: WriteTxn, history: History, progress: Progress, subs: Sequence[Sub
         account.resting = None
 
 
-def go_back(txn: WriteTxn, history: History, subs: Sequence[Subscription], position: int) -> None:
+def go_back(
+    txn: WriteTxn, history: WriterState, subs: Sequence[Subscription], position: int
+) -> None:
     """Prepare accounts for a subscriber that is about to be at ``position``.
 
     Retention takes it that positions only rise. Where one falls below the slowest of its account,
@@ -74,8 +80,8 @@ def go_back(txn: WriteTxn, history: History, subs: Sequence[Subscription], posit
             ends.cleaned = min(ends.cleaned, start)
 
 
-def _loss(txn: WriteTxn, account: Account, coarse: int, after: int) -> Loss | None:
+def _loss(txn: WriteTxn, account: FilterState, coarse: int, after: int) -> Loss | None:
     def is_missed(topic: bytes, _: int) -> bool:
         return not topic or matches(account.filter, topic)
 
-    return marks.loss_after(txn, coarse, after, Sieve([account.filter]), is_missed)
+    return marks.loss_after(txn, coarse, after, Prefilter([account.filter]), is_missed)

@@ -9,20 +9,20 @@ from itertools import groupby, islice, takewhile
 from operator import attrgetter
 from typing import Final
 
-from storage.api import Holder, Queued, Subscription, TopicSizes
+from storage.api import BacklogOwner, ConsumerBacklog, Subscription, TopicSizes
 from storage.engine import index
-from storage.engine.block_ranges import Tail, span_at, spans_after
-from storage.engine.filter_state import Account, needs, read_account, start_of
-from storage.engine.index import Share
-from storage.engine.journal import Journal, Progress
+from storage.engine.block_ranges import UnindexedBlocks, span_at, spans_after
+from storage.engine.filter_state import FilterState, needs, read_account, start_of
+from storage.engine.index import IndexEntry
+from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.reading import matching
 from storage.engine.records import find, progress_of, subscriptions_of
 from storage.rows.blocks import ONE_MESSAGE, Block
 from storage.rows.kv import U64, ReadTxn, Space
 from storage.rows.meta import Ends, read_ends
-from storage.rows.records import Record, sound
+from storage.rows.records import ConsumerRow, sound
 from storage.topics.filters import Filters
-from storage.topics.prefilter import Sieve
+from storage.topics.prefilter import Prefilter
 
 EXACT_BLOCKS_MAX: Final = 256
 """Blocks that a count of one backlog reads because several of its filters have entries there.
@@ -31,11 +31,11 @@ Beyond that, a message counts once for each filter that matches it."""
 
 def holders(
     txn: ReadTxn, journal: Journal, after: tuple[int, int] = (0, -1), limit: int = 1000
-) -> list[Holder]:
+) -> list[BacklogOwner]:
     """See storage.api.Store.holders. Damaged consumers are left out."""
 
-    def decode(row: tuple[bytes, bytes]) -> Holder | None:
-        record = Record.unpack(int.from_bytes(row[0], "big"), row[1])
+    def decode(row: tuple[bytes, bytes]) -> BacklogOwner | None:
+        record = ConsumerRow.unpack(int.from_bytes(row[0], "big"), row[1])
         return holder_of(
             record, progress_of(txn, journal, record), subscriptions_of(txn, record.id)
         )
@@ -44,7 +44,9 @@ def holders(
     return list(islice(filter(None, sound(decode, rows)), limit))
 
 
-def holder_of(record: Record, progress: Progress, subs: Sequence[Subscription]) -> Holder | None:
+def holder_of(
+    record: ConsumerRow, progress: ConsumerProgress, subs: Sequence[Subscription]
+) -> BacklogOwner | None:
     """Describe what a consumer needs, None = nothing."""
     in_flight, position = progress.in_flight(), progress.position()
     subs = [sub for sub in subs if needs(sub)]
@@ -57,7 +59,7 @@ def holder_of(record: Record, progress: Progress, subs: Sequence[Subscription]) 
         for sub in subs
     )
     deadline_ms = record.deadline_ms or 0
-    return Holder(
+    return BacklogOwner(
         min(starts), record.id, record.client_id, after, filters, tuple(in_flight), deadline_ms
     )
 
@@ -70,7 +72,7 @@ def sizes(txn: ReadTxn, after: bytes = b"", limit: int = 1000) -> tuple[list[Top
     for key, raw in txn.scan(Space.FILTER, after[8:]):
         if limit <= 0:
             return page, U64.pack(0) + key
-        account = Account.unpack(raw)
+        account = FilterState.unpack(raw)
         begin = int.from_bytes(after[:8], "big") if key == after[8:] else 0
         some = list(islice(_shares(txn, ends, account, begin), limit))
         if some:
@@ -87,22 +89,28 @@ def sizes(txn: ReadTxn, after: bytes = b"", limit: int = 1000) -> tuple[list[Top
     return page + [TopicSizes(topic, tuple(found)) for topic, found in tail.items()], b""
 
 
-def _shares(txn: ReadTxn, ends: Ends, account: Account, after: int) -> Iterator[Share]:
+def _shares(txn: ReadTxn, ends: Ends, account: FilterState, after: int) -> Iterator[IndexEntry]:
     return takewhile(lambda share: share.last <= ends.indexed, index.shares(txn, account.id, after))
 
 
-def backlog(txn: ReadTxn, journal: Journal, tail: Tail, client_id: bytes) -> Queued:
+def backlog(
+    txn: ReadTxn, journal: Journal, tail: UnindexedBlocks, client_id: bytes
+) -> ConsumerBacklog:
     """See storage.api.Store.backlog. Raises RecordDamaged."""
     record = find(txn, client_id)
     if record is None:
-        return Queued(0, 0)
+        return ConsumerBacklog(0, 0)
     progress, subs = progress_of(txn, journal, record), subscriptions_of(txn, record.id)
     return queued(txn, read_ends(txn), tail, progress, subs)
 
 
 def queued(
-    txn: ReadTxn, ends: Ends, tail: Tail, progress: Progress, subs: Sequence[Subscription]
-) -> Queued:
+    txn: ReadTxn,
+    ends: Ends,
+    tail: UnindexedBlocks,
+    progress: ConsumerProgress,
+    subs: Sequence[Subscription],
+) -> ConsumerBacklog:
     """Count the entries that are in flight to a consumer, or match behind its cursor."""
     starts: Filters[int] = Filters()
     for sub in filter(needs, subs):
@@ -116,12 +124,12 @@ def queued(
             position = block.offsets.index(offset)
             if all(offset <= start for start in starts.match(block.topics[position])):
                 size += block.size([position])
-    return Queued(*divmod(size, ONE_MESSAGE))
+    return ConsumerBacklog(*divmod(size, ONE_MESSAGE))
 
 
-def _size_behind(txn: ReadTxn, ends: Ends, tail: Tail, starts: Filters[int]) -> int:
+def _size_behind(txn: ReadTxn, ends: Ends, tail: UnindexedBlocks, starts: Filters[int]) -> int:
     """Return the size of the entries that match a filter above its start."""
-    sieve, lowest = Sieve(starts), min(starts.values())
+    sieve, lowest = Prefilter(starts), min(starts.values())
 
     def size_in(block: Block | None) -> int:
         if block is None:

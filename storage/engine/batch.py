@@ -1,6 +1,6 @@
 """The effect of a batch on the rows, for every kind of database.
 
-A batch that fails leaves the store as it was (``History.change``).
+A batch that fails leaves the store as it was (``WriterState.change``).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from storage.api import Batch, Entry, Opened, Outcome, Will, WillHeader, outbox
 from storage.api.errors import RecordDamaged, StoreRefusal
 from storage.engine import consumers, losses
 from storage.engine.compaction import prune
-from storage.engine.history import History
+from storage.engine.history import WriterState
 from storage.engine.removal import erase
 from storage.engine.retained_copies import keep_lent
 from storage.outbox import operations as writing
@@ -27,7 +27,7 @@ from storage.rows.names import topic_key
 from storage.rows.records import decode_will, encode_will, sound
 
 
-def _retain(txn: WriteTxn, history: History, op: api.Retain) -> None:
+def _retain(txn: WriteTxn, history: WriterState, op: api.Retain) -> None:
     key = topic_key(txn, op.message.topic)
     if history.lends:
         keep_lent(txn, key)
@@ -37,11 +37,11 @@ def _retain(txn: WriteTxn, history: History, op: api.Retain) -> None:
         txn.delete(Space.RETAINED, key)
 
 
-def _store_will(txn: WriteTxn, _: History, op: api.StoreWill) -> None:
+def _store_will(txn: WriteTxn, _: WriterState, op: api.StoreWill) -> None:
     txn.put(Space.WILL, op.will.incarnation, encode_will(op.will))
 
 
-def _delay_will(txn: WriteTxn, _: History, op: api.DelayWill) -> bool:
+def _delay_will(txn: WriteTxn, _: WriterState, op: api.DelayWill) -> bool:
     raw = txn.get(Space.WILL, op.incarnation)
     if raw is None:
         return False
@@ -50,15 +50,15 @@ def _delay_will(txn: WriteTxn, _: History, op: api.DelayWill) -> bool:
     return True
 
 
-def _drop_will(txn: WriteTxn, _: History, op: api.DropWill) -> bool:
+def _drop_will(txn: WriteTxn, _: WriterState, op: api.DropWill) -> bool:
     return txn.delete(Space.WILL, op.incarnation)
 
 
-def _record_loss(txn: WriteTxn, _: History, op: api.RecordLoss) -> None:
+def _record_loss(txn: WriteTxn, _: WriterState, op: api.RecordLoss) -> None:
     losses.add(txn, op.lost)
 
 
-def _take_over(txn: WriteTxn, history: History, op: api.TakeOver) -> Opened:
+def _take_over(txn: WriteTxn, history: WriterState, op: api.TakeOver) -> Opened:
     identity = history.identity = Identity(op.db_id, op.generation, op.boot)
     identity.write(txn)
     ends = history.ends
@@ -121,8 +121,8 @@ SEEN_MS: Final = 1000
 """How exact the latest time is that the store knows (Opened.seen_ms)."""
 
 
-def apply(txn: WriteTxn, history: History, batch: Batch) -> list[Outcome]:
-    """Apply a batch in a transaction of ``History.change``. Returns the outcomes."""
+def apply(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
+    """Apply a batch in a transaction of ``WriterState.change``. Returns the outcomes."""
     ends = history.ends
     if batch.stored_ms >= ends.seen_ms + SEEN_MS:
         ends.seen_ms = batch.stored_ms
@@ -136,7 +136,7 @@ def apply(txn: WriteTxn, history: History, batch: Batch) -> list[Outcome]:
     return outcomes
 
 
-def _outcomes(txn: WriteTxn, history: History, batch: Batch) -> list[Outcome]:
+def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
     outcomes: list[Outcome] = []
     tables: Tables | None = None  # shared by operations of the outbox that follow each other
     for op in batch.ops:

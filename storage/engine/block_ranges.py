@@ -14,7 +14,7 @@ from storage.rows.blocks import Block, Damage
 from storage.rows.kv import U64, ReadTxn, Space
 from storage.rows.meta import Ends
 from storage.rows.names import NameCache
-from storage.topics.prefilter import Sieve
+from storage.topics.prefilter import Prefilter
 
 SHARED_BLOCKS_MAX: Final = 32
 SHARED_BYTES_MAX: Final = 64 << 10
@@ -27,7 +27,7 @@ RUN_BLOCKS: Final = 64
 """Consecutive blocks whose topics are searched at once."""
 
 
-class Span(NamedTuple):
+class BlockRange(NamedTuple):
     """The offsets of a row. block: None = it is damaged, or missing if ``raw`` is empty."""
 
     first: int
@@ -41,7 +41,7 @@ _shared: Final = lru_cache(maxsize=SHARED_BLOCKS_MAX)(Block)
 stale."""
 
 
-def span_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> Span:
+def span_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> BlockRange:
     """Return the span with an offset above the floor. is_shared: other readers may want it, too."""
     stop = U64.pack(offset + 1)
     key, raw = next(txn.scan(Space.HISTORY, stop=stop, reverse=True), (U64.pack(offset), b""))
@@ -52,13 +52,13 @@ def span_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -
         pass  # it ends where the next one begins
     else:
         if offset <= block.last:
-            return Span(first, block.last, raw, block)
+            return BlockRange(first, block.last, raw, block)
         first, raw = block.last + 1, b""
     key, _ = next(txn.scan(Space.HISTORY, stop), (U64.pack(ends.head + 1), b""))
-    return Span(first, min(int.from_bytes(key, "big") - 1, ends.head), raw, None)
+    return BlockRange(first, min(int.from_bytes(key, "big") - 1, ends.head), raw, None)
 
 
-def spans_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[Span]:
+def spans_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[BlockRange]:
     """Yield the spans with offsets above ``after``. The history may change in between."""
     while (after := max(after, ends.floor)) < ends.head:
         span = span_at(txn, ends, after + 1)
@@ -66,7 +66,7 @@ def spans_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[Span]:
         after = span.last
 
 
-class Tail:
+class UnindexedBlocks:
     """Remembers the topics of blocks that are not indexed, so that readers can pass over them.
 
     For one database and thread. A block only ever loses entries, so nothing is missed.
@@ -78,7 +78,7 @@ class Tail:
             TAIL_BLOCKS_MAX // RUN_BLOCKS, TAIL_BYTES_MAX
         )
 
-    def spans(self, txn: ReadTxn, ends: Ends, after: int, sieve: Sieve) -> Iterator[Span]:
+    def spans(self, txn: ReadTxn, ends: Ends, after: int, sieve: Prefilter) -> Iterator[BlockRange]:
         """Yield the spans of the tail above ``after`` that may have matching entries."""
         after = max(after, ends.indexed, ends.floor)
         texts: list[bytes] = []  # of the blocks from ``run_first`` through ``after``

@@ -25,10 +25,10 @@ from storage.api.errors import RecordDamaged
 from storage.encryption.cipher import OVERHEAD_BYTES, is_sealed
 from storage.encryption.database import key_rows
 from storage.engine import index, losses, marks
-from storage.engine.filter_state import Account, Accounts
-from storage.engine.history import History
-from storage.engine.index import Chore, Share
-from storage.engine.journal import Journal, Progress
+from storage.engine.filter_state import FilterState, FilterStates
+from storage.engine.history import WriterState
+from storage.engine.index import CompactionTask, IndexEntry
+from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.records import OWN_ROWS, progress_of, rows_of, subscriptions_of
 from storage.engine.retained_copies import lent_faults, whole
 from storage.outbox.check import check_outbox, missing, surplus
@@ -43,7 +43,7 @@ from storage.rows.meta import (
     read_identity,
 )
 from storage.rows.names import KEPT_BYTES, is_nested_share, subscription_key, topic_key
-from storage.rows.records import Record, decode_subscription, decode_will, indexes, sound
+from storage.rows.records import ConsumerRow, decode_subscription, decode_will, indexes, sound
 
 
 def findings(txn: ReadTxn) -> list[str]:
@@ -80,11 +80,11 @@ def check(txn: ReadTxn) -> list[str]:
     ]
 
 
-def _state(txn: ReadTxn, ends: Ends) -> tuple[Journal, Accounts | None]:
+def _state(txn: ReadTxn, ends: Ends) -> tuple[Journal, FilterStates | None]:
     """Read what the writer has in memory. None = filters are sealed, and no key was given."""
     if any(is_sealed(raw) for _, raw in islice(txn.scan(Space.SUBSCRIPTION), 1)) and key_rows(txn):
         return Journal().follow(txn, ends), None
-    history = History.of(txn)
+    history = WriterState.of(txn)
     return history.journal, history.accounts
 
 
@@ -100,8 +100,8 @@ def _ends(txn: ReadTxn, ends: Ends) -> Iterator[str]:
 # ---------------------------------------------------------------------------------- history
 
 
-def _history(txn: ReadTxn, ends: Ends, accounts: Accounts | None) -> Iterator[str]:
-    blocks = _HistoryCheck(txn, ends, accounts or Accounts())
+def _history(txn: ReadTxn, ends: Ends, accounts: FilterStates | None) -> Iterator[str]:
+    blocks = _HistoryCheck(txn, ends, accounts or FilterStates())
     for key, raw in txn.scan(Space.HISTORY):
         yield from blocks.add(int.from_bytes(key, "big"), raw)
     yield from blocks.totals()
@@ -112,7 +112,7 @@ def _history(txn: ReadTxn, ends: Ends, accounts: Accounts | None) -> Iterator[st
 class _HistoryCheck:
     """The check of all blocks. rows: those of the index that they have."""
 
-    def __init__(self, txn: ReadTxn, ends: Ends, accounts: Accounts) -> None:
+    def __init__(self, txn: ReadTxn, ends: Ends, accounts: FilterStates) -> None:
         self.accounts = accounts
         self.slowest = cache(lambda account: account.slowest(txn))
         self.txn = txn
@@ -147,7 +147,10 @@ class _HistoryCheck:
 
     def _index(self, block: Block) -> Iterator[str]:
         for account, positions in self.accounts.in_block(block).items():
-            share, found = Share.of(block, positions), index.share_in(self.txn, account, block.last)
+            share, found = (
+                IndexEntry.of(block, positions),
+                index.share_in(self.txn, account, block.last),
+            )
             if found is not None:
                 self.rows += 1
                 if found != share:
@@ -180,7 +183,7 @@ class _HistoryCheck:
             account = self.accounts.by_id.get(number)
             found += count if account else 0
             may_move = account is None or account.active
-            if may_move and txn.get(Space.CHORE, Chore.RELEASE.key(number)) is None:
+            if may_move and txn.get(Space.CHORE, CompactionTask.RELEASE.key(number)) is None:
                 yield f"the index rows of filter {number} would never be released"
         if self.is_sound and found != self.rows:
             yield f"the index by filter names {found} blocks for {self.rows}"
@@ -212,7 +215,7 @@ def _marks(txn: ReadTxn, ends: Ends) -> Iterator[str]:
 
 
 def _consumers(
-    txn: ReadTxn, ends: Ends, journal: Journal, accounts: Accounts | None
+    txn: ReadTxn, ends: Ends, journal: Journal, accounts: FilterStates | None
 ) -> Iterator[str]:
     """Check each consumer. Then look for rows that belong to none, and compare the counts."""
     rows: Counter[Space] = Counter()
@@ -223,7 +226,7 @@ def _consumers(
         for space in (Space.SUBSCRIPTION, Space.HELD) if is_active else OWN_ROWS:
             rows[space] += sum(1 for _ in rows_of(txn, space, number))
         try:
-            record = Record.unpack(number, raw)
+            record = ConsumerRow.unpack(number, raw)
             progress = progress_of(txn, journal, record)
             subs = None if accounts is None else subscriptions_of(txn, number)
             faults = list(consumer_faults(txn, record, progress, subs))
@@ -265,7 +268,7 @@ def _nested_shares(txn: ReadTxn) -> Iterator[str]:
 def _accounts(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str]:
     counted: Counter[bytes] = Counter()
     for key, raw in txn.scan(Space.FILTER):
-        account = Account.unpack(raw)
+        account = FilterState.unpack(raw)
         counted[account.filter] = account.subscribers
         if key != topic_key(txn, account.filter):
             yield "a filter is counted under another name"
@@ -276,7 +279,7 @@ def _accounts(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str
 
 
 def consumer_faults(
-    txn: ReadTxn, record: Record, progress: Progress, subs: list[Subscription] | None
+    txn: ReadTxn, record: ConsumerRow, progress: ConsumerProgress, subs: list[Subscription] | None
 ) -> Iterator[str]:
     """Report faults of a consumer. subs: None = they are sealed. Raises Damage."""
     if progress.incarnation != record.incarnation:
@@ -291,7 +294,7 @@ def consumer_faults(
     yield from _deliveries(txn, record, list(progress.claims.values()))
 
 
-def _deliveries(txn: ReadTxn, record: Record, claims: list[Claim]) -> Iterator[str]:
+def _deliveries(txn: ReadTxn, record: ConsumerRow, claims: list[Claim]) -> Iterator[str]:
     held = {
         int.from_bytes(number, "big"): is_sealed(raw) or whole(txn, raw)
         for number, raw in rows_of(txn, Space.HELD, record.id)
@@ -311,7 +314,7 @@ def _deliveries(txn: ReadTxn, record: Record, claims: list[Claim]) -> Iterator[s
             yield f"delivery {delivery.packet_id} with QoS {delivery.qos} cannot be"
 
 
-def _packet_ids(record: Record, claims: list[Claim]) -> Iterator[str]:
+def _packet_ids(record: ConsumerRow, claims: list[Claim]) -> Iterator[str]:
     """Check packet ids, and which members have the deliveries."""
     is_group = record.client_id.startswith(GROUP)
     keepers: list[tuple[int, int]] = []

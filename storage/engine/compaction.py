@@ -19,10 +19,10 @@ from typing import Final
 
 from storage.api import Prune, Pruned
 from storage.engine import index, marks
-from storage.engine.block_ranges import Span, span_at, spans_after
-from storage.engine.filter_state import Account
-from storage.engine.history import History
-from storage.engine.index import Chore, Share
+from storage.engine.block_ranges import BlockRange, span_at, spans_after
+from storage.engine.filter_state import FilterState
+from storage.engine.history import WriterState
+from storage.engine.index import CompactionTask, IndexEntry
 from storage.engine.removal import Matches, Removal
 from storage.rows.blocks import ONE_MESSAGE, Block
 from storage.rows.kv import U64, Space, WriteTxn, get_u64
@@ -41,7 +41,7 @@ RIPE_PART: Final = 4
 rewrites one: 500 sessions that return one by one do not rewrite their block 500 times."""
 
 
-def prune(txn: WriteTxn, history: History, op: Prune) -> Pruned:
+def prune(txn: WriteTxn, history: WriterState, op: Prune) -> Pruned:
     """See storage.api.Prune."""
     pruning = _Pruning(txn, history, op)
     has_more_to_release = pruning.release()
@@ -55,7 +55,7 @@ def prune(txn: WriteTxn, history: History, op: Prune) -> Pruned:
 class _Pruning:
     """One Prune. Each of its steps returns whether it has left work undone."""
 
-    def __init__(self, txn: WriteTxn, history: History, op: Prune) -> None:
+    def __init__(self, txn: WriteTxn, history: WriterState, op: Prune) -> None:
         self._txn = txn
         self._accounts = history.accounts
         self._ends = history.ends
@@ -110,7 +110,7 @@ class _Pruning:
                 break
         return False
 
-    def _forced(self, span: Span) -> int:
+    def _forced(self, span: BlockRange) -> int:
         """Return how many entries of the oldest block the limits delete."""
         op, ends, block = self._op, self._ends, span.block
         offsets, stored_ms = (block.offsets, block.stored_ms) if block else ([span.first], 0)
@@ -126,10 +126,10 @@ class _Pruning:
         txn, ends = self._txn, self._ends
         released: Counter[int] = Counter()
         rows_left = max(self._op.topics_max, RELEASE_MAX)
-        while (number := Chore.RELEASE.next(txn, ends.released)) and (
+        while (number := CompactionTask.RELEASE.next(txn, ends.released)) and (
             limit := min(rows_left, RELEASE_MAX - len(released))
         ):
-            account = self._accounts.by_id.get(number) or Account(number, b"")
+            account = self._accounts.by_id.get(number) or FilterState(number, b"")
             passed = self._passed(account, limit)
             for share in passed:
                 index.delete(txn, account, share.last)
@@ -138,7 +138,7 @@ class _Pruning:
                 break
             rows_left -= len(passed) + 1
             if not (account.active and index.is_indexed(txn, account)):
-                txn.delete(Space.CHORE, Chore.RELEASE.key(number))
+                txn.delete(Space.CHORE, CompactionTask.RELEASE.key(number))
             ends.released = number
         if not number:
             ends.released = 0
@@ -147,16 +147,16 @@ class _Pruning:
                 self._schedule(last, size)
         return bool(number)
 
-    def _passed(self, account: Account, limit: int) -> list[Share]:
+    def _passed(self, account: FilterState, limit: int) -> list[IndexEntry]:
         resting = account.slowest_at_rest(self._txn)  # often it spares a look at all active ones
 
-        def is_passed(share: Share) -> bool:
+        def is_passed(share: IndexEntry) -> bool:
             return share.highest <= resting and share.highest <= self.removal.slowest(account)
 
         return list(islice(takewhile(is_passed, index.shares(self._txn, account.id)), limit))
 
     def _schedule(self, last: int, size: int) -> None:
-        txn, key = self._txn, Chore.UNRIPE.key(last)
+        txn, key = self._txn, CompactionTask.UNRIPE.key(last)
         size += get_u64(txn, Space.CHORE, key) or 0
         messages, size_bytes = divmod(size * RIPE_PART, ONE_MESSAGE)
         block = span_at(txn, self._ends, last).block
@@ -164,17 +164,17 @@ class _Pruning:
             txn.put(Space.CHORE, key, U64.pack(size))
         else:
             txn.delete(Space.CHORE, key)
-            txn.put(Space.CHORE, Chore.RIPE.key(last), b"")
+            txn.put(Space.CHORE, CompactionTask.RIPE.key(last), b"")
 
     def revisit(self) -> bool:
         """Clean the scheduled blocks again."""
         txn = self._txn
-        for chore in (Chore.RIPE, Chore.UNRIPE):
+        for chore in (CompactionTask.RIPE, CompactionTask.UNRIPE):
             while last := chore.next(txn):
                 if self._is_spent:
                     return True
                 self._clean_again(chore, last)
-                if chore is Chore.UNRIPE and not self._is_pressed:
+                if chore is CompactionTask.UNRIPE and not self._is_pressed:
                     break
         return False
 
@@ -183,16 +183,16 @@ class _Pruning:
         txn, ends = self._txn, self._ends
         if self.removal.blocks >= self._op.blocks_max:
             return self._is_pressed
-        last = Chore.PINNED.next(txn, ends.revisited) or Chore.PINNED.next(txn)
+        last = CompactionTask.PINNED.next(txn, ends.revisited) or CompactionTask.PINNED.next(txn)
         while last:
             ends.revisited = last
-            self._clean_again(Chore.PINNED, last)
-            last = Chore.PINNED.next(txn, last) if self._is_pressed else 0
+            self._clean_again(CompactionTask.PINNED, last)
+            last = CompactionTask.PINNED.next(txn, last) if self._is_pressed else 0
             if self._is_spent:
                 break
         return bool(last)
 
-    def _clean_again(self, chore: Chore, last: int) -> None:
+    def _clean_again(self, chore: CompactionTask, last: int) -> None:
         ends = self._ends
         self._txn.delete(Space.CHORE, chore.key(last))
         self._topics += 1
@@ -222,7 +222,7 @@ class _Pruning:
                     ends.cleaned = span.last
         return False
 
-    def _is_old(self, span: Span) -> bool:
+    def _is_old(self, span: BlockRange) -> bool:
         block = span.block
         return (
             block is None
@@ -242,7 +242,7 @@ class _Pruning:
             and not self._is_pressed
         )
 
-    def _visit(self, span: Span, *, cleans: bool) -> bool:
+    def _visit(self, span: BlockRange, *, cleans: bool) -> bool:
         """Index a block of the tail, and clean it. False: it is young and needed, so it waits."""
         removal, block = self.removal, span.block
         if block is None:
@@ -254,12 +254,12 @@ class _Pruning:
             if self._is_young(block):
                 return False
             for account in needed:
-                index.put(self._txn, account, Share.of(block, matches[account]))
+                index.put(self._txn, account, IndexEntry.of(block, matches[account]))
         kept: set[int] = set().union(*needed.values())
         if not cleans or len(kept) == block.count:
             return True
         if pinned := removal.in_flight(block) - kept:
-            self._txn.put(Space.CHORE, Chore.PINNED.key(span.last), b"")
+            self._txn.put(Space.CHORE, CompactionTask.PINNED.key(span.last), b"")
             kept |= pinned
         if len(kept) < block.count:
             everything = range(block.count)
@@ -268,7 +268,7 @@ class _Pruning:
             removal.keep_only(span, kept, matches)
         return True
 
-    def _visit_damaged(self, span: Span) -> None:
+    def _visit_damaged(self, span: BlockRange) -> None:
         """A damaged block stays while somebody may need it, who is told when it reads."""
         self._topics += len(self._accounts.by_id)
         owners = self.removal.owners_of_damaged(span)

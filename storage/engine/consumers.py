@@ -42,8 +42,8 @@ from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, St
 from storage.engine import index, losses
 from storage.engine.activity import activate, go_back, rest
 from storage.engine.backlogs import holder_of, queued
-from storage.engine.history import History
-from storage.engine.journal import Progress
+from storage.engine.history import WriterState
+from storage.engine.journal import ConsumerProgress
 from storage.engine.records import (
     bring_up_to_date,
     find,
@@ -60,14 +60,14 @@ from storage.outbox.tables import Tables
 from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 from storage.rows.names import subscription_key
 from storage.rows.records import (
-    Record,
+    ConsumerRow,
     decode_subscription,
     encode_subscription,
     indexes,
 )
 
 
-def _owned(txn: ReadTxn, consumer_id: int, incarnation: bytes) -> Record:
+def _owned(txn: ReadTxn, consumer_id: int, incarnation: bytes) -> ConsumerRow:
     """Return the record, if ``incarnation`` is on it. Raises Fenced, RecordDamaged."""
     record = load(txn, consumer_id)
     if record is None or record.incarnation != incarnation:
@@ -75,7 +75,7 @@ def _owned(txn: ReadTxn, consumer_id: int, incarnation: bytes) -> Record:
     return record
 
 
-def _save(txn: WriteTxn, record: Record, before: Rows) -> None:
+def _save(txn: WriteTxn, record: ConsumerRow, before: Rows) -> None:
     """Write a record, and change the rows that lead to it. before: those that are there."""
     replace_rows(txn, before, indexes(record))
     _put(txn, record)
@@ -83,8 +83,8 @@ def _save(txn: WriteTxn, record: Record, before: Rows) -> None:
 
 @contextmanager
 def _active(
-    txn: WriteTxn, history: History, op: Advance | Subscribe | Unsubscribe | Bind
-) -> Iterator[tuple[Record, Progress]]:
+    txn: WriteTxn, history: WriterState, op: Advance | Subscribe | Unsubscribe | Bind
+) -> Iterator[tuple[ConsumerRow, ConsumerProgress]]:
     """Return the consumer that an operation changes (rule 3). Raises Fenced, RecordDamaged."""
     record = _owned(txn, op.consumer_id, op.incarnation)
     progress = progress_of(txn, history.journal, record)
@@ -100,24 +100,26 @@ def _active(
     _put_to_rest(txn, history, record, progress)
 
 
-def _put_to_rest(txn: WriteTxn, history: History, record: Record, progress: Progress) -> None:
+def _put_to_rest(
+    txn: WriteTxn, history: WriterState, record: ConsumerRow, progress: ConsumerProgress
+) -> None:
     rest(txn, history, progress, subscriptions_of(txn, record.id))
     bring_up_to_date(record, progress)
     _put(txn, record)
 
 
-def _put(txn: WriteTxn, record: Record) -> None:
+def _put(txn: WriteTxn, record: ConsumerRow) -> None:
     txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
 
 
-def _move(txn: WriteTxn, history: History, progress: Progress, cursor: int) -> None:
+def _move(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, cursor: int) -> None:
     """Set the cursor of an active consumer. Raises RecordDamaged."""
     if cursor < progress.position():
         go_back(txn, history, subscriptions_of(txn, progress.id), cursor)
     history.journal.move(progress, cursor)
 
 
-def acquire(txn: WriteTxn, history: History, op: Acquire) -> Acquired:
+def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
     assert len(op.incarnation) == INCARNATION_BYTES, "an incarnation has 16 bytes"
     record = find(txn, op.client_id)
     deadline_ms = record.deadline_ms if record is not None else None
@@ -156,7 +158,7 @@ def acquire(txn: WriteTxn, history: History, op: Acquire) -> Acquired:
     return Acquired(existed, found, log, dropped, dropped_id, lost)
 
 
-def assign(txn: WriteTxn, _: History, op: Assign) -> bool:
+def assign(txn: WriteTxn, _: WriterState, op: Assign) -> bool:
     record = find(txn, op.client_id)
     if record is not None:
         record.user, record.login = op.user, b""
@@ -164,9 +166,9 @@ def assign(txn: WriteTxn, _: History, op: Assign) -> bool:
     return record is not None
 
 
-def _new(history: History, client_id: bytes, now_ms: int) -> Record:
+def _new(history: WriterState, client_id: bytes, now_ms: int) -> ConsumerRow:
     """Make a record without an owner."""
-    return Record(
+    return ConsumerRow(
         id=history.ends.take("consumer"),
         client_id=client_id,
         user=UNCLAIMED,
@@ -178,7 +180,7 @@ def _new(history: History, client_id: bytes, now_ms: int) -> Record:
     )
 
 
-def _leave_notice(txn: WriteTxn, history: History, gone: Record, now_ms: int) -> None:
+def _leave_notice(txn: WriteTxn, history: WriterState, gone: ConsumerRow, now_ms: int) -> None:
     """Put a notice in the place of a deleted session (storage.api.notice_s). The first user who
     connects owns it."""
     expiry_s = notice_s(gone.consumer)
@@ -192,7 +194,7 @@ def _leave_notice(txn: WriteTxn, history: History, gone: Record, now_ms: int) ->
     _save(txn, record, {})
 
 
-def advance(txn: WriteTxn, history: History, op: Advance) -> None:
+def advance(txn: WriteTxn, history: WriterState, op: Advance) -> None:
     """The usual Advance reads and writes no row of its own."""
     progress = history.journal.active.get(op.consumer_id)
     if progress is None or op.held or op.unheld or op.retained or op.enqueue or op.dead:
@@ -203,7 +205,7 @@ def advance(txn: WriteTxn, history: History, op: Advance) -> None:
         _step(txn, history, progress, op)
 
 
-def _step(txn: WriteTxn, history: History, progress: Progress, op: Advance) -> None:
+def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: Advance) -> None:
     """Apply the part of an Advance that goes into the journal. Raises ClaimNotHeld."""
     claims, settled, held = op.claims, op.settled, progress.claims
     cursor = progress.cursor if op.cursor is None else op.cursor
@@ -230,7 +232,7 @@ def _step(txn: WriteTxn, history: History, progress: Progress, op: Advance) -> N
     )
 
 
-def _advance_with_rows(txn: WriteTxn, history: History, op: Advance) -> None:
+def _advance_with_rows(txn: WriteTxn, history: WriterState, op: Advance) -> None:
     with _active(txn, history, op) as (record, progress):
         subs = [
             sub._replace(retained=due)
@@ -251,7 +253,7 @@ def _advance_with_rows(txn: WriteTxn, history: History, op: Advance) -> None:
             outbox.add(Tables(txn, history.ends), op.enqueue, op.dead, record.client_id)
 
 
-def subscribe(txn: WriteTxn, history: History, op: Subscribe) -> None:
+def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
     """The cost does not depend on other subscriptions, unless the cursor moves."""
     with _active(txn, history, op) as (record, progress):
         had = {sub.filter: _subscription(txn, record, sub.filter) for sub in op.subscriptions}
@@ -280,14 +282,18 @@ def subscribe(txn: WriteTxn, history: History, op: Subscribe) -> None:
             history.journal.move(progress, op.cursor)
 
 
-def _count_subscriptions(txn: WriteTxn, record: Record, change: int) -> None:
+def _count_subscriptions(txn: WriteTxn, record: ConsumerRow, change: int) -> None:
     if change:
         record.subscriptions += change
         _put(txn, record)
 
 
 def _replace_subscription(
-    txn: WriteTxn, history: History, progress: Progress, old: Subscription | None, new: Subscription
+    txn: WriteTxn,
+    history: WriterState,
+    progress: ConsumerProgress,
+    old: Subscription | None,
+    new: Subscription,
 ) -> None:
     """Count a subscription that becomes durable, or ceases to be."""
     was_durable = old is not None and old.qos > 0
@@ -296,7 +302,7 @@ def _replace_subscription(
         history.accounts.count(txn, history.ends, new.filter, change).leave(progress)
 
 
-def unsubscribe(txn: WriteTxn, history: History, op: Unsubscribe) -> tuple[bool, ...]:
+def unsubscribe(txn: WriteTxn, history: WriterState, op: Unsubscribe) -> tuple[bool, ...]:
     was_there: list[bool] = []
     with _active(txn, history, op) as (record, progress):
         subs = {unwanted: _subscription(txn, record, unwanted) for unwanted in op.filters}
@@ -310,31 +316,31 @@ def unsubscribe(txn: WriteTxn, history: History, op: Unsubscribe) -> tuple[bool,
 
 
 def _delete_subscription(
-    txn: WriteTxn, history: History, progress: Progress, sub: Subscription
+    txn: WriteTxn, history: WriterState, progress: ConsumerProgress, sub: Subscription
 ) -> None:
     txn.delete(Space.SUBSCRIPTION, subscription_key(txn, progress.id, sub.filter))
     if sub.qos:
         history.accounts.count(txn, history.ends, sub.filter, -1).leave(progress)
 
 
-def _put_subscription(txn: WriteTxn, record: Record, sub: Subscription) -> None:
+def _put_subscription(txn: WriteTxn, record: ConsumerRow, sub: Subscription) -> None:
     key = subscription_key(txn, record.id, sub.filter)
     txn.put(Space.SUBSCRIPTION, key, encode_subscription(record.id, sub))
 
 
-def _subscription(txn: ReadTxn, record: Record, topic_filter: bytes) -> Subscription | None:
+def _subscription(txn: ReadTxn, record: ConsumerRow, topic_filter: bytes) -> Subscription | None:
     raw = txn.get(Space.SUBSCRIPTION, subscription_key(txn, record.id, topic_filter))
     return None if raw is None else decode_subscription(record.id, raw)
 
 
-def bind(txn: WriteTxn, history: History, op: Bind) -> None:
+def bind(txn: WriteTxn, history: WriterState, op: Bind) -> None:
     with _active(txn, history, op) as (record, progress):
         _move(txn, history, progress, op.cursor)
         record.generation = history.identity.generation
         _put(txn, record)
 
 
-def detach(txn: WriteTxn, history: History, op: Detach) -> None:
+def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
     record = _owned(txn, op.consumer_id, op.incarnation)
     progress, subs = progress_of(txn, history.journal, record), subscriptions_of(txn, record.id)
     before = indexes(record)
@@ -354,9 +360,9 @@ def detach(txn: WriteTxn, history: History, op: Detach) -> None:
 
 def restore(
     txn: WriteTxn,
-    history: History,
-    record: Record,
-    progress: Progress,
+    history: WriterState,
+    record: ConsumerRow,
+    progress: ConsumerProgress,
     subs: Sequence[Subscription],
 ) -> None:
     """Write a consumer into a database that is being built, before any block is indexed."""
@@ -368,7 +374,7 @@ def restore(
     _save(txn, record, {})
 
 
-def rest_all(txn: WriteTxn, history: History) -> None:
+def rest_all(txn: WriteTxn, history: WriterState) -> None:
     """Move all active consumers to their rows, which empties the journal."""
     for progress in list(history.journal.active.values()):
         with suppress(RecordDamaged):  # it stays in the journal, and check reports it
@@ -376,7 +382,7 @@ def rest_all(txn: WriteTxn, history: History) -> None:
                 _put_to_rest(txn, history, record, progress)
 
 
-def detach_all(txn: WriteTxn, history: History, now_ms: int) -> None:
+def detach_all(txn: WriteTxn, history: WriterState, now_ms: int) -> None:
     """Detach all consumers: their owners ended with the last process. Nobody knows which messages
     with QoS 0 they sent, up to the head."""
     rest_all(txn, history)
@@ -386,7 +392,7 @@ def detach_all(txn: WriteTxn, history: History, now_ms: int) -> None:
         _save(txn, record, before)
 
 
-def discard(txn: WriteTxn, history: History, op: Discard) -> LostBacklog | None:
+def discard(txn: WriteTxn, history: WriterState, op: Discard) -> LostBacklog | None:
     record = _owned(txn, op.consumer_id, op.incarnation)
     _, lost = _delete(txn, history, record, op.why)
     if op.reset_ms:
@@ -394,7 +400,7 @@ def discard(txn: WriteTxn, history: History, op: Discard) -> LostBacklog | None:
     return lost
 
 
-def expire(txn: WriteTxn, history: History, op: Expire) -> tuple[Expired, ...]:
+def expire(txn: WriteTxn, history: WriterState, op: Expire) -> tuple[Expired, ...]:
     over = islice(txn.scan(Space.EXPIRY, stop=U64.pack(op.now_ms + 1)), op.limit)
     gone: list[Expired] = []
     for key, _value in list(over):
@@ -415,7 +421,7 @@ def expire(txn: WriteTxn, history: History, op: Expire) -> tuple[Expired, ...]:
 
 
 def _delete(
-    txn: WriteTxn, history: History, record: Record, why: Cause | None
+    txn: WriteTxn, history: WriterState, record: ConsumerRow, why: Cause | None
 ) -> tuple[tuple[bytes, ...], LostBacklog | None]:
     """Delete a consumer with everything that only it holds. Returns its durable filters, and what
     it has lost."""
@@ -436,7 +442,7 @@ def _delete(
     return tuple(sub.filter for sub in subs if sub.qos > 0), lost
 
 
-def _forget_damaged_claims(txn: WriteTxn, record: Record) -> Progress:
+def _forget_damaged_claims(txn: WriteTxn, record: ConsumerRow) -> ConsumerProgress:
     """Delete the rows of a consumer at rest whose position is unknown. It looks at all."""
     packed_id = U64.pack(record.id)
     for space in (Space.CLAIM, Space.INBOUND):
@@ -445,14 +451,14 @@ def _forget_damaged_claims(txn: WriteTxn, record: Record) -> Progress:
     for space in (Space.POSITION, Space.IN_FLIGHT):
         for key in [key for key, _ in txn.scan(space) if key.endswith(packed_id)]:
             txn.delete(space, key)
-    return Progress.of(record)
+    return ConsumerProgress.of(record)
 
 
 def _lose(
     txn: WriteTxn,
-    history: History,
-    record: Record,
-    progress: Progress,
+    history: WriterState,
+    record: ConsumerRow,
+    progress: ConsumerProgress,
     subs: Sequence[Subscription],
     why: Cause,
 ) -> LostBacklog | None:

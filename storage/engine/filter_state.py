@@ -6,12 +6,12 @@
     IN_FLIGHT  offset // BUCKET u64, consumer id u64 -> offset % BUCKET u16 of each delivery
 
 The last two have the consumers at rest, so an offline session costs no memory. Active ones are in
-``Account.active`` and in the journal.
+``FilterState.active`` and in the journal.
 
 Rule 1. An entry is *needed* while it is in flight, or matches a filter above the position of that
         filter's slowest subscriber.
-Rule 2. ``Account.lost`` is at least the highest entry that was deleted above that position. So a
-        subscriber at or above it has lost nothing, however many topics there were.
+Rule 2. ``FilterState.lost`` is at least the highest entry that was deleted above that position. So
+        a subscriber at or above it has lost nothing, however many topics there were.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from struct import Struct
 from typing import Final
 
 from storage.api import Loss, Subscription
-from storage.engine.journal import Progress
+from storage.engine.journal import ConsumerProgress
 from storage.rows.blocks import Block
 from storage.rows.checksum import checked, with_crc
 from storage.rows.kv import MAX_OFFSET, U64, U64_U64, ReadTxn, Rows, Space, WriteTxn
@@ -52,7 +52,7 @@ def start_of(sub: Subscription, position: int) -> int:
 
 
 @dataclass(slots=True, eq=False)
-class Account:
+class FilterState:
     """A filter with QoS >= 1. active: its active subscribers.
 
     resting, is_indexed: cache the lowest position of the others, and whether the index has rows of
@@ -63,12 +63,12 @@ class Account:
     filter: bytes
     subscribers: int = 0
     lost: Loss = NO_LOSS
-    active: dict[Progress, Subscription] | None = None
+    active: dict[ConsumerProgress, Subscription] | None = None
     resting: int | None = None
     is_indexed: bool | None = None
 
     @classmethod
-    def unpack(cls, raw: bytes) -> Account:
+    def unpack(cls, raw: bytes) -> FilterState:
         """Raises MetaDamaged: without its filter, messages would not enter the history."""
         packed = checked(raw, 0, _ACCOUNT)
         if packed is None:
@@ -90,13 +90,13 @@ class Account:
             self.lost = loss
             self.write(txn)
 
-    def join(self, progress: Progress, sub: Subscription) -> None:
+    def join(self, progress: ConsumerProgress, sub: Subscription) -> None:
         """Add an active subscriber, or replace its subscription."""
         if self.active is None:
             self.active = {}
         self.active[progress] = sub
 
-    def leave(self, progress: Progress) -> None:
+    def leave(self, progress: ConsumerProgress) -> None:
         """Remove an active subscriber, if it is one."""
         if self.active is not None:
             self.active.pop(progress, None)
@@ -120,43 +120,43 @@ class Account:
         return lowest
 
 
-def read_account(txn: ReadTxn, topic_filter: bytes) -> Account | None:
+def read_account(txn: ReadTxn, topic_filter: bytes) -> FilterState | None:
     """Read the account of a filter, without its active subscribers. Raises MetaDamaged."""
     raw = txn.get(Space.FILTER, topic_key(txn, topic_filter))
-    return None if raw is None else Account.unpack(raw)
+    return None if raw is None else FilterState.unpack(raw)
 
 
-class Accounts:
+class FilterStates:
     """All accounts, in the memory of the writer."""
 
     __slots__ = ("_matched", "_of_topic", "_shared", "by_id")
 
-    def __init__(self, accounts: Iterable[Account] = ()) -> None:
-        self.by_id: dict[int, Account] = {}
-        self._matched: Filters[Account] = Filters()
-        self._shared: Filters[Account] = Filters()
-        self._of_topic: NameCache[bytes, tuple[Account, ...]] = NameCache(
+    def __init__(self, accounts: Iterable[FilterState] = ()) -> None:
+        self.by_id: dict[int, FilterState] = {}
+        self._matched: Filters[FilterState] = Filters()
+        self._shared: Filters[FilterState] = Filters()
+        self._of_topic: NameCache[bytes, tuple[FilterState, ...]] = NameCache(
             TOPICS_MAX, TOPICS_BYTES_MAX
         )
         for account in accounts:
             self._add(account)
 
-    def _table(self, topic_filter: bytes) -> Filters[Account]:
+    def _table(self, topic_filter: bytes) -> Filters[FilterState]:
         return self._shared if is_shared(topic_filter) else self._matched
 
-    def _add(self, account: Account) -> Account:
+    def _add(self, account: FilterState) -> FilterState:
         self._of_topic.clear()
         self.by_id[account.id] = self._table(account.filter)[account.filter] = account
         return account
 
-    def get(self, topic_filter: bytes) -> Account | None:
+    def get(self, topic_filter: bytes) -> FilterState | None:
         """Return the account of a filter."""
         return self._table(topic_filter).get(topic_filter)
 
-    def count(self, txn: WriteTxn, ends: Ends, topic_filter: bytes, change: int) -> Account:
+    def count(self, txn: WriteTxn, ends: Ends, topic_filter: bytes, change: int) -> FilterState:
         """Add or remove a subscriber. An account lasts as long as it has one."""
         account = self.get(topic_filter) or self._add(
-            Account(ends.take("account"), topic_filter, is_indexed=False)
+            FilterState(ends.take("account"), topic_filter, is_indexed=False)
         )
         account.subscribers += change
         if account.subscribers > 0:
@@ -168,29 +168,29 @@ class Accounts:
             txn.delete(Space.FILTER, topic_key(txn, topic_filter))
         return account
 
-    def of(self, subs: Iterable[Subscription]) -> Iterator[tuple[Account, Subscription]]:
+    def of(self, subs: Iterable[Subscription]) -> Iterator[tuple[FilterState, Subscription]]:
         """Yield the subscriptions that need history, with their accounts."""
         for sub in subs:
             if sub.qos and (account := self._matched.get(sub.filter)) is not None:
                 yield account, sub
 
-    def match(self, topic: bytes) -> list[Account]:
+    def match(self, topic: bytes) -> list[FilterState]:
         """Return the accounts of a topic. b"" stands for any topic."""
         return self._matched.match(topic) if topic else list(self._matched.values())
 
-    def of_topics(self, topics: Collection[bytes]) -> list[tuple[Account, ...]]:
+    def of_topics(self, topics: Collection[bytes]) -> list[tuple[FilterState, ...]]:
         """Return the accounts of each topic."""
         known = self._of_topic.get
         return [known(topic) or self._remember(topic) for topic in topics]
 
-    def _remember(self, topic: bytes) -> tuple[Account, ...]:
+    def _remember(self, topic: bytes) -> tuple[FilterState, ...]:
         found = tuple(self._matched.match(topic))
         self._of_topic.keep(topic, found, len(topic) + 8 * len(found))
         return found
 
-    def in_block(self, block: Block) -> dict[Account, list[int]]:
+    def in_block(self, block: Block) -> dict[FilterState, list[int]]:
         """Return the positions in a block of the entries of each account, in order."""
-        found: dict[Account, list[int]] = {}
+        found: dict[FilterState, list[int]] = {}
         by_topic = block.positions()
         for positions, accounts in zip(by_topic.values(), self.of_topics(by_topic), strict=True):
             for account in accounts:
@@ -199,7 +199,7 @@ class Accounts:
             positions.sort()
         return found
 
-    def waiting_rows(self, progress: Progress, subs: Iterable[Subscription]) -> Rows:
+    def waiting_rows(self, progress: ConsumerProgress, subs: Iterable[Subscription]) -> Rows:
         """Return the rows that say what a consumer at rest needs."""
         position = progress.position()
         rows: Rows = {

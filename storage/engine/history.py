@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from storage.api import Entry
 from storage.api.errors import RecordDamaged
-from storage.engine.block_ranges import Tail
-from storage.engine.filter_state import Account, Accounts
+from storage.engine.block_ranges import UnindexedBlocks
+from storage.engine.filter_state import FilterState, FilterStates
 from storage.engine.journal import Journal
 from storage.engine.records import subscriptions_of
 from storage.rows.blocks import Block, encode_block
@@ -19,7 +19,7 @@ from storage.rows.meta import Ends, Identity, read_ends, read_identity
 T = TypeVar("T")
 
 
-class History:
+class WriterState:
     """What the writer has in memory. All of it follows from the rows.
 
     lends: held messages may need payloads of retained ones (storage.engine.retained_copies).
@@ -28,25 +28,25 @@ class History:
     def __init__(self, identity: Identity, ends: Ends) -> None:
         self.identity = identity
         self.ends = ends
-        self.accounts = Accounts()
+        self.accounts = FilterStates()
         self.journal = Journal()
-        self.tail = Tail()
+        self.tail = UnindexedBlocks()
         self.lends = True
         self._before = identity, ends.values()
         self._saved = ends.values()
         self._is_dirty = False
 
     @classmethod
-    def of(cls, txn: ReadTxn) -> History:
+    def of(cls, txn: ReadTxn) -> WriterState:
         """Read the state from a database. Raises MetaDamaged."""
         history = cls(read_identity(txn), read_ends(txn))
         history._load(txn)
         return history
 
     def _load(self, txn: ReadTxn) -> None:
-        self.accounts = Accounts(Account.unpack(raw) for _, raw in txn.scan(Space.FILTER))
+        self.accounts = FilterStates(FilterState.unpack(raw) for _, raw in txn.scan(Space.FILTER))
         self.journal = Journal().follow(txn, self.ends)
-        self.tail = Tail()
+        self.tail = UnindexedBlocks()
         self.lends = any(txn.scan(Space.LENT))
         for progress in self.journal.active.values():
             with suppress(RecordDamaged):  # it is refused when it returns, and check reports it

@@ -1,8 +1,8 @@
 """The journal: one row a commit holds the progress of all attached consumers.
 
 A consumer is either *active* or *at rest*. The cursor, claims and inbound packet ids of an active
-one are in the journal and in the writer's memory (``Progress``); those of one at rest are in its
-rows. ``storage.engine.consumers`` moves them between the two.
+one are in the journal and in the writer's memory (``ConsumerProgress``); those of one at rest are
+in its rows. ``storage.engine.consumers`` moves them between the two.
 
     key    number u64, from ``Ends.journal_first`` up to ``Ends.journal_next``, without gaps
     value  the steps of one batch in MessagePack, each an array (``Step``); checksum
@@ -26,7 +26,7 @@ from storage.api import HELD, Claim
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, MetaDamaged
-from storage.rows.records import Record
+from storage.rows.records import ConsumerRow
 
 ROOM_BYTES_MIN: Final = 256 << 10
 ROOM_FACTOR: Final = 4
@@ -61,7 +61,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[Step]).decode
 
 
 @dataclass(slots=True, eq=False)
-class Progress:
+class ConsumerProgress:
     """The part of a consumer that changes with every delivery. inbound: an ordered set."""
 
     id: int
@@ -73,7 +73,7 @@ class Progress:
     inbound: dict[int, None] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, record: Record) -> Progress:
+    def of(cls, record: ConsumerRow) -> ConsumerProgress:
         """Return the progress in a record, without claims and inbound packet ids."""
         return cls(
             record.id, record.incarnation, record.cursor, record.next_claim, record.next_packet_id
@@ -134,7 +134,7 @@ class Journal:
     __slots__ = ("_next", "active", "steps")
 
     def __init__(self) -> None:
-        self.active: dict[int, Progress] = {}
+        self.active: dict[int, ConsumerProgress] = {}
         self.steps: list[tuple[object, ...]] = []
         self._next = 0
 
@@ -158,22 +158,22 @@ class Journal:
             del self.active[number]
             return
         if step.incarnation:
-            self.active[number] = Progress(number, step.incarnation, 0, step.next_claim, 0)
+            self.active[number] = ConsumerProgress(number, step.incarnation, 0, step.next_claim, 0)
         progress = self.active[number]
         progress.cursor, progress.next_packet_id = step.cursor, step.next_packet_id
         progress.change(step.claims, step.settled, step.received, step.released)
 
-    def begin(self, progress: Progress) -> None:
+    def begin(self, progress: ConsumerProgress) -> None:
         """Activate a consumer, or note its new incarnation."""
         self.active[progress.id] = progress
         self.steps.append(progress.whole())
 
-    def move(self, progress: Progress, cursor: int) -> None:
+    def move(self, progress: ConsumerProgress, cursor: int) -> None:
         """Set the cursor of an active consumer."""
         progress.cursor = cursor
         self.steps.append((progress.id, cursor, progress.next_packet_id))
 
-    def end(self, progress: Progress) -> None:
+    def end(self, progress: ConsumerProgress) -> None:
         """Forget an active consumer."""
         del self.active[progress.id]
         self.steps.append((progress.id,))

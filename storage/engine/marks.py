@@ -24,7 +24,7 @@ from storage.api import Loss, Missed
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends
-from storage.topics.prefilter import Sieve
+from storage.topics.prefilter import Prefilter
 
 Marks: TypeAlias = dict[bytes, int]
 
@@ -115,7 +115,7 @@ def losses(txn: ReadTxn) -> Iterator[Loss]:
 
 
 def loss_after(
-    txn: ReadTxn, coarse: int, after: int, sieve: Sieve, is_missed: Missed
+    txn: ReadTxn, coarse: int, after: int, sieve: Prefilter, is_missed: Missed
 ) -> Loss | None:
     """Return the highest deleted entry above ``after`` that a reader would have received."""
     found = None

@@ -17,18 +17,18 @@ from heapq import merge
 from itertools import chain, compress
 from typing import Final
 
-from storage.api import HISTORY_CLIENT_ID, Accept, Chunk, Entry, Loss, Missed
+from storage.api import HISTORY_CLIENT_ID, Accept, Entry, HistoryRange, Loss, Missed
 from storage.api.errors import EntryDamaged, EntryGone
 from storage.engine import index, marks
-from storage.engine.block_ranges import Span, Tail, span_at, spans_after
-from storage.engine.filter_state import Account, read_account
+from storage.engine.block_ranges import BlockRange, UnindexedBlocks, span_at, spans_after
+from storage.engine.filter_state import FilterState, read_account
 from storage.engine.records import highest_loss, subscriptions_by_name
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import ReadTxn
 from storage.rows.meta import Ends, read_ends
 from storage.rows.names import is_shared
 from storage.topics.filters import covers
-from storage.topics.prefilter import Sieve
+from storage.topics.prefilter import Prefilter
 
 SLICE_BYTES_MAX: Final = 4 << 20
 """Blocks that one transaction reads. A longer search goes on in the next one, so that other reads
@@ -51,17 +51,17 @@ def read(
     bytes_max: int,
     missed: Missed | None = None,
     subscribed: bool = False,
-    tail: Tail | None = None,
-) -> Chunk:
+    tail: UnindexedBlocks | None = None,
+) -> HistoryRange:
     """See storage.api.Store.read; but it also stops after SLICE_BYTES_MAX. So a chunk may be empty
     although the read is not at the head."""
     ends = read_ends(txn)
     if after >= ends.head:
-        return Chunk([], ends.head, ends.head, None)
-    grant, sieve = cache(accept), Sieve(filters)
+        return HistoryRange([], ends.head, ends.head, None)
+    grant, sieve = cache(accept), Prefilter(filters)
     is_missed = missed or (lambda topic, _: not topic or grant(topic) > 0)
     accounts = _accounts(txn, filters) if subscribed else None
-    spans: Iterable[Span]
+    spans: Iterable[BlockRange]
     if accounts is None:
         loss = _loss_by_topic(txn, ends, after, filters, is_missed)
         spans = spans_after(txn, ends, after)
@@ -69,36 +69,39 @@ def read(
         lost = (account.lost for account in accounts)
         loss = highest_loss(one for one in lost if one.pruned_through > after and is_missed(*one))
         spans = chain(
-            _indexed(txn, ends, after, accounts), (tail or Tail()).spans(txn, ends, after, sieve)
+            _indexed(txn, ends, after, accounts),
+            (tail or UnindexedBlocks()).spans(txn, ends, after, sieve),
         )
     taken: list[tuple[Entry, int]] = []
     read_bytes = 0
     try:
         for first, _, raw, block in spans:
             if read_bytes > SLICE_BYTES_MAX:
-                return Chunk(taken, first - 1, ends.head, loss)
+                return HistoryRange(taken, first - 1, ends.head, loss)
             if block is None:
                 raise EntryDamaged(max(first, after + 1))  # noqa: TRY301 - as for an entry
             read_bytes += len(raw) + ROW_BYTES
             for entry in _entries(block, matching(block, after, sieve, grant)):
                 bytes_max -= len(entry.topic) + len(entry.payload)
                 if taken and (len(taken) == entries_max or bytes_max < 0):
-                    return Chunk(taken, entry.offset - 1, ends.head, loss)
+                    return HistoryRange(taken, entry.offset - 1, ends.head, loss)
                 taken.append((entry, grant(entry.topic)))
     except EntryDamaged as damage:
         if not taken:
             raise
-        return Chunk(taken, damage.offset - 1, ends.head, loss)  # the next read raises it
-    return Chunk(taken, ends.head, ends.head, loss)
+        return HistoryRange(taken, damage.offset - 1, ends.head, loss)  # the next read raises it
+    return HistoryRange(taken, ends.head, ends.head, loss)
 
 
-def _accounts(txn: ReadTxn, filters: Sequence[bytes]) -> list[Account] | None:
+def _accounts(txn: ReadTxn, filters: Sequence[bytes]) -> list[FilterState] | None:
     """Return the accounts of a subscriber, None = one of them is missing."""
     found = [read_account(txn, name) for name in filters if not is_shared(name)]
     return list(filter(None, found)) if all(found) else None
 
 
-def _indexed(txn: ReadTxn, ends: Ends, after: int, accounts: Iterable[Account]) -> Iterator[Span]:
+def _indexed(
+    txn: ReadTxn, ends: Ends, after: int, accounts: Iterable[FilterState]
+) -> Iterator[BlockRange]:
     done = max(after, ends.floor)
     for share in merge(*[index.shares(txn, account.id, done) for account in accounts]):
         if share.last > ends.indexed:
@@ -123,10 +126,10 @@ def _loss_by_topic(
             min([coarse, *(a.lost.pruned_through for a in followed if covers(a.filter, name))])
             for name in filters
         )
-    return marks.loss_after(txn, coarse, after, Sieve(filters), is_missed)
+    return marks.loss_after(txn, coarse, after, Prefilter(filters), is_missed)
 
 
-def matching(block: Block, after: int, sieve: Sieve, accept: Accept) -> Sequence[int]:
+def matching(block: Block, after: int, sieve: Prefilter, accept: Accept) -> Sequence[int]:
     """Return the positions of the accepted entries above an offset, in order. accept: should
     remember its answers."""
     is_sifted = len(block.packed_names) > SIFT_BYTES_MIN
@@ -191,7 +194,9 @@ def newest(txn: ReadTxn, topics: Sequence[bytes], filters: Sequence[bytes] = ())
     return [found.get(topic, 0) for topic in topics]
 
 
-def _backwards(txn: ReadTxn, ends: Ends, accounts: list[Account] | None) -> Iterator[Span]:
+def _backwards(
+    txn: ReadTxn, ends: Ends, accounts: list[FilterState] | None
+) -> Iterator[BlockRange]:
     """Yield spans from the head down. Below the tail only those of these accounts, if any."""
     offset = ends.head
     while offset > max(ends.floor, ends.indexed if accounts else 0):

@@ -17,14 +17,14 @@ from storage.api import (
     Subscription,
 )
 from storage.api.errors import RecordDamaged
-from storage.engine.filter_state import Account, needs, read_account, start_of
-from storage.engine.journal import Journal, Progress
+from storage.engine.filter_state import FilterState, needs, read_account, start_of
+from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.retained_copies import held_by
 from storage.rows.blocks import Damage
 from storage.rows.kv import U64, ReadTxn, Space, get_u64
 from storage.rows.names import is_nested_share, key_of
 from storage.rows.records import (
-    Record,
+    ConsumerRow,
     decode_claim,
     decode_subscription,
     sound,
@@ -40,13 +40,13 @@ def rows_of(txn: ReadTxn, space: Space, consumer_id: int) -> Iterator[tuple[byte
         yield key[8:], value
 
 
-def load(txn: ReadTxn, consumer_id: int) -> Record | None:
+def load(txn: ReadTxn, consumer_id: int) -> ConsumerRow | None:
     """Raises RecordDamaged."""
     raw = txn.get(Space.CONSUMER, U64.pack(consumer_id))
-    return None if raw is None else Record.unpack(consumer_id, raw)
+    return None if raw is None else ConsumerRow.unpack(consumer_id, raw)
 
 
-def find(txn: ReadTxn, client_id: bytes) -> Record | None:
+def find(txn: ReadTxn, client_id: bytes) -> ConsumerRow | None:
     """Find the record of a client id, or None. Raises RecordDamaged."""
     number = get_u64(txn, Space.CLIENT, key_of(client_id))
     if number is None:
@@ -63,7 +63,7 @@ def owner(txn: ReadTxn, client_id: bytes) -> bytes | None:
     return None if record is None else record.user
 
 
-def records(txn: ReadTxn, packed_ids: Iterable[bytes]) -> Iterator[Record]:
+def records(txn: ReadTxn, packed_ids: Iterable[bytes]) -> Iterator[ConsumerRow]:
     """Load consumers. Damaged ones are left out."""
     numbers = (int.from_bytes(packed_id, "big") for packed_id in packed_ids)
     return filter(None, sound(partial(load, txn), numbers))
@@ -82,20 +82,20 @@ def page(
     return [record.consumer for record in found]
 
 
-def bring_up_to_date(record: Record, progress: Progress) -> None:
+def bring_up_to_date(record: ConsumerRow, progress: ConsumerProgress) -> None:
     """Copy into a record what only the journal has had."""
     record.cursor = progress.cursor
     record.next_claim = progress.next_claim
     record.next_packet_id = progress.next_packet_id
 
 
-def progress_of(txn: ReadTxn, journal: Journal, record: Record) -> Progress:
+def progress_of(txn: ReadTxn, journal: Journal, record: ConsumerRow) -> ConsumerProgress:
     """Return the progress of a consumer, and bring its record up to date. Raises RecordDamaged."""
     progress = journal.active.get(record.id)
     if progress is not None:
         bring_up_to_date(record, progress)
         return progress
-    progress = Progress.of(record)
+    progress = ConsumerProgress.of(record)
     for key, raw in rows_of(txn, Space.CLAIM, record.id):
         number = int.from_bytes(key, "big")
         progress.claims[number] = decode_claim(record.id, number, raw)
@@ -119,7 +119,10 @@ def subscriptions_by_name(txn: ReadTxn, client_id: bytes) -> list[Subscription]:
 
 
 def read_snapshot(
-    txn: ReadTxn, record: Record, progress: Progress, account_of: Callable[[bytes], Account | None]
+    txn: ReadTxn,
+    record: ConsumerRow,
+    progress: ConsumerProgress,
+    account_of: Callable[[bytes], FilterState | None],
 ) -> Snapshot:
     """Read everything of a consumer, but for nested shared subscriptions, which nobody can serve.
     Raises RecordDamaged."""

@@ -15,15 +15,15 @@ from typing import TypeAlias
 
 from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, Erase, Loss
 from storage.engine import index, marks
-from storage.engine.block_ranges import Span, span_at
-from storage.engine.filter_state import BUCKET, Account, in_flight_at_rest
-from storage.engine.history import History
-from storage.engine.index import Share
+from storage.engine.block_ranges import BlockRange, span_at
+from storage.engine.filter_state import BUCKET, FilterState, in_flight_at_rest
+from storage.engine.history import WriterState
+from storage.engine.index import IndexEntry
 from storage.engine.records import subscriptions_by_name
 from storage.rows.blocks import Block, encode_sparse
 from storage.rows.kv import U64, Space, WriteTxn
 
-Matches: TypeAlias = dict[Account, list[int]]
+Matches: TypeAlias = dict[FilterState, list[int]]
 """The positions in a block of the entries of each account."""
 
 
@@ -33,12 +33,12 @@ class Removal:
     now_ms: entries that have expired by then are no loss. blocks: how many were changed.
     """
 
-    def __init__(self, txn: WriteTxn, history: History, now_ms: int = 0) -> None:
+    def __init__(self, txn: WriteTxn, history: WriterState, now_ms: int = 0) -> None:
         self._txn = txn
         self._history = history
         self._ends = history.ends
         self._now_ms = now_ms
-        self._slowest: dict[Account, int] = {}
+        self._slowest: dict[FilterState, int] = {}
         self._buckets: set[int] = set()
         self._marks: marks.Marks = {}
         self.blocks = 0
@@ -49,8 +49,8 @@ class Removal:
 
     # ------------------------------------------------------------------------- who needs what
 
-    def slowest(self, account: Account) -> int:
-        """See ``Account.slowest``."""
+    def slowest(self, account: FilterState) -> int:
+        """See ``FilterState.slowest``."""
         found = self._slowest.get(account)
         if found is None:
             found = self._slowest[account] = account.slowest(self._txn)
@@ -87,20 +87,20 @@ class Removal:
         return set(self._history.journal.in_flight())
 
     @cached_property
-    def _followed(self) -> set[Account]:
+    def _followed(self) -> set[FilterState]:
         subs = subscriptions_by_name(self._txn, HISTORY_CLIENT_ID)
         return {account for account, _ in self._history.accounts.of(subs)}
 
-    def owners_of_damaged(self, span: Span) -> list[tuple[Account, Share]]:
+    def owners_of_damaged(self, span: BlockRange) -> list[tuple[FilterState, IndexEntry]]:
         """Return the accounts that may need an entry of a damaged block. It looks at all."""
-        found: list[tuple[Account, Share]] = []
+        found: list[tuple[FilterState, IndexEntry]] = []
         for account in self._history.accounts.match(b""):
             for share in index.shares(self._txn, account.id, span.first - 1):
                 if share.last > span.last:
                     break
                 found.append((account, share))
             if max(self._ends.indexed, self.slowest(account)) < span.last:
-                found.append((account, Share.unknown(span.last)))
+                found.append((account, IndexEntry.unknown(span.last)))
         return found
 
     # ------------------------------------------------------------------------------- deleting
@@ -114,7 +114,7 @@ class Removal:
             if lost := block.last_promised(list(filter(is_going, positions)), self._now_ms):
                 account.lose(self._txn, Loss(*max(lost.items(), key=itemgetter(1))))
 
-    def keep_only(self, span: Span, kept: Iterable[int], matches: Matches) -> None:
+    def keep_only(self, span: BlockRange, kept: Iterable[int], matches: Matches) -> None:
         """Delete all other entries of a sound block."""
         txn, ends, block = self._txn, self._ends, span.block
         assert block is not None, "it is sound"
@@ -125,7 +125,7 @@ class Removal:
             if index.share_in(txn, account, span.last) is None:
                 continue
             if left := [position for position in positions if position in staying]:
-                index.put(txn, account, Share.of(block, left))
+                index.put(txn, account, IndexEntry.of(block, left))
             else:
                 index.delete(txn, account, span.last)
         self._take_out(span, block.count - len(staying))
@@ -136,7 +136,7 @@ class Removal:
         if span.first <= ends.floor + 1:
             ends.floor = block.offsets[min(staying)] - 1
 
-    def drop_damaged(self, span: Span) -> None:
+    def drop_damaged(self, span: BlockRange) -> None:
         """Delete a damaged block. Nobody knows its topics."""
         for account, share in self.owners_of_damaged(span):
             account.lose(self._txn, Loss(b"", share.highest))
@@ -147,19 +147,19 @@ class Removal:
         self._take_out(span, min(span.last - span.first + 1, BLOCK_ENTRIES_MAX))
         self._leave_gap(span, 0)
 
-    def _take_out(self, span: Span, messages: int) -> None:
+    def _take_out(self, span: BlockRange, messages: int) -> None:
         # also before a rewrite: a database merges thin pages only when a row is deleted
         self._delete_row(span)
         self._ends.messages = max(self._ends.messages - messages, 0)
         self._ends.judged = max(self._ends.judged, span.last)
         self.blocks += 1
 
-    def _delete_row(self, span: Span) -> None:
+    def _delete_row(self, span: BlockRange) -> None:
         if self._txn.delete(Space.HISTORY, U64.pack(span.first)):
             self._ends.blocks -= 1
             self._ends.bytes -= len(span.raw)
 
-    def _leave_gap(self, span: Span, stored_ms: int) -> None:
+    def _leave_gap(self, span: BlockRange, stored_ms: int) -> None:
         """Raise the floor, or cover a deleted block and its empty neighbours with one row."""
         txn, ends = self._txn, self._ends
         first, last = span.first, span.last
@@ -181,7 +181,7 @@ class Removal:
         return span.block
 
 
-def erase(txn: WriteTxn, history: History, op: Erase) -> int:
+def erase(txn: WriteTxn, history: WriterState, op: Erase) -> int:
     """See storage.api.Erase."""
     ends, removal = history.ends, Removal(txn, history)
     unwanted, before = set(op.offsets), ends.messages

@@ -28,7 +28,7 @@ class Outdated(Exception):
     """The log cannot bring this replica up to date. Its text says why."""
 
 
-class Follower:
+class LogFollower:
     """Its coroutines raise StoreUnavailable, Outdated, and StoreUnusable if the node has to stop.
 
     saw: is told of each record, and of a takeover again with its number. report: is told why the

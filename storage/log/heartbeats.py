@@ -65,7 +65,7 @@ class _Envelope(msgspec.Struct, array_like=True, frozen=True):
     version: int = 1
 
 
-class Beat(_Envelope, frozen=True):
+class Heartbeat(_Envelope, frozen=True):
     """What a node says of itself, a few times a second.
 
     serial: counts the heartbeats of a run, since each arrives through every server. store: id and
@@ -81,26 +81,26 @@ class Beat(_Envelope, frozen=True):
 
 
 _read_envelope: Final = msgspec.msgpack.Decoder(_Envelope).decode
-_read_whole: Final = msgspec.msgpack.Decoder(Beat).decode
+_read_whole: Final = msgspec.msgpack.Decoder(Heartbeat).decode
 
 
-def read_beat(said: bytes) -> Beat:
+def read_beat(said: bytes) -> Heartbeat:
     """Read a heartbeat; of another version, only its envelope. Raises msgspec.DecodeError."""
     envelope = _read_envelope(said)
     if envelope.version == VERSION:
         return _read_whole(said)
-    return Beat(*msgspec.structs.astuple(envelope))
+    return Heartbeat(*msgspec.structs.astuple(envelope))
 
 
 @dataclass(slots=True)
 class Node:
     """A node as it was heard last. silent: beats since then."""
 
-    beat: Beat
+    beat: Heartbeat
     silent: int = 0
 
 
-class Others:
+class PeerNodes:
     """The other nodes, as their beats tell. Time is counted in beats of this one. name: its own."""
 
     def __init__(self, name: str) -> None:
@@ -110,7 +110,7 @@ class Others:
         self._namesakes = 0
         """Beats of other runs of this node, or of another one with its name."""
 
-    def is_new(self, beat: Beat) -> bool:
+    def is_new(self, beat: Heartbeat) -> bool:
         """Whether a heartbeat is neither a repetition nor overtaken by a later one."""
         if not beat.serial:
             return True
@@ -125,7 +125,7 @@ class Others:
         for node in self._nodes.values():
             node.silent += 1
 
-    def hear(self, beat: Beat) -> None:
+    def hear(self, beat: Heartbeat) -> None:
         """Another node, or another run of this one, says something."""
         if beat.node == self._name:
             self._namesakes += 1
@@ -144,7 +144,7 @@ class Others:
             and (node.beat.trouble or not node.beat.leaves)
         ]
 
-    def owner(self) -> Beat | None:
+    def owner(self) -> Heartbeat | None:
         """The last beat of the node that owns the log, if it is heard."""
         owners = [
             node.beat

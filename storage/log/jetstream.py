@@ -29,7 +29,7 @@ from nats.js.errors import APIError, NotFoundError
 
 from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.log.api import LogEnds
-from storage.log.links import TICK_S, Connection, Links
+from storage.log.links import TICK_S, NatsConnection, NatsLinks
 from storage.log.login import Login
 from storage.log.servers import QUESTION, check
 from storage.log.tasks import abandon
@@ -122,7 +122,7 @@ class Subjects:
         self.subscribed = [self.beat, "_INBOX.>"]
 
 
-class Member(NamedTuple):
+class LogServer(NamedTuple):
     """A server that has the log. state: leader, current, behind or away."""
 
     name: str
@@ -157,11 +157,11 @@ class JetStream:
         self._direct_from_s = 0.0
         self._leader_reads = 1
         name = f"amqtt-durable {node}".strip()
-        self.links = Links(servers, login, name, self._subscribe, subjects.optional)
+        self.links = NatsLinks(servers, login, name, self._subscribe, subjects.optional)
 
     # ------------------------------------------------------------------------- setting up
 
-    async def _subscribe(self, client: Connection) -> None:
+    async def _subscribe(self, client: NatsConnection) -> None:
         """Also tries each subject, so that a missing permission shows now, not at a failover."""
 
         async def told(message: Msg) -> None:
@@ -387,13 +387,13 @@ class JetStream:
         last = state["last_seq"]
         return LogEnds(state["first_seq"] or last + 1, last)
 
-    async def members(self) -> list[Member]:
+    async def members(self) -> list[LogServer]:
         """Who has the log. Raises StoreUnavailable."""
         found = (await self._info()).get("cluster", {})
-        members = [Member(found.get("leader", ""), "leader")]
+        members = [LogServer(found.get("leader", ""), "leader")]
         for one in found.get("replicas") or []:
             state = "current" if one.get("current") else "behind"
-            members.append(Member(one["name"], "away" if one.get("offline") else state))
+            members.append(LogServer(one["name"], "away" if one.get("offline") else state))
         return members
 
     async def read_on(self, after: int) -> list[bytes]:

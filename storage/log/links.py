@@ -34,7 +34,7 @@ LINKS_MAX: Final = 16
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-class Connection(Client):
+class NatsConnection(Client):
     """Adds what nats-py keeps private."""
 
     inbox = ""
@@ -67,13 +67,13 @@ class Connection(Client):
 
 
 @dataclass(slots=True)
-class Link:
+class NatsLink:
     """client: None while it is down, and problem says why. is_refused: retrying will not help
     until somebody changes a configuration. silent: ticks for which a ping is unanswered."""
 
     url: str = field(repr=False)
     tls_hostname: str | None = None
-    client: Connection | None = None
+    client: NatsConnection | None = None
     server: str = ""
     problem: str = ""
     is_refused: bool = False
@@ -85,7 +85,7 @@ class Link:
         return self.url.rpartition("@")[2].rpartition("/")[2]
 
 
-class Links:
+class NatsLinks:
     """Keeps the connections up until ``close``. Raises StoreUnusable.
 
     prepare: subscribes on a new connection. optional: subjects that a server may deny.
@@ -96,10 +96,10 @@ class Links:
         servers: Sequence[str],
         login: Login,
         name: str,
-        prepare: Callable[[Connection], Awaitable[None]],
+        prepare: Callable[[NatsConnection], Awaitable[None]],
         optional: Sequence[str],
     ) -> None:
-        self.all = [Link(url) for url in servers]
+        self.all = [NatsLink(url) for url in servers]
         self._login = login
         self._name = name
         self._prepare = prepare
@@ -114,10 +114,10 @@ class Links:
         """Read certificates and credentials, for new connections. Raises StoreUnusable."""
         self._options = self._login.options(self.all[0].url)
 
-    def clients(self, preferred: str = "") -> list[Connection]:
+    def clients(self, preferred: str = "") -> list[NatsConnection]:
         """A connection to each server, responsive ones first. Raises StoreUnavailable if none."""
         ranked = sorted(self.all, key=lambda link: (link.silent > 0, link.server != preferred))
-        found: dict[str, Connection] = {}
+        found: dict[str, NatsConnection] = {}
         for link in ranked:
             if link.client is not None and link.client.is_connected:
                 found.setdefault(link.server, link.client)
@@ -133,9 +133,9 @@ class Links:
                 if link.is_refused:
                     raise StoreUnusable(link.where, link.problem)
 
-    async def _keep(self, link: Link) -> None:
+    async def _keep(self, link: NatsLink) -> None:
         while True:
-            client = Connection()
+            client = NatsConnection()
             try:
                 await self._connect(link, client)
                 await self._ping(link, client)
@@ -146,7 +146,7 @@ class Links:
                 await client.abort()
             await asyncio.sleep(TICK_S)
 
-    async def _connect(self, link: Link, client: Connection) -> None:
+    async def _connect(self, link: NatsLink, client: NatsConnection) -> None:
         async def failed(error: Exception) -> None:
             text = str(error).lower()
             if "permissions violation" in text:
@@ -178,7 +178,7 @@ class Links:
         link.client, link.server = client, client.greeting["server_name"]
         link.problem, link.is_refused, link.silent = "", False, 0
 
-    async def _ping(self, link: Link, client: Connection) -> None:
+    async def _ping(self, link: NatsLink, client: NatsConnection) -> None:
         """Watch a connection. Raises when it is of no use any more."""
         while client.is_connected and not client.denied:
             self._discover(link, client)
@@ -195,18 +195,18 @@ class Links:
                 abandon(pong)
         raise client.last_error or ConnectionError("the server closed the connection")
 
-    def _discover(self, link: Link, client: Client) -> None:
+    def _discover(self, link: NatsLink, client: Client) -> None:
         for address in client.discovered_servers if self._discovers else ():
             url = address.geturl()
             if len(self.all) < LINKS_MAX and all(url != known.url for known in self.all):
-                found = Link(url)
+                found = NatsLink(url)
                 name = link.tls_hostname or urlparse(link.url).hostname
                 if is_address(address.hostname) and not is_address(name):
                     found.tls_hostname = name  # as NATS clients do: certificates hold names
                 self.all.append(found)
                 self._tasks.spawn(self._keep(found))
 
-    def _note(self, link: Link, client: Connection, error: Exception) -> None:
+    def _note(self, link: NatsLink, client: NatsConnection, error: Exception) -> None:
         refusal = self._refusal(client, error, was_up=link.client is not None)
         problem = f"NATS refuses this node: {refusal}" if refusal else str(error) or "no answer"
         if isinstance(error, TimeoutError) and client.tcp and not (client.greeting or link.server):
@@ -215,7 +215,7 @@ class Links:
             log.warning("no connection to NATS at %s: %s", link.where, problem)
         link.problem, link.is_refused = problem, bool(refusal)
 
-    def _refusal(self, client: Connection, error: Exception, *, was_up: bool) -> str:
+    def _refusal(self, client: NatsConnection, error: Exception, *, was_up: bool) -> str:
         """What is wrong between the configurations of node and server; "" = nothing is known."""
         text = str(error).lower()
         reason = ""
@@ -252,7 +252,7 @@ def is_address(host: str | None) -> bool:
     return True
 
 
-def _rejects_certificate(client: Connection, error: Exception) -> bool:
+def _rejects_certificate(client: NatsConnection, error: Exception) -> bool:
     """In TLS 1.3 the verdict follows the handshake, and a reset may overtake the alert."""
     if isinstance(error, ssl.SSLError):
         return "ALERT" in str(error)

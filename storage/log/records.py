@@ -156,7 +156,7 @@ def digest(record: bytes) -> bytes:
     return record[_HEAD.size : HEAD_BYTES]
 
 
-class _Seals:
+class _RecordCipher:
     """Seals batches with the first key of a ring, and opens those of others."""
 
     def __init__(self, keyring: Keyring) -> None:
@@ -192,7 +192,7 @@ class _Seals:
         return self._ciphers[key.id]
 
 
-_seals_of: Final = lru_cache(maxsize=4)(_Seals)
+_seals_of: Final = lru_cache(maxsize=4)(_RecordCipher)
 """The ciphers of a ring are made once."""
 
 

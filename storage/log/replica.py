@@ -43,8 +43,16 @@ from storage.api.errors import (
 )
 from storage.disk.store import DurableStore
 from storage.log.api import Log
-from storage.log.follower import UNFIT_LOOKS, Follower, Outdated, store_of
-from storage.log.heartbeats import SILENT_BEATS, VERSION, Beat, Node, Others, Profile, read_beat
+from storage.log.follower import UNFIT_LOOKS, LogFollower, Outdated, store_of
+from storage.log.heartbeats import (
+    SILENT_BEATS,
+    VERSION,
+    Heartbeat,
+    Node,
+    PeerNodes,
+    Profile,
+    read_beat,
+)
 from storage.log.records import Head, digest, pack, read_head
 from storage.log.tasks import Tasks
 from storage.rows import meta
@@ -70,7 +78,7 @@ STUCK_S: Final = 1.5
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-class Copy:
+class ReplicatedStore:
     """A Store (see storage.api) whose ``open`` returns when this node is the owner.
 
     ousted: called once, when this node may not write any more, or cannot know whether it may.
@@ -90,19 +98,19 @@ class Copy:
         ousted: Callable[[StoreError], None],
         moved: Callable[[], None] = lambda: None,
         took_over: Callable[[Opened], None] = lambda _: None,
-        fetch: Callable[[Beat], Awaitable[None]] | None = None,
+        fetch: Callable[[Heartbeat], Awaitable[None]] | None = None,
         address: tuple[str, int] = ("", 0),
         beat_s: float = BEAT_S,
     ) -> None:
         self.disk, self.name = disk, disk.name
         self.node = node
-        self.others = Others(node)
+        self.others = PeerNodes(node)
         self.key = os.urandom(16)
         """For connections of other nodes to this one."""
         self.profile = Profile()
         self.may_bootstrap = True
         """Whether this node may begin a new log with an empty store."""
-        self.predecessor: Beat | None = None
+        self.predecessor: Heartbeat | None = None
         """The last heartbeat of the latest other owner, if that was heard."""
         self.owns = 0
         """Number of the record that made this node the owner; 0 = it is not."""
@@ -114,14 +122,14 @@ class Copy:
         self._moved = moved
         self._took_over = took_over
         self._fetch = fetch
-        self._move = Beat("", b"", 0)
+        self._move = Heartbeat("", b"", 0)
         """The operator's request that this owner follows."""
         self._trouble = STARTING
         self._beat_trouble = ""
         self._unheard = 0
         """Heartbeats that this node has sent since it last heard itself."""
         self._serials = count(1)
-        self.replica = Follower(disk, shared, node, beat_s, self._saw, self._report)
+        self.replica = LogFollower(disk, shared, node, beat_s, self._saw, self._report)
         self._address = address
         self._beat_s = beat_s
         self._mark = os.urandom(8)
@@ -378,8 +386,8 @@ class Copy:
 
     # ------------------------------------------------------------------------------- beats
 
-    def _beat(self, *, leaves: bool = False) -> Beat:
-        return Beat(
+    def _beat(self, *, leaves: bool = False) -> Heartbeat:
+        return Heartbeat(
             self.node,
             self._mark,
             self.applied,
@@ -445,7 +453,9 @@ class Copy:
     async def move(self, node: str, *, applies_limits: bool = False) -> None:
         """Ask the owner to hand over to a node. Raises StoreUnavailable."""
         owns = max(one.beat.owns for one in self.known())
-        request = Beat("", b"", 0, owns, heir=node, version=VERSION, applies_limits=applies_limits)
+        request = Heartbeat(
+            "", b"", 0, owns, heir=node, version=VERSION, applies_limits=applies_limits
+        )
         await self._log.beat(msgspec.msgpack.encode(request))
 
     def known(self) -> list[Node]:

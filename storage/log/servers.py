@@ -17,7 +17,7 @@ from nats.aio.subscription import Subscription
 from nats.errors import Error
 
 from storage.api.errors import StoreUnusable
-from storage.log.links import Connection, Links
+from storage.log.links import NatsConnection, NatsLinks
 
 QUESTION: Final = "$SYS.REQ.SERVER.PING.VARZ"
 LOOK_S: Final = 0.02
@@ -36,7 +36,7 @@ class ServerSettings(NamedTuple):
     is_synced: bool
 
 
-async def ask(links: Links, expected: set[str]) -> list[ServerSettings]:
+async def ask(links: NatsLinks, expected: set[str]) -> list[ServerSettings]:
     """The settings of all servers that answer; [] = this account may not ask.
 
     It asks on each connection as that comes up, since the routes between the servers may be down.
@@ -55,7 +55,7 @@ async def ask(links: Links, expected: set[str]) -> list[ServerSettings]:
         found[name] = ServerSettings(name, told["data"]["max_payload"], is_synced)
         missing.discard(name)
 
-    inboxes: dict[Connection, Subscription] = {}
+    inboxes: dict[NatsConnection, Subscription] = {}
     for _ in range(LOOKS_MAX):
         for client in links.clients():
             if client not in inboxes:
@@ -73,7 +73,7 @@ async def ask(links: Links, expected: set[str]) -> list[ServerSettings]:
     return list(found.values())
 
 
-async def check(links: Links, expected: set[str], *, must_sync: bool) -> int:
+async def check(links: NatsLinks, expected: set[str], *, must_sync: bool) -> int:
     """Refuse servers that lose what they acknowledged.
 
     must_sync: not even a power failure may take what is acknowledged. Returns how large a message

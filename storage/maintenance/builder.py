@@ -16,16 +16,16 @@ from storage.api import Claim, Consumer, Entry, Headroom, Loss, Prune, Subscript
 from storage.engine import marks
 from storage.engine.compaction import prune
 from storage.engine.consumers import restore
-from storage.engine.history import History
-from storage.engine.journal import Progress
+from storage.engine.history import WriterState
+from storage.engine.journal import ConsumerProgress
 from storage.outbox.reads import backlog
-from storage.outbox.rows import FIGURES_PREFIX, Row
+from storage.outbox.rows import FIGURES_PREFIX, MessageRow
 from storage.outbox.tables import Tables
 from storage.rows.blocks import Block, encode_message, encode_sparse
 from storage.rows.kv import U64, U64_U64, Database, Space, WriteTxn
 from storage.rows.meta import Ends, Identity, write_headroom
 from storage.rows.names import topic_key
-from storage.rows.records import Record, encode_will
+from storage.rows.records import ConsumerRow, encode_will
 
 BATCH_BYTES: Final = 4 << 20
 ROW_BYTES: Final = 512
@@ -40,7 +40,7 @@ class Builder:
 
     def __init__(self, database: Database, identity: Identity, ends: Ends) -> None:
         self._database = database
-        self._history = History(identity, replace(ends.primary(), judged=ends.head))
+        self._history = WriterState(identity, replace(ends.primary(), judged=ends.head))
         self._pending: list[Callable[[WriteTxn], object]] = [identity.write]
         self._bytes = 0
         self._marks: marks.Marks = {}
@@ -81,8 +81,8 @@ class Builder:
         inbound: Iterable[int],
     ) -> None:
         """Add a consumer under its id."""
-        record = Record(**asdict(consumer))
-        progress = Progress.of(record)
+        record = ConsumerRow(**asdict(consumer))
+        progress = ConsumerProgress.of(record)
         progress.change(claims, (), list(inbound), ())
         self.ends.next_consumer = max(self.ends.next_consumer, record.id + 1)
         for number, message in held.items():
@@ -133,7 +133,7 @@ class Builder:
         """Add a will."""
         self.row(Space.WILL, will.incarnation, encode_will(will))
 
-    def message(self, row: Row, queue: bytes, body: bytes | None) -> None:
+    def message(self, row: MessageRow, queue: bytes, body: bytes | None) -> None:
         """Add a message of the outbox. queue: its name. body: as it is stored."""
 
         def put(txn: WriteTxn) -> None:

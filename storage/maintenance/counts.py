@@ -21,7 +21,7 @@ from storage.rows.blocks import Block, Damage
 from storage.rows.kv import ReadTxn, Space
 from storage.rows.meta import Ends, read_ends, read_identity
 from storage.rows.names import is_shared
-from storage.rows.records import Record
+from storage.rows.records import ConsumerRow
 
 _COUNTED: Final = {
     "blocks": "history",
@@ -86,7 +86,7 @@ def _consumers(txn: ReadTxn, ends: Ends) -> dict[str, int]:
     journal, needed_from = Journal().follow(txn, ends), ends.head
     for key, raw in txn.scan(Space.CONSUMER):
         with suppress(RecordDamaged):
-            record = Record.unpack(int.from_bytes(key), raw)
+            record = ConsumerRow.unpack(int.from_bytes(key), raw)
             if record.client_id.startswith(GROUP):
                 counts["groups"] += 1
             else:

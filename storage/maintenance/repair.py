@@ -32,7 +32,7 @@ from storage.encryption.database import key_rows
 from storage.encryption.keys import Keyring
 from storage.engine import marks
 from storage.engine.check import SINGLE, check, consumer_faults, entry_faults
-from storage.engine.filter_state import Account, read_account
+from storage.engine.filter_state import FilterState, read_account
 from storage.engine.journal import Journal
 from storage.engine.records import OWN_ROWS, progress_of, read_snapshot, subscriptions_of
 from storage.maintenance.builder import Builder
@@ -50,7 +50,7 @@ from storage.maintenance.files import (
 from storage.maintenance.inspect import Inspection, inspect_locked, read_sidecar
 from storage.maintenance.salvage import Salvage
 from storage.outbox.check import message_faults
-from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Queue, Row, decode_audit
+from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, MessageRow, Queue, decode_audit
 from storage.rows.blocks import Block, Damage
 from storage.rows.checksum import is_sound
 from storage.rows.kv import U64, Database, ReadTxn, Space
@@ -64,7 +64,7 @@ from storage.rows.meta import (
     write_headroom,
 )
 from storage.rows.names import KEPT_BYTES
-from storage.rows.records import Record
+from storage.rows.records import ConsumerRow
 
 REPORT: Final = "repair.json"
 
@@ -219,7 +219,7 @@ class _Rebuild:
             if txn.get(Space.CONSUMER, packed_id) is None:
                 resets[_text(key)] = "what is stored for it is damaged"
         for packed_id, raw in txn.scan(Space.CONSUMER):
-            record = Record.unpack(int.from_bytes(packed_id, "big"), raw)
+            record = ConsumerRow.unpack(int.from_bytes(packed_id, "big"), raw)
             progress = progress_of(txn, Journal(), record)
             if loss := read_snapshot(txn, record, progress, partial(read_account, txn)).loss:
                 reason = f"messages that it had not received are gone, up to {loss.pruned_through}"
@@ -278,7 +278,7 @@ class _Rebuild:
         found: dict[bytes, Loss] = {}
         for _, raw in self.source.all(Space.FILTER):
             with suppress(MetaDamaged):  # the marks answer for it
-                account = Account.unpack(raw)
+                account = FilterState.unpack(raw)
                 is_higher = account.lost.pruned_through >= unknown
                 found[account.filter] = account.lost if is_higher else Loss(b"", unknown)
         return found
@@ -359,21 +359,21 @@ def _consumer(journal: Journal | None, number: int, raw: bytes, txn: ReadTxn) ->
 
     Raises RecordDamaged, Damage.
     """
-    record = Record.unpack(number, raw)
+    record = ConsumerRow.unpack(number, raw)
     if journal is None and not record.detached_ms:
         return None
     progress = progress_of(txn, journal or Journal(), record)
     if any(consumer_faults(txn, record, progress, subscriptions_of(txn, number))):
         return None
-    return read_snapshot(txn, record, progress, partial(Account, 0))
+    return read_snapshot(txn, record, progress, partial(FilterState, 0))
 
 
-def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[Row, bytes | None] | None:
+def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[MessageRow, bytes | None] | None:
     """Read a message of the outbox and its body, None = they do not fit together.
 
     Raises MessageDamaged.
     """
-    row = Row.unpack(number, raw)
+    row = MessageRow.unpack(number, raw)
     if any(message_faults(txn, row)):
         return None
     body = txn.get(Space.OUTBOX_BODY, U64.pack(number)) if row.has_body else None

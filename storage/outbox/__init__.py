@@ -18,23 +18,28 @@ from storage.api.outbox import (
     DeadLetter,
     Enqueue,
     Enqueued,
-    Event,
     Extend,
     Failure,
     Message,
+    MessageEvent,
     OutboxOp,
     OutboxReads,
     Purge,
-    Purged,
+    PurgeOutcome,
     Reap,
     Reaped,
     Reissue,
-    Reissued,
+    ReissueOutcome,
     Release,
     Settle,
     State,
 )
 from storage.outbox.schedule import Schedule
+
+# their names in earlier releases
+Event = MessageEvent
+Purged = PurgeOutcome
+Reissued = ReissueOutcome
 
 __all__ = [
     "ATTEMPTS_MAX",

@@ -17,8 +17,8 @@ from storage.outbox.rows import (
     FIGURES_PREFIX,
     NAME_PREFIX,
     NO_KEY,
+    MessageRow,
     Queue,
-    Row,
     decode_audit,
     indexes,
 )
@@ -59,7 +59,7 @@ def check_outbox(txn: ReadTxn, ends: Ends) -> Iterator[str]:
     for packed_id, raw in txn.scan(Space.OUTBOX):
         message_id = int.from_bytes(packed_id, "big")
         try:
-            row = Row.unpack(message_id, raw)
+            row = MessageRow.unpack(message_id, raw)
         except MessageDamaged:
             is_sound = False
             yield f"message {message_id} of the outbox is damaged"
@@ -75,7 +75,7 @@ def check_outbox(txn: ReadTxn, ends: Ends) -> Iterator[str]:
     yield from _audit_faults(txn, ends)
 
 
-def message_faults(txn: ReadTxn, row: Row) -> Iterator[str]:
+def message_faults(txn: ReadTxn, row: MessageRow) -> Iterator[str]:
     """Report faults of a message by itself."""
     is_live = row.state in LIVE
     if (row.ended_ms == 0) != is_live or (row.until_ms > 0) != (row.state is State.CLAIMED):
@@ -95,7 +95,7 @@ def message_faults(txn: ReadTxn, row: Row) -> Iterator[str]:
         yield "its body is damaged"
 
 
-def _index_faults(txn: ReadTxn, row: Row, ends: Ends) -> Iterator[str]:
+def _index_faults(txn: ReadTxn, row: MessageRow, ends: Ends) -> Iterator[str]:
     if row.id >= ends.next_message:
         yield "its id would be used again"
     if row.claim >= ends.next_claim:

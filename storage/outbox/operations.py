@@ -28,59 +28,59 @@ from storage.api.outbox import (
     Drop,
     Enqueue,
     Enqueued,
-    Event,
     Extend,
     Failure,
     Message,
+    MessageEvent,
     Purge,
-    Purged,
+    PurgeOutcome,
     Reap,
     Reaped,
     Reissue,
-    Reissued,
+    ReissueOutcome,
     Release,
     Settle,
     State,
     Trim,
     Trimmed,
 )
-from storage.outbox.rows import NO_KEY, Queue, Row, decode_audit, encode_audit
+from storage.outbox.rows import NO_KEY, MessageRow, Queue, decode_audit, encode_audit
 from storage.outbox.tables import Tables, body_of, row_of
 from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.rows.names import filter_hash
 
 ATTEMPTS_COUNTED_MAX: Final = 0xFFFF
-"""Where Row.attempts stops counting."""
+"""Where MessageRow.attempts stops counting."""
 
 _ENDED_MS_AND_ID: Final = itemgetter(slice(9, None))
 """Of a key in OUTBOX_ENDED."""
 
 
-def _move(row: Row, event: Event, **changes: Any) -> Row:
+def _move(row: MessageRow, event: MessageEvent, **changes: Any) -> MessageRow:
     """Return the row after an event. KeyError = an illegal move, which is a bug."""
     return row._replace(state=MOVES[row.state][event], **changes)
 
 
-def _end(row: Row, event: Event, now_ms: int, **changes: Any) -> Row:
+def _end(row: MessageRow, event: MessageEvent, now_ms: int, **changes: Any) -> MessageRow:
     """Return the row after an event that ends the message. Only a dead letter keeps its body."""
     ended = _move(row, event, ended_ms=now_ms, until_ms=0, **changes)
     return ended if ended.state is State.DEAD else ended._replace(has_body=0)
 
 
-def _attempts(row: Row) -> int:
+def _attempts(row: MessageRow) -> int:
     """Count one more attempt."""
     return min(row.attempts + 1, ATTEMPTS_COUNTED_MAX)
 
 
-def _fail(row: Row, now_ms: int, due_ms: int, failure: Failure) -> Row:
+def _fail(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> MessageRow:
     """Return the row after an attempt that failed: due again, or dead after the last attempt."""
     changes = {"attempts": _attempts(row), "failure": failure}
     if row.attempts_max and changes["attempts"] >= row.attempts_max:
-        return _end(row, Event.EXHAUST, now_ms, **changes)
-    return _move(row, Event.RETRY, due_ms=due_ms, until_ms=0, **changes)
+        return _end(row, MessageEvent.EXHAUST, now_ms, **changes)
+    return _move(row, MessageEvent.RETRY, due_ms=due_ms, until_ms=0, **changes)
 
 
-def _rows(tables: Tables, space: Space, keys: Iterable[bytes]) -> Iterator[Row]:
+def _rows(tables: Tables, space: Space, keys: Iterable[bytes]) -> Iterator[MessageRow]:
     """Return the messages that an index names in the last eight bytes of its keys. A damaged
     message leaves the index, so that it does not hold up the others; ``check`` reports it."""
     for key in keys:
@@ -125,7 +125,7 @@ def add(
     tables.close()
 
 
-def _add(tables: Tables, queue: Queue, body: Entry, now_ms: int, **fields: Any) -> Row:
+def _add(tables: Tables, queue: Queue, body: Entry, now_ms: int, **fields: Any) -> MessageRow:
     """Add a new message."""
     defaults: dict[str, Any] = {
         "has_body": 1,
@@ -135,14 +135,14 @@ def _add(tables: Tables, queue: Queue, body: Entry, now_ms: int, **fields: Any) 
         "expires_ms": body.expires_ms,
         "body_bytes": body.size,
     }
-    row = Row(tables.ends.take("message"), **(defaults | fields))
+    row = MessageRow(tables.ends.take("message"), **(defaults | fields))
     if row.has_body:
         tables.put_body(row.id, body)
     tables.put(row, None)
     return row
 
 
-def _holder(txn: ReadTxn, queue: int, kind: bytes, key: bytes) -> Row | None:
+def _holder(txn: ReadTxn, queue: int, kind: bytes, key: bytes) -> MessageRow | None:
     """Return the message that has a key. A damaged one does not count: ``check`` reports it."""
     if key == NO_KEY:
         return None
@@ -160,7 +160,7 @@ def enqueue(tables: Tables, op: Enqueue) -> Enqueued:
         return Enqueued(known.id, is_new=False)
     older = _holder(tables.txn, queue.number, b"s", supersede)
     if older is not None:
-        tables.put(_end(older, Event.SUPERSEDE, op.now_ms), older)
+        tables.put(_end(older, MessageEvent.SUPERSEDE, op.now_ms), older)
     row = _add(
         tables,
         queue,
@@ -207,13 +207,13 @@ def claim_next(tables: Tables, op: ClaimNext) -> Claimed:
         if messages and (room < 0 or is_alone):
             more = True
             break
-        claimed = _move(row, Event.CLAIM, until_ms=op.until_ms, claim=claim)
+        claimed = _move(row, MessageEvent.CLAIM, until_ms=op.until_ms, claim=claim)
         tables.put(claimed, row)
         messages.append(claimed.message(queue.name, body))
     return Claimed(tuple(messages), tuple(expired), tuple(unreadable), more)
 
 
-def _body_to_send(txn: ReadTxn, row: Row, now_ms: int) -> Entry | Failure:
+def _body_to_send(txn: ReadTxn, row: MessageRow, now_ms: int) -> Entry | Failure:
     """Return the body of a waiting message, or why it cannot be sent."""
     if 0 < row.expires_ms <= now_ms:
         return Failure.EXPIRED
@@ -224,7 +224,7 @@ def _body_to_send(txn: ReadTxn, row: Row, now_ms: int) -> Entry | Failure:
     return Failure.UNREADABLE if body is None else body
 
 
-def _held(txn: ReadTxn, credential: Credential, now_ms: int) -> Row:
+def _held(txn: ReadTxn, credential: Credential, now_ms: int) -> MessageRow:
     """Return the message of a credential. Raises ClaimNotHeld unless the credential holds."""
     row = row_of(txn, credential.message_id)
     if row is None:
@@ -242,20 +242,20 @@ def _held(txn: ReadTxn, credential: Credential, now_ms: int) -> Row:
 
 def extend(tables: Tables, op: Extend) -> None:
     row = _held(tables.txn, op.credential, op.now_ms)
-    tables.put(_move(row, Event.EXTEND, until_ms=max(row.until_ms, op.until_ms)), row)
+    tables.put(_move(row, MessageEvent.EXTEND, until_ms=max(row.until_ms, op.until_ms)), row)
 
 
 def release(tables: Tables, op: Release) -> None:
     row = _held(tables.txn, op.credential, op.now_ms)
-    tables.put(_move(row, Event.RELEASE, until_ms=0), row)
+    tables.put(_move(row, MessageEvent.RELEASE, until_ms=0), row)
 
 
 def settle(tables: Tables, op: Settle) -> State:
     row = _held(tables.txn, op.credential, op.now_ms)
     event = SETTLED_BY[op.failure]
-    if event is Event.RETRY:
+    if event is MessageEvent.RETRY:
         after = _fail(row, op.now_ms, max(op.due_ms, op.now_ms), op.failure)
-    elif event is Event.EXPIRE:
+    elif event is MessageEvent.EXPIRE:
         after = _end(row, event, op.now_ms, failure=op.failure)
     else:  # what is done keeps the failure of an earlier attempt
         failure = op.failure or row.failure
@@ -282,7 +282,7 @@ def reap(tables: Tables, op: Reap) -> Reaped:
     return Reaped(tuple(ids[State.WAITING]), tuple(ids[State.DEAD]), len(keys) == op.limit)
 
 
-def purge(tables: Tables, op: Purge) -> Purged:
+def purge(tables: Tables, op: Purge) -> PurgeOutcome:
     deleted = 0
     for number in range(1, tables.ends.next_queue):
         if op.queue and tables.queue(number).name != op.queue:
@@ -295,7 +295,7 @@ def purge(tables: Tables, op: Purge) -> Purged:
                 tables.delete(row)
             deleted += len(keys)
     audit = _purge_audit(tables.txn, op)
-    return Purged(deleted, audit, op.limit in {deleted, audit})
+    return PurgeOutcome(deleted, audit, op.limit in {deleted, audit})
 
 
 def _purge_audit(txn: WriteTxn, op: Purge) -> int:
@@ -335,7 +335,7 @@ def _oldest_dead(txn: ReadTxn, queue: Queue) -> list[bytes]:
 # -------------------------------------------------------------------------------- by an operator
 
 
-def reissue(tables: Tables, op: Reissue) -> Reissued:
+def reissue(tables: Tables, op: Reissue) -> ReissueOutcome:
     old = _dead_letter(tables.txn, op.message_id)
     live = _holder(tables.txn, old.queue, b"s", old.supersede)
     if live is not None:
@@ -347,7 +347,7 @@ def reissue(tables: Tables, op: Reissue) -> Reissued:
         body = body._replace(expires_ms=0)
     # the idempotency key goes to the new message, so the old one gives it up first
     new_id = tables.ends.next_message
-    tables.put(_end(old, Event.REISSUE, op.now_ms, reissued_as=new_id, key=NO_KEY), old)
+    tables.put(_end(old, MessageEvent.REISSUE, op.now_ms, reissued_as=new_id, key=NO_KEY), old)
     queue = tables.queue(old.queue)
     _add(
         tables,
@@ -362,7 +362,7 @@ def reissue(tables: Tables, op: Reissue) -> Reissued:
         reissue_of=old.id,
     )
     _audit(tables, op, old, new_id)
-    return Reissued(new_id, queue.name)
+    return ReissueOutcome(new_id, queue.name)
 
 
 def drop(tables: Tables, op: Drop) -> None:
@@ -371,7 +371,7 @@ def drop(tables: Tables, op: Drop) -> None:
     _audit(tables, op, row, 0)
 
 
-def _dead_letter(txn: ReadTxn, message_id: int) -> Row:
+def _dead_letter(txn: ReadTxn, message_id: int) -> MessageRow:
     """Raises ReissueRefused if it is none."""
     row = row_of(txn, message_id)
     if row is None or row.state is not State.DEAD:
@@ -379,7 +379,7 @@ def _dead_letter(txn: ReadTxn, message_id: int) -> Row:
     return row
 
 
-def _audit(tables: Tables, op: Reissue | Drop, row: Row, new_id: int) -> None:
+def _audit(tables: Tables, op: Reissue | Drop, row: MessageRow, new_id: int) -> None:
     """Record who reissued or dropped a dead letter."""
     number, queue = tables.ends.take("audit"), tables.queue(row.queue).name
     record = AuditRecord(number, op.now_ms, op.actor, queue, row.id, new_id)

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
 from storage.api.outbox import AuditRecord, Backlog, Message
-from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Row, decode_audit
+from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, MessageRow, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
 
@@ -47,7 +47,7 @@ def dead_letters(txn: ReadTxn, queue: bytes, after: tuple[int, int], limit: int)
     return found
 
 
-def _sound_body(txn: ReadTxn, row: Row) -> Entry | None:
+def _sound_body(txn: ReadTxn, row: MessageRow) -> Entry | None:
     """Return the body of a message, None if it is erased or damaged."""
     try:
         return body_of(txn, row)

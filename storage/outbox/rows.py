@@ -41,7 +41,7 @@ FIGURES_PREFIX: Final = b"q"
 """Of Space.OUTBOX_QUEUE."""
 
 
-class Row(NamedTuple):
+class MessageRow(NamedTuple):
     """A message as the operations change it. Most fields are those of ``Message``.
 
     queue: its number. has_body: 0 or 1. body_bytes: size of the body that it had when it was new.
@@ -74,7 +74,7 @@ class Row(NamedTuple):
         return with_crc(_ROW.pack(*self[1:-1]) + self.destination, self.id)
 
     @classmethod
-    def unpack(cls, message_id: int, raw: bytes) -> Row:
+    def unpack(cls, message_id: int, raw: bytes) -> MessageRow:
         """Raises MessageDamaged."""
         packed = checked(raw, message_id, _ROW)
         if packed is None:
@@ -97,7 +97,7 @@ _SEEN: Final = attrgetter(*Message._fields[4:-1])
 """Fields that a Message has under the same names."""
 
 
-def indexes(row: Row) -> Rows:
+def indexes(row: MessageRow) -> Rows:
     """Return the rows by which a message is found."""
     packed_id, packed_queue = U64.pack(row.id), U64.pack(row.queue)
     found: Rows = {}
@@ -124,7 +124,7 @@ class Queue:
     counts: list[int] = field(default_factory=lambda: [0] * len(State))
     dead_bytes: int = 0
 
-    def count(self, row: Row, change: int) -> None:
+    def count(self, row: MessageRow, change: int) -> None:
         """Count a message of the queue. change: +1 or -1."""
         self.counts[row.state] += change
         self.dead_bytes += change * row.dead_bytes

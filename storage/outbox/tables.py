@@ -13,19 +13,19 @@ from contextlib import suppress
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
 from storage.api.outbox import QUEUE_BYTES_MAX, State
-from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, Queue, Row, indexes
+from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, MessageRow, Queue, indexes
 from storage.rows.blocks import Damage, decode_message, decode_note, encode_message
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn, replace_rows
 from storage.rows.meta import Ends
 
 
-def row_of(txn: ReadTxn, message_id: int) -> Row | None:
+def row_of(txn: ReadTxn, message_id: int) -> MessageRow | None:
     """Raises MessageDamaged."""
     raw = txn.get(Space.OUTBOX, U64.pack(message_id))
-    return None if raw is None else Row.unpack(message_id, raw)
+    return None if raw is None else MessageRow.unpack(message_id, raw)
 
 
-def body_of(txn: ReadTxn, row: Row) -> Entry | None:
+def body_of(txn: ReadTxn, row: MessageRow) -> Entry | None:
     """Return the body of a message, None = it was erased. Raises MessageDamaged."""
     if not row.has_body:
         return None
@@ -36,7 +36,7 @@ def body_of(txn: ReadTxn, row: Row) -> Entry | None:
         raise MessageDamaged(row.id) from None
 
 
-def said_of(txn: ReadTxn, row: Row) -> bytes:
+def said_of(txn: ReadTxn, row: MessageRow) -> bytes:
     """Return the answer of a dead letter's receiver, b"" = none."""
     raw = txn.get(Space.OUTBOX_BODY, U64.pack(row.id)) if row.state is State.DEAD else None
     try:
@@ -86,7 +86,7 @@ class Tables:
         self._changed.add(number)
         return found
 
-    def put(self, row: Row, before: Row | None) -> None:
+    def put(self, row: MessageRow, before: MessageRow | None) -> None:
         """Write a message. before: the row that it replaces, None = the message is new."""
         replace_rows(self.txn, {} if before is None else indexes(before), indexes(row))
         self.txn.put(Space.OUTBOX, U64.pack(row.id), row.pack())
@@ -107,7 +107,7 @@ class Tables:
             body = decode_message(self.txn.get(Space.OUTBOX_BODY, key) or b"")
             self.txn.put(Space.OUTBOX_BODY, key, encode_message(body, note=said))
 
-    def delete(self, row: Row) -> None:
+    def delete(self, row: MessageRow) -> None:
         """Delete a message."""
         replace_rows(self.txn, indexes(row), {})
         if row.has_body:
@@ -115,7 +115,7 @@ class Tables:
         self.txn.delete(Space.OUTBOX, U64.pack(row.id))
         self._count(row, -1)
 
-    def _count(self, row: Row, change: int) -> None:
+    def _count(self, row: MessageRow, change: int) -> None:
         self.queue(row.queue).count(row, change)
         self._changed.add(row.queue)
 

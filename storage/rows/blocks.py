@@ -241,7 +241,7 @@ class Block:
 
     @property
     def text(self) -> bytes:
-        """Its topics, for a Sieve."""
+        """Its topics, for a Prefilter."""
         self._text = self._text or text_of(set(self.topics))
         return self._text
 

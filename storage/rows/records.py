@@ -66,7 +66,7 @@ def _opened(
 
 
 @dataclass(slots=True)
-class Record:
+class ConsumerRow:
     """A consumer as the writer changes it; ``consumer`` is what others see of it.
 
     While it is active, the journal has its cursor, next_claim and next_packet_id.
@@ -112,7 +112,7 @@ class Record:
         return with_crc(packed + self.user + self.login + self.client_id, self.id)
 
     @classmethod
-    def unpack(cls, consumer_id: int, raw: bytes) -> Record:
+    def unpack(cls, consumer_id: int, raw: bytes) -> ConsumerRow:
         """Raises RecordDamaged."""
         head, names = _opened(_CONSUMER, raw, consumer_id, consumer_id)
         generation, expiry_s, user_bytes, login_bytes, *numbers = head
@@ -122,7 +122,7 @@ class Record:
         return cls(consumer_id, client_id, user, generation.hex(), expires, *numbers)
 
 
-def indexes(record: Record) -> Rows:
+def indexes(record: ConsumerRow) -> Rows:
     """Return the rows that lead to a consumer."""
     packed_id = U64.pack(record.id)
     found: Rows = {(Space.CLIENT, key_of(record.client_id)): packed_id}
@@ -134,7 +134,7 @@ def indexes(record: Record) -> Rows:
 
 
 _SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)))
-_NUMBERS: Final = attrgetter(*(field.name for field in fields(Record)[5:-1]))
+_NUMBERS: Final = attrgetter(*(field.name for field in fields(ConsumerRow)[5:-1]))
 """Fields that are stored as they are, in the order of the row."""
 
 

@@ -18,7 +18,7 @@ HITS_MAX: Final = 64
 
 
 def text_of(topics: Iterable[bytes]) -> bytes:
-    """Join topics for ``Sieve.sift``. No topic contains NUL [MQTT-4.7.3-2]."""
+    """Join topics for ``Prefilter.sift``. No topic contains NUL [MQTT-4.7.3-2]."""
     return b"\0%b\0" % b"\0".join(topics)
 
 
@@ -30,7 +30,7 @@ def _alternatives(topic_filter: bytes) -> Iterator[list[bytes]]:
     yield (text[:-1] if text.endswith(b"#") else text + b"\0").split(b"+")
 
 
-class Sieve:
+class Prefilter:
     """The literal parts of some filters. Without filters it lets everything through."""
 
     __slots__ = ("_alternatives",)

@@ -19,7 +19,7 @@ from storage.encryption.keys import Keyring
 from storage.engine.check import check
 from storage.maintenance.builder import Builder
 from storage.maintenance.files import Kind, Step, open_database, opened_with
-from storage.outbox.rows import Row, encode_audit
+from storage.outbox.rows import MessageRow, encode_audit
 from storage.outbox.tables import Tables
 from storage.rows.blocks import encode_message
 from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
@@ -140,7 +140,7 @@ def _copy_outbox(old: OldStore, builder: Builder) -> None:
 
     builder.defer(put_queues)  # empty ones too
     for fields, body, said in old.outbox():
-        row = Row(**fields)
+        row = MessageRow(**fields)
         if row.queue not in queues:
             raise Damaged("a queue of its outbox is missing")
         row = row._replace(state=State(row.state), failure=Failure(row.failure))

@@ -19,7 +19,7 @@ from storage.upgrade.layouts import (
     MESSAGE_SPACES,
     NONE,
     SPACES,
-    Fields,
+    FixedLayout,
     OldBlock,
     OldStore,
     checked,
@@ -27,7 +27,7 @@ from storage.upgrade.layouts import (
 )
 from storage.upgrade.trees import Damaged
 
-_ENDS: Final = Fields(
+_ENDS: Final = FixedLayout(
     "head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q bytes_max:Q tombstones:Q"
     " next_message:Q next_claim:Q next_queue:Q next_audit:Q"
 )
@@ -41,11 +41,11 @@ class Format12(OldStore):
     """See OldStore."""
 
     FORMAT = 12
-    CONSUMER = Fields(
+    CONSUMER = FixedLayout(
         "generation:16s expiry_s:Q user_bytes:H incarnation:16s cursor:Q next_claim:Q next_held:Q"
         " next_packet_id:H detached_ms:Q created_ms:Q version:B qos0_after:Q _:24s"
     )
-    OUTBOX = Fields(
+    OUTBOX = FixedLayout(
         "state:B failure:B has_body:B attempts:H attempts_max:H queue:Q created_ms:Q due_ms:Q"
         " until_ms:Q ended_ms:Q expires_ms:Q offset:Q claim:Q reissue_of:Q reissued_as:Q"
         " body_bytes:Q key:16s supersede:16s"

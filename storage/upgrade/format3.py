@@ -19,7 +19,7 @@ from storage.upgrade.layouts import (
     ENTRY,
     MASK,
     MESSAGE_SPACES,
-    Fields,
+    FixedLayout,
     OldBlock,
     OldStore,
     checked,
@@ -27,8 +27,8 @@ from storage.upgrade.layouts import (
 )
 from storage.upgrade.trees import Damaged
 
-_ENDS: Final = Fields("head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q")
-_OUTBOX_ENDS: Final = Fields("next_message:Q next_claim:Q next_queue:Q next_audit:Q")
+_ENDS: Final = FixedLayout("head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q")
+_OUTBOX_ENDS: Final = FixedLayout("next_message:Q next_claim:Q next_queue:Q next_audit:Q")
 _SUBSCRIPTION: Final = Struct(">BBIQ")
 _BLOCK: Final = Struct(">2xHQIII")
 _CLAIM_OF_MEMBER: Final = 2
@@ -46,11 +46,11 @@ class Format3(OldStore):
     """See OldStore."""
 
     FORMAT = 3
-    CONSUMER = Fields(
+    CONSUMER = FixedLayout(
         "version:B next_packet_id:H incarnation:16s generation:16s cursor:Q next_claim:Q"
         " next_held:Q expiry_s:Q detached_ms:Q created_ms:Q _:24s qos0_after:Q user_bytes:H"
     )
-    OUTBOX = Fields(
+    OUTBOX = FixedLayout(
         "state:B failure:B has_body:B attempts:H attempts_max:H queue:Q created_ms:Q due_ms:Q"
         " until_ms:Q ended_ms:Q expires_ms:Q offset:Q claim:Q reissue_of:Q reissued_as:Q"
         " _:16s key:16s supersede:16s"

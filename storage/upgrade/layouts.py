@@ -77,8 +77,8 @@ class OldBlock(NamedTuple):
     entries: list[Entry]
 
 
-class Fields:
-    """A fixed layout with named fields: ``Fields("cursor:Q version:B")``."""
+class FixedLayout:
+    """A fixed layout with named fields: ``FixedLayout("cursor:Q version:B")``."""
 
     def __init__(self, layout: str) -> None:
         fields = [field.split(":") for field in layout.split()]
@@ -151,8 +151,8 @@ class OldStore(ABC):
     """
 
     FORMAT: ClassVar[int]
-    CONSUMER: ClassVar[Fields]
-    OUTBOX: ClassVar[Fields]
+    CONSUMER: ClassVar[FixedLayout]
+    OUTBOX: ClassVar[FixedLayout]
 
     def __init__(self, trees: Trees) -> None:
         self.trees = trees
@@ -335,8 +335,8 @@ class OldStore(ABC):
         return {int.from_bytes(number): key[1:] for key, number in self._rows("outbox_queue", b"n")}
 
     def outbox(self) -> Iterator[tuple[dict[str, Any], Entry | None, bytes]]:
-        """Return each message of the outbox: its fields by their names in storage.outbox.rows.Row,
-        its body, and what its receiver answered."""
+        """Return each message of the outbox: its fields by their names in
+        storage.outbox.rows.MessageRow, its body, and what its receiver answered."""
         for key, raw in self._rows("outbox"):
             number = int.from_bytes(key)
             packed = self._record(raw, number, f"message {number} of the outbox")

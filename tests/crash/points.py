@@ -33,7 +33,7 @@ from storage.disk.sqlite import SqliteDatabase
 from storage.disk.store import DurableStore
 from storage.engine import batch as engine
 from storage.engine import compaction, index, journal, marks
-from storage.engine.history import History
+from storage.engine.history import WriterState
 from storage.engine.removal import Removal
 from storage.rows.blocks import Block
 
@@ -223,7 +223,7 @@ def _operation(name: str, most: int) -> tuple[str, Point]:
 
 
 POINTS: Final[dict[str, Point]] = {
-    "append.after": Point(40, _after(History, "append")),
+    "append.after": Point(40, _after(WriterState, "append")),
     "journal.after": Point(60, _after(journal.Journal, "save")),
     "compact.indexed": Point(20, _after(index, "put")),
     "compact.released": Point(10, _after(index, "delete")),

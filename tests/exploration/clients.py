@@ -169,7 +169,7 @@ def _nothing(link: Link) -> None:
 
 
 class FakeGuard:
-    """amqtt's plugins (guard.Guard): each answer may be held back by the world."""
+    """amqtt's plugins (``PluginHooks``): each answer may be held back by the world."""
 
     def __init__(self, world: World, link: Link) -> None:
         self.world = world

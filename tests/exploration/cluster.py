@@ -1,5 +1,5 @@
-"""Nodes that share a log, moved step by step by a ``Chooser``: the real Copy and the real engine,
-over databases in memory and a log that loses answers.
+"""Nodes that share a log, moved step by step by a ``Chooser``: the real ReplicatedStore and the
+real engine, over databases in memory and a log that loses answers.
 
 The thread that commits waits for the log. So while it waits, everything else may happen: each call
 of the log lets others act first, as long as the chooser wants.
@@ -20,11 +20,11 @@ from storage.api import Batch, Entry, LogState, Op, Outcome, Retain
 from storage.api.errors import CopyUnfit, Ousted, StoreUnavailable
 from storage.disk.identity import Witness, new_identity
 from storage.disk.store import DurableStore
-from storage.disk.thread import Worker
+from storage.disk.thread import StoreThread
 from storage.engine.reading import fetch
 from storage.log.api import LogEnds
 from storage.log.records import digest, read_head
-from storage.log.replica import Copy
+from storage.log.replica import ReplicatedStore
 from storage.rows.kv import ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, read_ends
 from tests.exploration.choices import Chooser, Option, Usual
@@ -90,7 +90,7 @@ class Rows:
         return iter([(key, rows[key]) for key in sorted(keys, reverse=reverse)])
 
 
-class Thread(Worker):
+class Thread(StoreThread):
     """Does a job when the world says so."""
 
     def __init__(self, rows: Rows) -> None:
@@ -102,7 +102,7 @@ class Thread(Worker):
     def post(self, job: Callable[[Any], Any], done: Callable[[Any], None], **_: bool) -> None:
         self.jobs.append((job, done))
 
-    run_first = Worker.run
+    run_first = StoreThread.run
 
     def work(self) -> None:
         job, done = self.jobs.popleft()
@@ -162,7 +162,7 @@ class Node:
         """By the others."""
         self.rows = Rows()
         self.disk = Disk(self.rows)
-        self.copy = Copy(self.disk, self, world.clock, name, ousted=lambda _: None)
+        self.copy = ReplicatedStore(self.disk, self, world.clock, name, ousted=lambda _: None)
         self.copy._closing = _Closing()
         self.heard: Callable[[bytes], None] = lambda _: None
         self.opening = asyncio.ensure_future(self.copy.open())

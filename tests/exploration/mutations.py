@@ -27,7 +27,7 @@ from broker_ext.history.retained import RetainedBacklog
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Newest
-from broker_ext.sessions.authorizer import Gate
+from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.denials import Denials
 from broker_ext.sessions.sender import Sender
@@ -37,8 +37,8 @@ from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.sessions.wills import Wills
 from storage.api import Acquire, Advance, Detach, Discard, DropWill, Subscribe, Unsubscribe
 from storage.commit.committer import Committer
-from storage.log.follower import Follower
-from storage.log.replica import Copy
+from storage.log.follower import LogFollower
+from storage.log.replica import ReplicatedStore
 from tests.exploration.cluster import Cluster
 from tests.exploration.explore import explore
 from tests.exploration.scenarios import SCENARIOS
@@ -423,7 +423,7 @@ def _of_order_and_denials() -> Iterator[Mutation]:
     yield Mutation(
         "denial: it is taken for that of one topic",
         outages,
-        source(Gate, "_decide", "if denied:", "if False:"),
+        source(Authorizer, "_decide", "if denied:", "if False:"),
     )
     yield Mutation(
         "denial: the paused position lies behind unsent claims",
@@ -541,7 +541,7 @@ def _of_groups() -> Iterator[Mutation]:
         "log: nobody looks when an answer is lost",
         "an_owner_that_dies",
         source(
-            Copy,
+            ReplicatedStore,
             "_append",
             "while not self._log.append(at.sequence, record):",
             "self._log.append(at.sequence, record)\n    while False:",
@@ -550,12 +550,12 @@ def _of_groups() -> Iterator[Mutation]:
     yield Mutation(
         "log: a record may follow any other one",
         "the_log_loses_a_record",
-        source(Follower, "_take", "head.before != self.at.digest", "False"),
+        source(LogFollower, "_take", "head.before != self.at.digest", "False"),
     )
     yield Mutation(
         "log: a node takes over without a look at the last record",
         "the_log_loses_a_record",
-        source(Copy, "_take_over", "await self.replica.compare()", "pass"),
+        source(ReplicatedStore, "_take_over", "await self.replica.compare()", "pass"),
     )
 
 

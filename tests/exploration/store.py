@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 from storage.api import (
     Accept,
     Advance,
+    BacklogOwner,
     Batch,
     Bind,
-    Chunk,
     Consumer,
     Detach,
     Discard,
     Entry,
-    Holder,
+    HistoryRange,
     LogState,
     Op,
     Opened,
@@ -222,7 +222,7 @@ class ControlledStore:
         bytes_max: int,
         missed: Callable[[bytes, int], bool] | None = None,
         subscribed: bool = False,
-    ) -> Chunk:
+    ) -> HistoryRange:
         def make() -> Coroutine[Any, Any, Any]:
             return self.memory.read(
                 after,
@@ -234,7 +234,7 @@ class ControlledStore:
                 subscribed=subscribed,
             )
 
-        chunk: Chunk = await self._ask(f"read after {after}", make)
+        chunk: HistoryRange = await self._ask(f"read after {after}", make)
         return chunk
 
     async def fetch(self, offsets: Sequence[int]) -> list[Entry]:
@@ -245,7 +245,9 @@ class ControlledStore:
         found: list[int] = await self._ask("newest", lambda: self.memory.newest(topics, filters))
         return found
 
-    async def holders(self, after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
+    async def holders(
+        self, after: tuple[int, int] = (0, -1), limit: int = 1000
+    ) -> list[BacklogOwner]:
         return await self.memory.holders(after, limit)
 
     async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:

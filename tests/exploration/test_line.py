@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from broker_ext.access.rate_limits import BURST_S, Allowance
+from broker_ext.access.rate_limits import BURST_S, RateLimit
 from broker_ext.config.settings import Settings
 from tests.exploration.choices import Usual
 from tests.exploration.world import World
@@ -108,7 +108,7 @@ def test_four_who_fight_for_one_id_are_not_slowed() -> None:
 
 
 def test_the_allowance_is_forgotten_when_it_is_full_again() -> None:
-    allowance = Allowance(100.0)
+    allowance = RateLimit(100.0)
     for n in range(10_000):
         assert allowance.take(b"%d" % n, n / 1000) == 0
     assert len(allowance) < 100
@@ -117,7 +117,7 @@ def test_the_allowance_is_forgotten_when_it_is_full_again() -> None:
 
 
 def test_the_allowance_is_a_bucket_of_two_seconds() -> None:
-    allowance = Allowance(100.0)
+    allowance = RateLimit(100.0)
     assert [allowance.take(b"dev", 5.0) for _ in range(200)] == [0.0] * 200
     assert allowance.take(b"dev", 5.0) == pytest.approx(0.01)
     assert allowance.take(b"dev", 5.0) == pytest.approx(0.02)

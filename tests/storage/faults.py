@@ -18,11 +18,11 @@ from typing import TypeAlias, TypeVar
 
 from storage.api import (
     Accept,
+    BacklogOwner,
     Batch,
-    Chunk,
     Consumer,
     Entry,
-    Holder,
+    HistoryRange,
     LogState,
     Missed,
     Opened,
@@ -34,7 +34,7 @@ from storage.api import (
     Will,
 )
 from storage.api.errors import StoreFull
-from storage.api.outbox import OutboxReads, Purged
+from storage.api.outbox import OutboxReads, PurgeOutcome
 from storage.engine.batch import frees
 from tests.storage.model.memory import MemoryStore
 
@@ -45,7 +45,7 @@ Result: TypeAlias = "list[Outcome] | BaseException"
 def _has_deleted(outcome: Outcome) -> bool:
     if isinstance(outcome, Pruned):
         return outcome.blocks > 0
-    if isinstance(outcome, Purged):
+    if isinstance(outcome, PurgeOutcome):
         return outcome.messages > 0
     return bool(outcome)
 
@@ -240,7 +240,7 @@ class FaultyStore:
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
-    ) -> Chunk:
+    ) -> HistoryRange:
         """As Store.read, unless it was told to fail or to hang."""
         return await self._read(
             self.inner.read(
@@ -266,7 +266,9 @@ class FaultyStore:
         """As Store.stored_ms, unless it was told to fail or to hang."""
         return await self._read(self.inner.stored_ms(offset))
 
-    async def holders(self, after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
+    async def holders(
+        self, after: tuple[int, int] = (0, -1), limit: int = 1000
+    ) -> list[BacklogOwner]:
         """As Store.holders, unless it was told to fail or to hang."""
         return await self._read(self.inner.holders(after, limit))
 

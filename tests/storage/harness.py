@@ -22,9 +22,9 @@ from storage.api import (
     Acquired,
     Advance,
     Batch,
-    Chunk,
     Consumer,
     Entry,
+    HistoryRange,
     LogState,
     Missed,
     Op,
@@ -305,7 +305,7 @@ class Database:
         entries_max: int = 1000,
         bytes_max: int = 1 << 30,
         missed: Missed | None = None,
-    ) -> Chunk:
+    ) -> HistoryRange:
         return await self.store.read(
             after,
             accept or everything,

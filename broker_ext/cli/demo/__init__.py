@@ -29,10 +29,17 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.configuration import ANONYMOUS, PLUGIN
 from broker_ext.cli.demo.broker import BrokerProcess, DemoFailed
-from broker_ext.cli.demo.clients import Alarm, Client, Gateway, Sensor
-from broker_ext.cli.demo.cluster import Cluster
+from broker_ext.cli.demo.clients import Alarm, DemoClient, Gateway, Sensor
+from broker_ext.cli.demo.cluster import DemoCluster
 from broker_ext.cli.demo.facts import Run, judge, shown
-from broker_ext.cli.demo.receiver import ALERTS, SINK, UNKNOWN, Receiver, WebhookFacts, judge_alerts
+from broker_ext.cli.demo.receiver import (
+    ALERTS,
+    SINK,
+    UNKNOWN,
+    WebhookFacts,
+    WebhookReceiver,
+    judge_alerts,
+)
 from broker_ext.cli.demo.report import Timings, report
 
 __all__ = ["run"]
@@ -75,11 +82,11 @@ def run(
     if store is not None:
         plugins[PLUGIN] = {"data": str(data), "store": store}
         if not is_cluster:
-            receiver = Receiver()
+            receiver = WebhookReceiver()
             plugins[PLUGIN]["sinks"] = receiver.sinks(folder)
     code = 0
     try:
-        broker = Cluster(folder, plugins) if is_cluster else BrokerProcess(folder, plugins)
+        broker = DemoCluster(folder, plugins) if is_cluster else BrokerProcess(folder, plugins)
         play = Play(broker, sensors, rate, out, seed)
         facts = play.play(seconds, receiver, data)
         if as_json:
@@ -113,7 +120,7 @@ class Play:
     """The broker, the fleet and the gateway of one run. rate: readings a second of the fleet."""
 
     def __init__(
-        self, broker: BrokerProcess | Cluster, sensors: int, rate: int, out: Console, seed: int
+        self, broker: BrokerProcess | DemoCluster, sensors: int, rate: int, out: Console, seed: int
     ) -> None:
         self.broker = broker
         self.sensors = [Sensor(number) for number in range(1, sensors + 1)]
@@ -125,7 +132,7 @@ class Play:
         self._out = out
         self._began_s = time.monotonic()
 
-    def play(self, seconds: float, receiver: Receiver | None, data: Path) -> Run:
+    def play(self, seconds: float, receiver: WebhookReceiver | None, data: Path) -> Run:
         """Publish for so long, with all that happens meanwhile. Raises DemoFailed, CannotOperate.
 
         receiver: of the broker's webhook, None = it has none. data: its data directory.
@@ -187,7 +194,7 @@ class Play:
         self.timings.traffic_ms = _ms_since(traffic_s)
         time.sleep(AGAIN_S)
 
-    def _send_alerts(self, receiver: Receiver, data: Path) -> WebhookFacts:
+    def _send_alerts(self, receiver: WebhookReceiver, data: Path) -> WebhookFacts:
         """The receiver is down, comes back busy, and rejects one alert until it is reissued."""
         alerts = [b"alert %d" % number for number in range(ORDINARY_ALERTS)] + [UNKNOWN]
         alarm = Alarm()
@@ -234,7 +241,7 @@ class Play:
     def _say(self, text: str) -> None:
         self._out.print(f"{time.monotonic() - self._began_s:5.1f} s  {text}", markup=False)
 
-    def _connect(self, *clients: Client) -> None:
+    def _connect(self, *clients: DemoClient) -> None:
         """Connect clients, or have them come back. Raises DemoFailed."""
         before = [len(client.present) for client in clients]
         for client in clients:

@@ -21,7 +21,7 @@ INFLIGHT_MAX: Final = 100
 """Messages in flight from one sensor. With paho's own 20 the network would be the limit."""
 
 
-class Client:
+class DemoClient:
     """A paho client. present: the Session Present of each CONNACK.
 
     The callbacks run in paho's thread, so they only append and count.
@@ -66,7 +66,7 @@ class Client:
         self._paho.loop_stop()
 
 
-class Sensor(Client):
+class Sensor(DemoClient):
     """Publishes readings at QoS 1 and QoS 2 in turns. published: how many, by topic."""
 
     def __init__(self, number: int) -> None:
@@ -106,7 +106,7 @@ class Sensor(Client):
         return self.published.total() - self.acknowledged
 
 
-class Alarm(Client):
+class Alarm(DemoClient):
     """Publishes alerts at QoS 1."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ class Alarm(Client):
         return sum(one.rc == paho.MQTT_ERR_SUCCESS and one.is_published() for one in self._sent)
 
 
-class Gateway(Client):
+class Gateway(DemoClient):
     """Subscribes to all readings, unless its session has the subscription. got: in the order of
     arrival. different: without repetitions. redelivered: repetitions of QoS 1 with DUP set.
     altered: payloads that are no reading. wrong_qos: readings with another QoS than published."""

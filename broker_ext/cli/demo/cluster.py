@@ -81,7 +81,7 @@ class NatsServers:
             process.wait()
 
 
-class Cluster:
+class DemoCluster:
     """Two nodes, used as one BrokerProcess: the first one in the list owns the sessions."""
 
     def __init__(self, folder: Path, plugins: dict[str, Any]) -> None:

@@ -23,7 +23,7 @@ UNKNOWN: Final = b"an alert that the receiver does not know yet"
 RETRY_AFTER_S: Final = 1
 
 
-class Request(NamedTuple):
+class WebhookRequest(NamedTuple):
     """A request, and how it was answered. at_s: by the monotonic clock."""
 
     alert: bytes
@@ -32,12 +32,12 @@ class Request(NamedTuple):
     is_signed: bool
 
 
-class Receiver:
+class WebhookReceiver:
     """An endpoint that is down until ``start``. It throttles its first request, and rejects the
     alert UNKNOWN the first time that it reads it."""
 
     def __init__(self) -> None:
-        self.requests: list[Request] = []
+        self.requests: list[WebhookRequest] = []
         (self._port,) = free_ports(1)
         self._secret = secrets.token_hex(16).encode()
         self._server: HTTPServer | None = None
@@ -91,7 +91,7 @@ class Receiver:
             status = HTTPStatus.TOO_MANY_REQUESTS
         elif alert == UNKNOWN and not _answered(self.requests, HTTPStatus.BAD_REQUEST):
             status = HTTPStatus.BAD_REQUEST
-        self.requests.append(Request(alert, status, time.monotonic(), is_signed))
+        self.requests.append(WebhookRequest(alert, status, time.monotonic(), is_signed))
         request.send_response(status)
         if status is HTTPStatus.TOO_MANY_REQUESTS:
             request.send_header("Retry-After", str(RETRY_AFTER_S))
@@ -99,7 +99,7 @@ class Receiver:
         request.end_headers()
 
 
-def _answered(requests: Sequence[Request], status: HTTPStatus) -> list[Request]:
+def _answered(requests: Sequence[WebhookRequest], status: HTTPStatus) -> list[WebhookRequest]:
     return [one for one in requests if one.status is status]
 
 
@@ -143,7 +143,7 @@ class WebhookFacts:
 
 def judge_alerts(
     published: Collection[bytes],
-    requests: Sequence[Request],
+    requests: Sequence[WebhookRequest],
     *,
     acknowledged: int,
     waited: int,

@@ -22,14 +22,14 @@ import pytest
 from typer.testing import CliRunner
 
 import broker_ext
-from broker_ext.admin.client import _Connection, call
+from broker_ext.admin.client import _UnixHttpConnection, call
 from broker_ext.admin.control import SOCKET_NAME, Control
-from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, Refused
+from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.broker import Broker as Core
 from broker_ext.cli import app
-from broker_ext.metrics.counters import Drop, Figures, SinkFigures
+from broker_ext.metrics.counters import DropReason, Metrics, SinkFigures
 from storage.api.errors import NotOwner, StoreUnavailable
 from tests.broker_ext.mqtt import Broker, running
 
@@ -81,7 +81,7 @@ async def command(folder, *arguments):
 
 async def post(folder: Path, name: str, body: bytes) -> tuple[int, dict[str, Any]]:
     def do() -> tuple[int, dict[str, Any]]:
-        connection = _Connection(folder / SOCKET_NAME, 10)
+        connection = _UnixHttpConnection(folder / SOCKET_NAME, 10)
         try:
             connection.request("POST", f"/api/{name}", body)
             answer = connection.getresponse()
@@ -127,7 +127,7 @@ async def test_what_does_not_fit_is_refused_by_name(
     broker: Broker, tmp_path: Path, name: str, arguments: dict[str, Any], code: int, message: str
 ) -> None:
     async with controlled(broker, tmp_path):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(OperationRefused) as refused:
             await ask(tmp_path, name, **arguments)
     assert (refused.value.code, str(refused.value)) == (code, message)
 
@@ -256,7 +256,7 @@ async def test_where_such_a_path_cannot_be_used_it_is_told_and_the_broker_starts
 
 async def test_who_asks_at_the_stop_is_not_answered(broker: Broker, tmp_path: Path) -> None:
     async with controlled(broker, tmp_path) as control:
-        early = _Connection(tmp_path / SOCKET_NAME, 10)
+        early = _UnixHttpConnection(tmp_path / SOCKET_NAME, 10)
         early.request("POST", "/api/echo", b"{}")
         await control.stop()
         with pytest.raises((http.client.HTTPException, OSError)):
@@ -295,7 +295,7 @@ async def test_sessions_are_told_a_page_at_a_time(tmp_path: Path) -> None:
         assert [row["kind"] for row in found] == 5 * ["durable"] + 3 * ["transient"]
         assert [row["client_id"] for row in found if row["connected"]] == ["s1", "t1", "t2", "t3"]
         assert found[0]["waits"] == 3
-        with pytest.raises(Refused):
+        with pytest.raises(OperationRefused):
             await ask(tmp_path, "sessions", after="s\ud800")
 
 
@@ -341,11 +341,11 @@ async def test_figures_are_those_that_are_kept(tmp_path: Path) -> None:
         assert told["writing"] is True
 
 
-@pytest.mark.parametrize("kind", [Figures, SinkFigures])
-def test_every_count_that_is_told_is_counted(kind: type[Figures | SinkFigures]) -> None:
+@pytest.mark.parametrize("kind", [Metrics, SinkFigures])
+def test_every_count_that_is_told_is_counted(kind: type[Metrics | SinkFigures]) -> None:
     package = Path(broker_ext.__file__).parent
     source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
-    found = {field.name for field in fields(kind)} - set(Drop)
+    found = {field.name for field in fields(kind)} - set(DropReason)
     assert {name for name in found if not re.search(rf"figures\.{name}\b", source)} == set()
 
 

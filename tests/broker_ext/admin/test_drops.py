@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import broker_ext
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import LEVELS
 
 PACKAGE = Path(broker_ext.__file__).parent
@@ -12,11 +12,11 @@ PACKAGE = Path(broker_ext.__file__).parent
 
 def test_each_reason_is_counted_and_only_through_drop():
     source = "".join(file.read_text("utf-8") for file in PACKAGE.rglob("*.py"))
-    assert re.findall(rf"figures\.(?:{'|'.join(Drop)}) [-+]?= ", source) == []
-    assert [reason for reason in Drop if f"Drop.{reason.name}" not in source] == []
+    assert re.findall(rf"figures\.(?:{'|'.join(DropReason)}) [-+]?= ", source) == []
+    assert [reason for reason in DropReason if f"Drop.{reason.name}" not in source] == []
 
 
 def test_the_manual_lists_each_reason_and_event():
     page = (PACKAGE / "docs" / "operating.md").read_text("utf-8")
-    names = [*LEVELS, *(reason.name.lower() for reason in Drop)]
+    names = [*LEVELS, *(reason.name.lower() for reason in DropReason)]
     assert [name for name in names if f"`{name}`" not in page] == []

@@ -16,7 +16,7 @@ import aiohttp
 import pytest
 
 from broker_ext.admin.health import Health
-from broker_ext.admin.listener import Site, check_site
+from broker_ext.admin.listener import AdminListener, check_site
 from broker_ext.admin.operations import OPERATIONS, WRITES, Operations
 from broker_ext.admin.updates import SHOWN, CachedAnswer
 from broker_ext.config.settings import AdminSettings, read_settings
@@ -29,7 +29,7 @@ PATIENCE_S = 20
 class Operator:
     """Asks a site. token: what it presents, "" = none."""
 
-    def __init__(self, site: Site, session: aiohttp.ClientSession, token: str) -> None:
+    def __init__(self, site: AdminListener, session: aiohttp.ClientSession, token: str) -> None:
         self.site = site
         self.session = session
         self.token = token
@@ -54,7 +54,9 @@ async def site_of(
 ) -> AsyncIterator[Operator]:
     operations = Operations(broker.hub, OPERATIONS | TABLE)
     settings = AdminSettings(**{"bind": "127.0.0.1:0", **options})
-    site = Site(operations, Health(broker.hub, folder, lambda: True), settings, folder, reserved)
+    site = AdminListener(
+        operations, Health(broker.hub, folder, lambda: True), settings, folder, reserved
+    )
     site.start()
     try:
         async with aiohttp.ClientSession() as session:

@@ -10,8 +10,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from broker_ext.admin.metrics import COUNTERS, LABELLED, SINKS, exposition
-from broker_ext.metrics.counters import Figures, SinkFigures
-from storage.api import Holder
+from broker_ext.metrics.counters import Metrics, SinkFigures
+from storage.api import BacklogOwner
 from tests.broker_ext.admin.test_cluster import FakeCluster
 from tests.broker_ext.admin.test_listener import site_of
 from tests.broker_ext.mqtt import Broker
@@ -29,7 +29,7 @@ async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
 
 def test_every_count_is_told() -> None:
     labelled = {name for names in LABELLED.values() for name in names}
-    assert {one.name for one in fields(Figures)} == {*COUNTERS, *labelled, "resets", "sinks"}
+    assert {one.name for one in fields(Metrics)} == {*COUNTERS, *labelled, "resets", "sinks"}
     told_elsewhere = {"fed", "released", "lost", "bytes", "last_done_ms", "last_failure"}
     assert {one.name for one in fields(SinkFigures)} == {*SINKS, *told_elsewhere}
 
@@ -82,7 +82,7 @@ async def test_no_turn_of_the_loop_is_for_all_sessions(
 ) -> None:
     read, pages = broker.store.holders, []
 
-    async def holders(after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
+    async def holders(after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[BacklogOwner]:
         pages.append(limit)
         return await read(after, limit)
 

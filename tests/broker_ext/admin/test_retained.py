@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.overview import retained, retained_delete
 from broker_ext.routing import topics
 from storage.api.errors import StoreUnavailable
@@ -39,7 +39,7 @@ async def test_they_are_listed_by_filter_a_page_at_a_time(
         assert await listed(broker, "a/+/x", limit) == [f"a/{n}/x" for n in range(7)]
     assert len(await listed(broker, "#")) == 14
     assert await listed(broker, "a/3/y") == ["a/3/y"]
-    with pytest.raises(Refused, match="not a valid topic filter"):
+    with pytest.raises(OperationRefused, match="not a valid topic filter"):
         await listed(broker, "a/#/b")
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import losses
 from broker_ext.admin.sessions import session, sessions
 from broker_ext.wire import Puback, Publish
@@ -162,7 +162,7 @@ async def test_a_transient_session_and_one_that_does_not_exist(broker: Broker) -
     row = await told(broker, "t")
     assert (row["kind"], row["events"][0]["kind"]) == ("transient", "connected")
     for name in ("nobody", "\0share/x"):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(OperationRefused) as refused:
             await told(broker, name)
         assert refused.value.code == 404
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.trace import trace
 from broker_ext.wire import Publish
 from broker_ext.wire.properties import Properties, Property
@@ -70,7 +70,7 @@ async def test_a_message_is_found_by_its_time(durable_broker: Broker) -> None:
             found = await traced(broker, "a", at_ms=at_ms + later_ms)
             assert (found["message"]["offset"], found["message"]["stored_ms"]) == (3 * i + 1, at_ms)
     assert (await traced(broker, "b"))["message"]["offset"] == 15
-    with pytest.raises(Refused, match="no message of 'a' from then or before"):
+    with pytest.raises(OperationRefused, match="no message of 'a' from then or before"):
         await traced(broker, "a", at_ms=times[0] - 1)
 
 
@@ -87,7 +87,7 @@ async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
         told = await traced(broker, "a", offset=1)
         assert told["message"] == {"offset": 1, "topic": "a"}
         assert outcomes(told) == {"dev": "lost", "had": "delivered"}
-        with pytest.raises(Refused, match="name its topic"):
+        with pytest.raises(OperationRefused, match="name its topic"):
             await traced(broker, offset=1)
 
 
@@ -148,7 +148,7 @@ async def test_a_group_has_its_name(broker: Broker) -> None:
 
 async def test_what_cannot_be_traced_is_refused(broker: Broker) -> None:
     for where, code in (({}, 400), ({"topic": "x"}, 404), ({"offset": 7}, 404)):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(OperationRefused) as refused:
             await trace(broker.hub, **where)  # type: ignore[arg-type]
         assert refused.value.code == code
 

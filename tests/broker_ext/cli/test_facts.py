@@ -7,7 +7,7 @@ from http import HTTPStatus
 import pytest
 
 from broker_ext.cli.demo.facts import Facts, Reading, Run, judge, shown
-from broker_ext.cli.demo.receiver import UNKNOWN, Request, judge_alerts
+from broker_ext.cli.demo.receiver import UNKNOWN, WebhookRequest, judge_alerts
 
 
 def run(published: dict[str, int], got: list[Reading], unacknowledged: int = 0) -> Run:
@@ -63,10 +63,10 @@ def test_the_verdict_is_below_the_table() -> None:
 
 def test_a_webhook_that_breaks_its_promises_breaks_the_run():
     requests = [
-        Request(b"twice", HTTPStatus.TOO_MANY_REQUESTS, 10.0, True),
-        Request(b"twice", HTTPStatus.OK, 10.5, True),
-        Request(b"twice", HTTPStatus.OK, 11.0, False),
-        Request(UNKNOWN, HTTPStatus.BAD_REQUEST, 12.0, True),
+        WebhookRequest(b"twice", HTTPStatus.TOO_MANY_REQUESTS, 10.0, True),
+        WebhookRequest(b"twice", HTTPStatus.OK, 10.5, True),
+        WebhookRequest(b"twice", HTTPStatus.OK, 11.0, False),
+        WebhookRequest(UNKNOWN, HTTPStatus.BAD_REQUEST, 12.0, True),
     ]
     alerts = [b"twice", b"never", UNKNOWN]
     facts = judge_alerts(alerts, requests, acknowledged=2, waited=3, dead_letters=0, returned_s=9)

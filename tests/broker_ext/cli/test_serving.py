@@ -20,7 +20,7 @@ from broker_ext.cli.configuration import (
     serving_config,
 )
 from broker_ext.cli.running import LogWriter
-from broker_ext.config.validation import Bind, parse_bind
+from broker_ext.config.validation import BindAddress, parse_bind
 
 FILE_AUTH = "amqtt.plugins.authentication.FileAuthPlugin"
 
@@ -40,7 +40,7 @@ FILE_AUTH = "amqtt.plugins.authentication.FileAuthPlugin"
     ],
 )
 def test_parse_bind_reads(text: str, host: str, port: int) -> None:
-    assert parse_bind(text) == Bind(host, port)
+    assert parse_bind(text) == BindAddress(host, port)
 
 
 @pytest.mark.parametrize(
@@ -64,19 +64,19 @@ def test_parse_bind_refuses(text: str, why: str) -> None:
 
 
 def test_bind_is_told_with_brackets_and_given_to_amqtt_without() -> None:
-    bind = Bind("::1", 1883)
+    bind = BindAddress("::1", 1883)
     assert str(bind) == "[::1]:1883"
     assert bind.for_amqtt() == "::1:1883"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1", "localhost"])
 def test_loopback_is_loopback(host: str) -> None:
-    assert Bind(host, 1883).is_loopback()
+    assert BindAddress(host, 1883).is_loopback()
 
 
 @pytest.mark.parametrize("host", ["", "0.0.0.0", "::", "192.0.2.1", "2001:db8::1"])  # noqa: S104
 def test_what_others_can_reach_is_not_loopback(host: str) -> None:
-    assert not Bind(host, 1883).is_loopback()
+    assert not BindAddress(host, 1883).is_loopback()
 
 
 def test_without_a_file_any_user_is_accepted_on_loopback(
@@ -98,7 +98,7 @@ def test_options_override_the_file_and_leave_it_as_it_is(tmp_path: Path) -> None
         "plugins": {PLUGIN: {"data": "there", "store": "lmdb", "durability": "fsync"}},
     }
     config = serving_config(
-        loaded, data=tmp_path, bind=Bind("::1", 2), store="sqlite", durability="os"
+        loaded, data=tmp_path, bind=BindAddress("::1", 2), store="sqlite", durability="os"
     )
     assert config["plugins"][PLUGIN] == {
         "data": str(tmp_path),
@@ -142,7 +142,7 @@ def test_the_address_of_the_page_overrides_the_one_in_the_file() -> None:
     ],
 )
 def test_a_file_with_authentication_gets_our_plugin_and_may_listen_anywhere(plugins: Any) -> None:
-    config = serving_config({"plugins": plugins}, bind=Bind("", 1883))
+    config = serving_config({"plugins": plugins}, bind=BindAddress("", 1883))
     assert list(config["plugins"]) == [FILE_AUTH, PLUGIN]
     assert [str(bind) for _, bind in bound(config["listeners"])] == [":1883"]
 
@@ -161,7 +161,7 @@ def test_times_of_amqtt_may_have_a_unit() -> None:
 @pytest.mark.parametrize("host", ["", "0.0.0.0", "::", "192.0.2.1"])  # noqa: S104 - it is refused
 def test_any_user_from_anywhere_is_refused(host: str) -> None:
     with pytest.raises(CannotServe, match="without authentication: give a --config"):
-        serving_config({}, bind=Bind(host, 1883))
+        serving_config({}, bind=BindAddress(host, 1883))
 
 
 def test_every_listener_of_the_file_must_be_on_loopback() -> None:
@@ -174,7 +174,7 @@ def test_a_plugin_that_does_not_authenticate_is_no_authentication() -> None:
     loaded: dict[str, Any] = {"plugins": {"amqtt.plugins.logging_amqtt.EventLoggerPlugin": {}}}
     assert ANONYMOUS in serving_config(loaded)["plugins"]
     with pytest.raises(CannotServe, match="without authentication"):
-        serving_config(loaded, bind=Bind("", 1883))
+        serving_config(loaded, bind=BindAddress("", 1883))
 
 
 @pytest.mark.parametrize("old", ["auth", "topic-check"])
@@ -206,7 +206,7 @@ def test_a_listener_without_a_socket_needs_no_loopback() -> None:
 
 
 def test_port_0_is_a_free_port() -> None:
-    config = serving_config({}, bind=Bind("127.0.0.1", 0))
+    config = serving_config({}, bind=BindAddress("127.0.0.1", 0))
     ((kind, bind),) = bound(config["listeners"])
     assert kind == "tcp"
     assert bind.port > 0

@@ -13,9 +13,9 @@ from typing import Final, Literal
 
 from broker_ext.cli.demo.cluster import NatsServers
 from storage import open_store
-from storage.log.heartbeats import Beat, read_beat
+from storage.log.heartbeats import Heartbeat, read_beat
 from storage.log.jetstream import JetStream, connect
-from storage.log.replica import Copy
+from storage.log.replica import ReplicatedStore
 from storage.rows.kv import ReadTxn, Space
 from storage.system.clock import SystemClock
 from tests.broker_ext.cluster.node import STEPS
@@ -58,7 +58,7 @@ class Nodes:
         self._ahead_s = {NAMES[1]: ahead_s}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._owner = ""
-        self._beats: dict[str, Beat] = {}
+        self._beats: dict[str, Heartbeat] = {}
         self._ear: JetStream | None = None
         self._paused: list[str] = []
 
@@ -175,7 +175,7 @@ class Nodes:
     async def _rows(self, name: str) -> dict[Space, frozenset[tuple[bytes, bytes]]]:
         store = open_store(STORES[name], self.folder / name)
         log = await connect(self.engine.servers)
-        copy = Copy(store, log, SystemClock(), name, ousted=print)
+        copy = ReplicatedStore(store, log, SystemClock(), name, ousted=print)
         await copy.replica.open()
         try:
             await copy.replica.read_to_the_end()

@@ -17,7 +17,7 @@ import aiohttp
 import pytest
 
 from broker_ext.admin.client import call
-from broker_ext.admin.errors import NoAnswer, NoBroker, Refused
+from broker_ext.admin.errors import NoAnswer, NoBroker, OperationRefused
 from storage.encryption.keys import add_key
 from tests.broker_ext.cluster.hosts import until
 from tests.broker_ext.cluster.nodes import NAMES, Nodes
@@ -135,7 +135,7 @@ async def test_an_operator_looks_at_every_node_and_moves_the_sessions(tmp_path: 
 
         # two clocks that differ by an hour end no session of ten minutes
         assert not await connects(nodes, standby)
-        with pytest.raises(Refused, match=f"there are {', '.join(NAMES)}"):
+        with pytest.raises(OperationRefused, match=f"there are {', '.join(NAMES)}"):
             await ask(nodes, owner, "cluster_move", node="nobody")
         code, told = await run(nodes, owner, "cluster", "--move", standby, "--json")
         assert (code, json.loads(told)["owner"]) == (0, standby)

@@ -19,7 +19,7 @@ import pytest
 
 from broker_ext.cli.demo.cluster import CONFIG, NatsServers
 from storage.api.errors import StoreUnavailable
-from storage.log.heartbeats import Beat, read_beat
+from storage.log.heartbeats import Heartbeat, read_beat
 from storage.log.jetstream import JetStream, connect
 from tests.programs import free_port
 
@@ -112,7 +112,7 @@ class Ear:
         self.heard: asyncio.Queue[bytes] = asyncio.Queue()
         self.log: JetStream
 
-    async def beat(self, is_it: Callable[[Beat], object]) -> Beat:
+    async def beat(self, is_it: Callable[[Heartbeat], object]) -> Heartbeat:
         """Wait for a beat."""
         while not is_it(found := read_beat(await self.heard.get())):
             pass

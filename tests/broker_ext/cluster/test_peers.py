@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from broker_ext.cluster import tunnel
-from broker_ext.cluster.forwarder import Front
+from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.cluster.peers import PeerListener, Purpose, dial
-from storage.log.heartbeats import VERSION, Beat, Profile
+from storage.log.heartbeats import VERSION, Heartbeat, Profile
 from tests.broker_ext.cluster.hosts import until
 from tests.programs import HOST, free_port
 
@@ -22,7 +22,7 @@ class Pair:
 
     def __init__(self, folder):
         self.listener = PeerListener(HOST, 0, folder)
-        self.beat = Beat(
+        self.beat = Heartbeat(
             "owner",
             b"mark",
             1,
@@ -34,7 +34,7 @@ class Pair:
         self.arrived = asyncio.Queue()
         self.lost = []
         self.listener.open(self.beat.key, {Purpose.TUNNEL: self._serve})
-        self.front = Front(lambda: self.beat)
+        self.front = Forwarder(lambda: self.beat)
         self.port = free_port()
         self.writers = []
 

@@ -15,7 +15,7 @@ from broker_ext.broker import Broker as Core
 from broker_ext.config.settings import Settings
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange, method_of
 from broker_ext.connections.connection import Connection
-from broker_ext.connections.mqtt5 import Terms
+from broker_ext.connections.mqtt5 import ConnectOptions
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
@@ -113,7 +113,7 @@ class Client:
     aliases: dict[int, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.terms = Terms.of(self.connect)
+        self.terms = ConnectOptions.of(self.connect)
         self.decoder = Decoder(server=False, version=5)
 
     # what an asyncio transport does

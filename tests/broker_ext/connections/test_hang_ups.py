@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from broker_ext.connections import unauthenticated
-from broker_ext.connections.connection import DRAIN_S, State
+from broker_ext.connections.connection import DRAIN_S, ConnectionState
 from broker_ext.wire import Connack, Disconnect, Publish, Subscribe, SubscribeFilter, Unsubscribe
 from tests.broker_ext.mqtt import running, will
 
@@ -34,7 +34,7 @@ async def hang_up(broker, *packets, client_id=b"sensor", **options):
     connection = broker.session(client_id).peer
     sensor.send(*packets)
     await sensor.close()
-    await broker.turns(lambda: connection.state is not State.CONNECTED)
+    await broker.turns(lambda: connection.state is not ConnectionState.CONNECTED)
     return sensor
 
 
@@ -56,7 +56,7 @@ async def test_a_message_behind_a_slow_commit_arrives(broker, change):
     disk = broker.store.hang_submit()
     sensor.send(change, VALUE, Disconnect())
     await sensor.close()
-    await broker.turns(lambda: connection.state is not State.CONNECTED)
+    await broker.turns(lambda: connection.state is not ConnectionState.CONNECTED)
     disk.release()
     await sensor.gone()
     assert await received(broker) == [b"21.5"]
@@ -86,7 +86,7 @@ async def test_a_client_need_not_wait_for_its_connack(broker, clean, user, expec
     sensor.send(connect, VALUE, Disconnect())
     await sensor.close()
     connections = broker.hub.reception.connections
-    await broker.turns(lambda: any(one.state is State.DRAINING for one in connections))
+    await broker.turns(lambda: any(one.state is ConnectionState.DRAINING for one in connections))
     broker.authenticating.set()
     await sensor.gone()
     assert await received(broker) == expected
@@ -130,7 +130,7 @@ async def test_messages_behind_a_connect_that_was_overtaken_are_counted(broker):
     sensor.send(sensor.connect_packet(b"sensor"), VALUE, unacknowledged, VALUE, Disconnect())
     await sensor.close()
     connections = broker.hub.reception.connections
-    await broker.turns(lambda: any(one.state is State.DRAINING for one in connections))
+    await broker.turns(lambda: any(one.state is ConnectionState.DRAINING for one in connections))
     broker.authenticating = None
     again = await broker.connect(b"sensor")
     slow_login.set()

@@ -16,7 +16,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from broker_ext.delivery.ledger import PAST, ROW_MAX, Changes, Flight, Ledger
+from broker_ext.delivery.ledger import PAST, ROW_MAX, Changes, InFlightMessage, Ledger
 from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, Window
 from broker_ext.wire import MalformedPacket
 from storage.api import (
@@ -93,7 +93,7 @@ def commit(out: Outbound, changes: Changes | None = None) -> Changes:
     return changes
 
 
-def send_all(out: Outbound) -> list[Flight]:
+def send_all(out: Outbound) -> list[InFlightMessage]:
     """What a session does when it may write: skip what needs no sending, stop at the window."""
     sent = []
     while out.ready and out.ready[0].is_due and out.sent < out.size:
@@ -107,7 +107,7 @@ def send_all(out: Outbound) -> list[Flight]:
     return sent
 
 
-def new(changes: Changes) -> list[Flight]:
+def new(changes: Changes) -> list[InFlightMessage]:
     """The deliveries that are claimed."""
     return [flight for row in changes.rows for flight in row.flights]
 
@@ -117,7 +117,7 @@ def released(changes: Changes) -> list[int]:
     return ids(changes.received)
 
 
-def ids(flights: Iterable[Flight]) -> list[int]:
+def ids(flights: Iterable[InFlightMessage]) -> list[int]:
     return [flight.packet_id for flight in flights]
 
 
@@ -252,7 +252,7 @@ def test_a_packet_id_is_not_given_again_before_its_delivery_is_settled() -> None
 def test_the_delivery_of_a_group_has_an_id_and_a_place_until_it_is_released() -> None:
     out = Outbound(2, 4)
     out.claim(entry(1), 1)
-    lent, again = (Flight(None, 9, None, 1) for _ in range(2))
+    lent, again = (InFlightMessage(None, 9, None, 1) for _ in range(2))
     assert out.add(lent)
     assert lent.packet_id == 2
     assert not out.add(again, 2)  # one that comes back for its id, which is in use
@@ -530,7 +530,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.next_packet_id = 1
         self.head = 0
         self.flying: list[tuple[Changes, int, int]] = []
-        self.wire: list[Flight] = []
+        self.wire: list[InFlightMessage] = []
         self.taken: dict[int, int] = {}  # offset -> copies a client's application took
         self.half: dict[int, int] = {}  # QoS 2: packet id -> offset, PUBREC sent
         self.last_sent = 0

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from broker_ext.listeners import acceptor
-from broker_ext.listeners.acceptor import Entrance
+from broker_ext.listeners.acceptor import Acceptor
 from tests.broker_ext.mqtt import open_connection
 from tests.broker_ext.plugin.amqtt_broker import running
 from tests.broker_ext.plugin.conftest import Certificate
@@ -42,7 +42,7 @@ async def test_a_client_that_cannot_be_accepted_now_is_accepted_later(
 
     at = Short(socket.AF_INET)
     at.bind((HOST, 0))
-    opened = Entrance([at], welcome)
+    opened = Acceptor([at], welcome)
     _, writer = await open_connection(at.getsockname()[1])
     (await asyncio.wait_for(met, 30)).close()
     assert "no client can be accepted: [Errno 24] Too many open files" in caplog.text

@@ -11,7 +11,7 @@ from struct import pack
 import pytest
 
 from broker_ext.mosquitto import plan as planning
-from broker_ext.mosquitto.database import HEADER_BYTES, MAGIC, QUEUED, Database
+from broker_ext.mosquitto.database import HEADER_BYTES, MAGIC, QUEUED, MosquittoDatabase
 from broker_ext.mosquitto.plan import NEVER, Plan
 from storage.api import UNCLAIMED
 from storage.maintenance.files import silent
@@ -79,7 +79,7 @@ def subscribed(name, topic_filter, qos=1):
 
 
 def planned(content, verifies=None):
-    plan = Plan(Database(io.BytesIO(content), "db"), verifies or {}, None, NOW_S * 1000)
+    plan = Plan(MosquittoDatabase(io.BytesIO(content), "db"), verifies or {}, None, NOW_S * 1000)
     with closing(plan):
         plan.make(silent)
         in_flight = [one for session in plan.sessions.values() for one in plan.in_flight(session)]
@@ -159,11 +159,11 @@ def test_more_deliveries_than_packet_ids_are_refused(monkeypatch):
 
 
 def test_a_cut_inside_any_chunk_is_refused_with_its_offset(real):
-    starts = [0, *(offset for offset, _ in Database(io.BytesIO(real), "db").chunks())]
+    starts = [0, *(offset for offset, _ in MosquittoDatabase(io.BytesIO(real), "db").chunks())]
     for size in {*range(len(real))} - {*starts} | {0, HEADER_BYTES}:
         offset = max(start for start in starts if start <= size)
         with pytest.raises(ValueError, match=f"truncated.* at offset {offset}$"):
-            list(Database(io.BytesIO(real[:size]), "db").chunks())
+            list(MosquittoDatabase(io.BytesIO(real[:size]), "db").chunks())
 
 
 def test_a_changed_byte_is_read_or_refused_with_an_offset(real):

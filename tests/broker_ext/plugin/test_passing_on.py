@@ -16,9 +16,9 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from broker_ext.cluster import peers
 from broker_ext.cluster.forwarded import serve_tunnel
-from broker_ext.cluster.forwarder import Front
+from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.wire import Connack, Connect, encode
-from storage.log.heartbeats import VERSION, Beat, Profile
+from storage.log.heartbeats import VERSION, Heartbeat, Profile
 from tests.broker_ext.mqtt import Client, open_connection
 from tests.broker_ext.plugin.amqtt_broker import Running, running
 from tests.broker_ext.plugin.conftest import Certificate
@@ -34,8 +34,8 @@ async def passing_on(broker: Running, key: bytes = KEY) -> AsyncIterator[int]:
     listeners: Any = broker.broker._create_server_instance
     door, port = peers.PeerListener(HOST, 0, Path(broker.hub.settings.data)), free_port()
     address, profile = (HOST, door.port), Profile(door.certificate)
-    beat = Beat("one", b"m", 0, 1, address=address, key=key, version=VERSION, profile=profile)
-    front = Front(lambda: beat)
+    beat = Heartbeat("one", b"m", 0, 1, address=address, key=key, version=VERSION, profile=profile)
+    front = Forwarder(lambda: beat)
     door.open(KEY, {peers.Purpose.TUNNEL: partial(serve_tunnel, listeners.__self__)})
     await front.listen("default", HOST, port)
     try:
@@ -142,7 +142,7 @@ async def test_unauthenticated_peers_are_limited(monkeypatch, tmp_path) -> None:
 
 
 async def test_a_client_is_closed_if_no_owner_turns_up() -> None:
-    front, port = Front(lambda: None), free_port()
+    front, port = Forwarder(lambda: None), free_port()
     await front.listen("default", HOST, port)
     reader, writer = await open_connection(port)
     assert await reader.read() == b""

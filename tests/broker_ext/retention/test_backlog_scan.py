@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from broker_ext.retention.backlog_scan import OFFSET_MAX, Census
-from storage.api import Holder, TopicSizes
+from broker_ext.retention.backlog_scan import OFFSET_MAX, BacklogScan
+from storage.api import BacklogOwner, TopicSizes
 from storage.rows.blocks import ONE_MESSAGE
 from storage.topics.filters import matches
 
@@ -23,7 +23,7 @@ def test_a_census_says_what_counting_one_by_one_would(seed: int) -> None:
         for first in range(10, 200, 10)
     ]
     holders = [
-        Holder(
+        BacklogOwner(
             position=0,
             consumer_id=number,
             client_id=b"%d" % number,
@@ -33,7 +33,7 @@ def test_a_census_says_what_counting_one_by_one_would(seed: int) -> None:
         )
         for number in range(8)
     ]
-    census = Census(200)
+    census = BacklogScan(200)
     for holder in holders:
         census.add_holder(holder)
     for topic in TOPICS:
@@ -41,7 +41,7 @@ def test_a_census_says_what_counting_one_by_one_would(seed: int) -> None:
         if of_topic:
             census.add_sizes(TopicSizes(topic, of_topic))
 
-    def needs(holder: Holder, first: int, topic: bytes) -> int:
+    def needs(holder: BacklogOwner, first: int, topic: bytes) -> int:
         """How many filters bring it."""
         return sum(
             matches(f, topic) and first > max(holder.after, begin) for f, begin in holder.filters

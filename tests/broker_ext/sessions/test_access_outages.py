@@ -10,7 +10,7 @@ from amqtt.contrib.http import ResponseMode
 from amqtt.plugins.base import BaseTopicPlugin
 
 from broker_ext.connections import undecided
-from broker_ext.metrics.counters import Drop
+from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions import wills as wills_module
 from broker_ext.wire import Puback, Pubrec
 from tests.broker_ext.mqtt import Guard, running, will
@@ -312,7 +312,7 @@ async def test_a_503_does_not_delete_a_will(http):
     client.abort()
     await http.broker.left(b"c")
     await http.broker.hub.wills.settle()
-    assert getattr(http.broker.hub.figures, Drop.PUBLISH_DENIED) == 0
+    assert getattr(http.broker.hub.figures, DropReason.PUBLISH_DENIED) == 0
 
 
 @pytest.mark.parametrize("answer", [None, ConnectionRefusedError()])
@@ -337,7 +337,7 @@ async def test_undecided_wills_are_bounded_in_time_and_number(broker, monkeypatc
     assert await wills(broker) == [b"gone"]
     await plugin.wait()
     assert await wills(broker) == []
-    assert getattr(broker.hub.figures, Drop.PUBLISH_DENIED) == 2
+    assert getattr(broker.hub.figures, DropReason.PUBLISH_DENIED) == 2
 
 
 async def test_an_undecided_will_outlives_a_crash(durable_broker):

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.sessions.client import State
+from broker_ext.sessions.client import SessionState
 from broker_ext.wire import Connack, Puback, Publish, Pubrel, Suback, Subscribe, SubscribeFilter
 from storage import api
 from storage.api import UNCLAIMED, Acquire, Detach
@@ -283,7 +283,7 @@ async def test_a_late_write_of_an_older_incarnation_changes_nothing(
     await newer.publishes(1, ack=False)
     before = await broker.snapshot(b"c")
     # a hand that is faster than the seal: as if the session had not been told
-    session.client.state = State.ACTIVE
+    session.client.state = SessionState.ACTIVE
     record = session.record
     assert record is not None
     record.consumer_id = session.consumer_id
@@ -300,7 +300,7 @@ async def test_a_late_write_of_an_older_incarnation_changes_nothing(
     else:
         record.submit(Detach(session.consumer_id, session.incarnation, 1))
     await broker.hub.committer.drain()
-    session.client.state = State.ENDED
+    session.client.state = SessionState.ENDED
     assert await broker.snapshot(b"c") == before
     assert broker.hub.figures.fenced == 1
     await publisher.deliver(b"b", b"2")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.admin.errors import Refused
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.operations import OPERATIONS
 from storage.api import Advance
 from storage.api.outbox import DeadLetter, Failure
@@ -84,7 +84,7 @@ async def test_a_reissue_is_a_fresh_message_due_at_once_and_in_the_audit(backend
             assert (new["state"], new["reissue_of"]) == ("done", 1)
             assert [r.attempt for r in receiver.requests] == [1, 1]
             assert len({r.event_id for r in receiver.requests}) == 1
-            with pytest.raises(Refused) as refused:
+            with pytest.raises(OperationRefused) as refused:
                 await ask(broker, "outbox_reissue", message_id=1, actor="alice")
             assert refused.value.code == 409
             (record,) = (await ask(broker, "outbox_audit"))["records"]
@@ -96,11 +96,11 @@ async def test_what_is_not_there_is_refused_in_our_words(backend: Backend) -> No
     async with answering() as receiver, running(backend, sinks=hook(receiver)) as broker:
         for name in ("outbox_show", "outbox_reissue"):
             more = {"actor": "a"} if name == "outbox_reissue" else {}
-            with pytest.raises(Refused) as refused:
+            with pytest.raises(OperationRefused) as refused:
                 await ask(broker, name, message_id=99, **more)
             assert refused.value.code == 404
         for arguments in ({"queue": "a", "after": "1"}, {"queue": "a", "after": "x-1"}):
-            with pytest.raises(Refused):
+            with pytest.raises(OperationRefused):
                 await ask(broker, "outbox_dead_letters", **arguments)
         assert await ask(broker, "outbox_dead_letters", queue="none") == {
             "dead_letters": [],

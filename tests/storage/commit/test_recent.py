@@ -7,7 +7,7 @@ import pytest
 from storage.api import Entry
 from storage.commit.recent import Recent
 from storage.topics.filters import matches
-from storage.topics.prefilter import Sieve, text_of
+from storage.topics.prefilter import Prefilter, text_of
 
 
 def names(*levels):
@@ -20,7 +20,7 @@ def test_a_sieve_never_drops_a_matching_topic():
     topics = names(b"a", b"aa", b"", b"$b")
     closed = names(b"a", b"", b"$b", b"+")
     for topic_filter in (b"#", b"/#", *closed, *(name + b"/#" for name in closed)):
-        sieve = Sieve([topic_filter])
+        sieve = Prefilter([topic_filter])
         for some in (topics, topics[::-3], topics[:9] * 2):
             wanted = {topic for topic in some if matches(topic_filter, topic)}
             found = sieve.sift(text_of(some[:5]) + text_of(some[5:]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.api import Advance, Claim, Delivery, Erase, Holder, Loss
+from storage.api import Advance, BacklogOwner, Claim, Delivery, Erase, Loss
 from storage.api.errors import EntryGone
 from storage.rows.blocks import ONE_MESSAGE
 from tests.storage.harness import A, Database, matching, message
@@ -54,7 +54,7 @@ async def test_holders_are_told_in_the_order_of_their_ids(db: Database) -> None:
     under_way = Claim(1, (Delivery(2, 1, 1), Delivery(4, 2, 1)))
     await db.do(Advance(slow.id, A, cursor=4, claims=[under_way], checkpoint=True))
 
-    def told(holder: Holder) -> tuple[object, ...]:
+    def told(holder: BacklogOwner) -> tuple[object, ...]:
         return holder.position, holder.client_id, holder.after, holder.filters, holder.under_way
 
     found = await db.store.holders()

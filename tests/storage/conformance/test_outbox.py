@@ -24,11 +24,11 @@ from storage.api.outbox import (
     Extend,
     Failure,
     Purge,
-    Purged,
+    PurgeOutcome,
     Reap,
     Reaped,
     Reissue,
-    Reissued,
+    ReissueOutcome,
     Release,
     Settle,
     State,
@@ -96,7 +96,7 @@ async def test_a_key_that_is_known_enqueues_nothing_whatever_became_of_it(outbox
 async def test_a_key_is_free_again_when_its_message_is_purged(outbox: Outbox) -> None:
     first = await outbox.enqueue(key=b"k")
     await outbox.settle(await outbox.claim_one())
-    assert await outbox.db.do(Purge(NOW_MS + 1, 0, 10)) == Purged(1, 0, more=False)
+    assert await outbox.db.do(Purge(NOW_MS + 1, 0, 10)) == PurgeOutcome(1, 0, more=False)
     again = await outbox.enqueue(key=b"k")
     assert again.is_new
     assert again.id > first.id
@@ -350,16 +350,16 @@ async def test_purge_deletes_what_ended_long_enough_ago_in_steps(outbox: Outbox)
         await outbox.enqueue()
         await outbox.settle(await outbox.claim_one(), failure, due_ms=NOW_MS + 10**9)
         outbox.now_ms += 10
-    assert await outbox.db.do(Purge(NOW_MS + 30, 0, 1)) == Purged(1, 0, more=True)
-    assert await outbox.db.do(Purge(NOW_MS + 30, 0, 10)) == Purged(1, 0, more=False)
+    assert await outbox.db.do(Purge(NOW_MS + 30, 0, 1)) == PurgeOutcome(1, 0, more=True)
+    assert await outbox.db.do(Purge(NOW_MS + 30, 0, 10)) == PurgeOutcome(1, 0, more=False)
     assert [await outbox.db.store.outbox.show(n) is None for n in (1, 2, 3, 4)] == [
         True,
         False,
         True,
         False,
     ]
-    assert await outbox.db.do(Purge(0, NOW_MS + 10, 10)) == Purged(0, 0, more=False)
-    assert await outbox.db.do(Purge(0, NOW_MS + 11, 10)) == Purged(1, 0, more=False)
+    assert await outbox.db.do(Purge(0, NOW_MS + 10, 10)) == PurgeOutcome(0, 0, more=False)
+    assert await outbox.db.do(Purge(0, NOW_MS + 11, 10)) == PurgeOutcome(1, 0, more=False)
     assert await outbox.figures() == Backlog(HOOK, waiting=1, done=1, oldest_due_ms=NOW_MS + 10**9)
 
 
@@ -367,7 +367,7 @@ async def test_purge_of_one_queue_leaves_the_others(outbox: Outbox) -> None:
     for queue in (HOOK, b"hoo", HOOK):
         await outbox.dead(queue=queue)
     purge = Purge(NOW_MS + 1, NOW_MS + 1, 10, queue=HOOK)
-    assert await outbox.db.do(purge) == Purged(2, 0, more=False)
+    assert await outbox.db.do(purge) == PurgeOutcome(2, 0, more=False)
     assert (await outbox.figures(b"hoo")).dead == 1
     assert await outbox.db.do(Purge(NOW_MS + 1, NOW_MS + 1, 10, queue=b"never")) == (0, 0, False)
 
@@ -436,7 +436,7 @@ async def test_a_reissue_is_a_fresh_message_and_is_recorded(outbox: Outbox) -> N
     old = await outbox.dead(key=b"k", supersede_key=b"room", destination=b"d", attempts_max=1)
     outbox.now_ms += 10
     reissued = await outbox.db.do(Reissue(old.id, outbox.now_ms, b"ann"))
-    assert reissued == Reissued(2, HOOK)
+    assert reissued == ReissueOutcome(2, HOOK)
     fresh = await outbox.show(2)
     assert (fresh.state, fresh.message, fresh.destination) == (State.WAITING, message(), b"d")
     assert (fresh.attempts, fresh.attempts_max, fresh.reissue_of) == (0, 1, old.id)
@@ -460,12 +460,12 @@ async def test_a_reissue_is_refused_while_a_newer_one_lives(outbox: Outbox) -> N
     one = await outbox.claim_one()
     assert await outbox.db.do(Reissue(old.id, NOW_MS, b"ann")) == refused
     await outbox.settle(one)
-    assert isinstance(await outbox.db.do(Reissue(old.id, NOW_MS, b"ann")), Reissued)
+    assert isinstance(await outbox.db.do(Reissue(old.id, NOW_MS, b"ann")), ReissueOutcome)
 
 
 async def test_only_a_dead_letter_with_a_body_is_reissued_and_once(outbox: Outbox) -> None:
     dead = await outbox.dead()
-    assert isinstance(await outbox.db.do(Reissue(dead.id, NOW_MS, b"ann")), Reissued)
+    assert isinstance(await outbox.db.do(Reissue(dead.id, NOW_MS, b"ann")), ReissueOutcome)
     await outbox.enqueue()
     await outbox.claim(limit=1)
     found = {dead.id: "reissued", 2: "claimed", 3: "waiting", 99: "gone"}
@@ -493,9 +493,9 @@ async def test_the_audit_is_purged_by_itself(outbox: Outbox) -> None:
         await outbox.settle(await outbox.claim_one())
         outbox.now_ms += 10
     purge = Purge(0, 0, 1, audit_before_ms=NOW_MS + 20)
-    assert await outbox.db.do(purge) == Purged(0, 1, more=True)
-    assert await outbox.db.do(purge) == Purged(0, 1, more=True)
-    assert await outbox.db.do(purge) == Purged(0, 0, more=False)
+    assert await outbox.db.do(purge) == PurgeOutcome(0, 1, more=True)
+    assert await outbox.db.do(purge) == PurgeOutcome(0, 1, more=True)
+    assert await outbox.db.do(purge) == PurgeOutcome(0, 0, more=False)
     assert [record.number for record in await outbox.db.store.outbox.audit()] == [3]
 
 
@@ -549,7 +549,7 @@ async def test_a_session_gives_a_delivery_up_as_a_dead_letter(db: Database, outb
     assert (kept.message, kept.attempts) == (entry._replace(offset=0), 3)
     assert (erased.message, erased.failure) == (None, Failure.UNDELIVERABLE)
     assert await outbox.figures(SESSIONS) == Backlog(SESSIONS, dead=2, dead_bytes=5)
-    assert isinstance(await db.do(Reissue(kept.id, NOW_MS, b"ann")), Reissued)
+    assert isinstance(await db.do(Reissue(kept.id, NOW_MS, b"ann")), ReissueOutcome)
     refused = await db.do(Reissue(erased.id, NOW_MS, b"ann"))
     assert refused == ReissueRefused(erased.id, "erased")
 

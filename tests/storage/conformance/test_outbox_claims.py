@@ -16,10 +16,10 @@ from storage.api.outbox import (
     MOVES,
     RETRY_DELAYS_MS,
     Credential,
-    Event,
     Extend,
     Failure,
     Message,
+    MessageEvent,
     Reap,
     Release,
     Settle,
@@ -232,32 +232,32 @@ async def test_a_clock_that_jumped_blocks_nothing_for_ever(outbox: Outbox, years
 # ------------------------------------------------------------------------- the table of moves
 
 
-DOES: Final[dict[Event, Callable[[Outbox, Message], Awaitable[Any]]]] = {
-    Event.CLAIM: lambda outbox, _: outbox.claim(),
-    Event.EXTEND: lambda outbox, one: outbox.db.do(
+DOES: Final[dict[MessageEvent, Callable[[Outbox, Message], Awaitable[Any]]]] = {
+    MessageEvent.CLAIM: lambda outbox, _: outbox.claim(),
+    MessageEvent.EXTEND: lambda outbox, one: outbox.db.do(
         Extend(one.credential, outbox.now_ms, outbox.now_ms + 2 * LEASE_MS)
     ),
-    Event.RELEASE: lambda outbox, one: outbox.db.do(Release(one.credential, outbox.now_ms)),
-    Event.DONE: lambda outbox, one: outbox.settle(one),
-    Event.RETRY: lambda outbox, one: outbox.settle(one, Failure.UNAVAILABLE),
-    Event.DEAD: lambda outbox, one: outbox.settle(one, Failure.REJECTED),
-    Event.EXPIRE: lambda outbox, one: outbox.settle(one, Failure.EXPIRED),
-    Event.SUPERSEDE: lambda outbox, _: outbox.enqueue(supersede_key=b"k"),
+    MessageEvent.RELEASE: lambda outbox, one: outbox.db.do(Release(one.credential, outbox.now_ms)),
+    MessageEvent.DONE: lambda outbox, one: outbox.settle(one),
+    MessageEvent.RETRY: lambda outbox, one: outbox.settle(one, Failure.UNAVAILABLE),
+    MessageEvent.DEAD: lambda outbox, one: outbox.settle(one, Failure.REJECTED),
+    MessageEvent.EXPIRE: lambda outbox, one: outbox.settle(one, Failure.EXPIRED),
+    MessageEvent.SUPERSEDE: lambda outbox, _: outbox.enqueue(supersede_key=b"k"),
 }
-REACHED: Final[dict[State, tuple[Event, ...]]] = {
+REACHED: Final[dict[State, tuple[MessageEvent, ...]]] = {
     State.WAITING: (),
-    State.CLAIMED: (Event.CLAIM,),
-    State.DONE: (Event.CLAIM, Event.DONE),
-    State.DEAD: (Event.CLAIM, Event.DEAD),
-    State.SUPERSEDED: (Event.SUPERSEDE,),
-    State.EXPIRED: (Event.CLAIM, Event.EXPIRE),
+    State.CLAIMED: (MessageEvent.CLAIM,),
+    State.DONE: (MessageEvent.CLAIM, MessageEvent.DONE),
+    State.DEAD: (MessageEvent.CLAIM, MessageEvent.DEAD),
+    State.SUPERSEDED: (MessageEvent.SUPERSEDE,),
+    State.EXPIRED: (MessageEvent.CLAIM, MessageEvent.EXPIRE),
 }
 
 
 @pytest.mark.parametrize("state", REACHED)
 @pytest.mark.parametrize("event", DOES)
 async def test_a_message_moves_as_the_table_says_and_not_otherwise(
-    outbox: Outbox, state: State, event: Event
+    outbox: Outbox, state: State, event: MessageEvent
 ) -> None:
     first = await outbox.enqueue(supersede_key=b"k")
     for done in REACHED[state]:
@@ -266,7 +266,7 @@ async def test_a_message_moves_as_the_table_says_and_not_otherwise(
     assert before.state is state
     await DOES[event](outbox, before)
     after = await outbox.show(first.id)
-    is_settled = event not in {Event.CLAIM, Event.SUPERSEDE}
+    is_settled = event not in {MessageEvent.CLAIM, MessageEvent.SUPERSEDE}
     legal = MOVES[state].get(event) if state is State.CLAIMED or not is_settled else None
     if legal is None:
         assert after == before

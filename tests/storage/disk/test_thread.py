@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from storage.disk import thread
-from storage.disk.thread import Worker
+from storage.disk.thread import StoreThread
 
 
-class Plain(Worker):
+class Plain(StoreThread):
     async def stop(self) -> None:
         self.end()
 
 
 @pytest.fixture
-async def worker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Worker]:
+async def worker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StoreThread]:
     monkeypatch.setattr(thread, "HEAD_START_S", 20)
     found = Plain()
     serving = asyncio.ensure_future(asyncio.to_thread(found.serve))
@@ -28,7 +28,7 @@ async def worker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Worker]:
     await serving
 
 
-async def follow_with(worker: Worker, job: Callable[[Any], None]) -> None:
+async def follow_with(worker: StoreThread, job: Callable[[Any], None]) -> None:
     """Post a job as a busy loop does: when the one before it is done."""
     posted = asyncio.get_running_loop().create_future()
 
@@ -40,7 +40,7 @@ async def follow_with(worker: Worker, job: Callable[[Any], None]) -> None:
     await posted
 
 
-async def test_a_busy_loop_rests_until_the_job_begins_to_wait(worker: Worker) -> None:
+async def test_a_busy_loop_rests_until_the_job_begins_to_wait(worker: StoreThread) -> None:
     seen: list[str] = []
     disk = threading.Event()
 
@@ -60,7 +60,7 @@ async def test_a_busy_loop_rests_until_the_job_begins_to_wait(worker: Worker) ->
         assert seen == ["computed", "written"]
 
 
-async def test_a_busy_loop_goes_on_when_the_job_has_failed(worker: Worker) -> None:
+async def test_a_busy_loop_goes_on_when_the_job_has_failed(worker: StoreThread) -> None:
     def job(_: Any) -> None:
         raise ValueError
 
@@ -79,7 +79,7 @@ async def test_a_busy_loop_goes_on_when_the_job_has_failed(worker: Worker) -> No
     assert woken == [True], "the worker ends the rest, not the timeout"
 
 
-async def test_an_idle_loop_does_not_rest(worker: Worker) -> None:
+async def test_an_idle_loop_does_not_rest(worker: StoreThread) -> None:
     went_on = threading.Event()
     ended = asyncio.get_running_loop().create_future()
     worker.post(lambda _: went_on.wait(10), ended.set_result)

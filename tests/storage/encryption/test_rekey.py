@@ -17,7 +17,7 @@ from storage.disk.store import DurableStore
 from storage.encryption.cipher import is_sealed, number_in
 from storage.encryption.database import key_ids
 from storage.encryption.keys import Key, Keyring
-from storage.encryption.rekey import Resealing
+from storage.encryption.rekey import RekeyStep
 from storage.rows.kv import MESSAGE_SPACES, ReadTxn
 from tests.storage.encryption.conftest import BOTH, NEW, OLD, OTHER
 from tests.storage.encryption.test_rows import raw_bytes
@@ -30,7 +30,7 @@ def sealing(store: Database) -> DurableStore:
     return store.store
 
 
-async def to_the_end(store: Database) -> list[Resealing]:
+async def to_the_end(store: Database) -> list[RekeyStep]:
     steps = [await sealing(store).reseal()]
     while not steps[-1].is_done:
         steps.append(await sealing(store).reseal())

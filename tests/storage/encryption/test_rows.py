@@ -22,7 +22,7 @@ from storage.api import (
 from storage.api.errors import EntryDamaged, RecordDamaged, SealKeyMissing, SealKeyWrong
 from storage.disk.identity import new_identity
 from storage.encryption.cipher import is_sealed
-from storage.encryption.database import Seals, key_ids, unlock
+from storage.encryption.database import DatabaseKeys, key_ids, unlock
 from storage.encryption.keys import Keyring
 from storage.maintenance.files import open_database
 from storage.rows.kv import U64, U64_U64, ReadTxn, Space
@@ -351,7 +351,7 @@ def test_a_value_opens_only_in_its_space_under_its_key_in_its_database(files: Fi
         database.write(new_identity().write)
         here = unlock(database, BOTH, path="x", is_new=True)
         assert here is not None
-        other = Seals(b"1" * 16, here._ciphers, here.current, has_plain=False)
+        other = DatabaseKeys(b"1" * 16, here._ciphers, here.current, has_plain=False)
     finally:
         database.close()
     sealed = here.seal(Space.WILL, b"k" * 16, b"value")

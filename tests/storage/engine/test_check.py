@@ -9,7 +9,7 @@ import pytest
 from storage.api import HELD, Acquire, Advance, Claim, Delivery, Detach, Retain, StoreWill, Will
 from storage.api.errors import RecordDamaged
 from storage.engine.check import check
-from storage.outbox.rows import Row
+from storage.outbox.rows import MessageRow
 from storage.rows.kv import U64, U64_U16, U64_U64, Space
 from storage.rows.meta import read_ends
 from storage.rows.records import encode_claim
@@ -91,7 +91,7 @@ def row(message_id: int, **changes: Any) -> Spoil:
 
     def work(txn: WriteTxn) -> None:
         raw = txn.get(Space.OUTBOX, U64.pack(message_id))
-        spoiled = Row.unpack(message_id, raw or b"")._replace(**changes)
+        spoiled = MessageRow.unpack(message_id, raw or b"")._replace(**changes)
         txn.put(Space.OUTBOX, U64.pack(message_id), spoiled.pack())
 
     return work

@@ -27,7 +27,7 @@ from storage.disk import lmdb, sqlite
 from storage.engine import journal, losses, marks
 from storage.maintenance.repair import repair
 from storage.rows.kv import Space
-from storage.topics.prefilter import Sieve
+from storage.topics.prefilter import Prefilter
 from tests.storage.engine.raw import Files
 from tests.storage.engine.test_check import drop, flip
 from tests.storage.engine.test_reading import as_subscriber
@@ -56,7 +56,7 @@ def calls(monkeypatch):
 
         monkeypatch.setattr(kind, name, counted)
 
-    for kind in (lmdb._Txn, sqlite._Txn):
+    for kind in (lmdb._LmdbTxn, sqlite._SqliteTxn):
         for name in ("get", "scan", "put", "delete"):
             count(kind, name)
     return counts
@@ -397,8 +397,8 @@ async def test_a_resume_passes_over_thousands_of_small_new_blocks(db, calls, mon
         assert [entry.offset for entry, _ in chunk.entries] == expected
 
     await resume(1, 0)
-    sift = Sieve.sift
-    monkeypatch.setattr(Sieve, "sift", lambda *given: calls.update(["sift"]) or sift(*given))
+    sift = Prefilter.sift
+    monkeypatch.setattr(Prefilter, "sift", lambda *given: calls.update(["sift"]) or sift(*given))
     for device in range(1, 140):
         calls.clear()
         await resume(device, after=device * 7 % 200)

@@ -16,7 +16,7 @@ from storage.api import Opened, Store
 from storage.api.errors import StoreError, StoreUnavailable
 from storage.encryption.keys import Keyring
 from storage.log.api import Log, LogEnds
-from storage.log.replica import Copy
+from storage.log.replica import ReplicatedStore
 from storage.rows.kv import ReadTxn, Space
 from tests.clock import ManualClock
 from tests.storage.harness import Database
@@ -116,7 +116,7 @@ class Site:
         self.faults = 0.0
         self.ousted: list[StoreError] = []
         self.opening: asyncio.Task[Opened]
-        self.copy: Copy
+        self.copy: ReplicatedStore
         self.member: Member
         self.clock = ManualClock()
         self.beat_s = 1000.0
@@ -126,7 +126,7 @@ class Site:
         """Begin to follow; done when it is the owner. log: a real one."""
         self.ousted = []
         self.member = Member(self.shared, self.chance, self.faults)
-        self.copy = Copy(
+        self.copy = ReplicatedStore(
             open_store("sqlite", self.path, durability="os", keyring=self.keyring),
             log or self.member,
             self.clock,

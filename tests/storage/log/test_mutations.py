@@ -10,7 +10,7 @@ import pytest
 
 from storage.api.errors import StoreError, StoreUnavailable
 from storage.log import records
-from storage.log.replica import Copy
+from storage.log.replica import ReplicatedStore
 from storage.rows.meta import Applied
 from tests.storage.log.shared import SharedLog
 from tests.storage.log.test_replica import play
@@ -25,22 +25,22 @@ def an_append_does_not_state_the_record_before(patch: pytest.MonkeyPatch) -> Non
 
 
 def a_lost_answer_is_taken_for_a_no(patch: pytest.MonkeyPatch) -> None:
-    def append(self: Copy, at: Applied, record: bytes) -> Applied:
+    def append(self: ReplicatedStore, at: Applied, record: bytes) -> Applied:
         if not self._log.append(at.sequence, record):
             raise StoreUnavailable("no answer")
         self._logged = at.sequence + 1
         return Applied(self._logged, records.digest(record))
 
-    patch.setattr(Copy, "_append", append)
+    patch.setattr(ReplicatedStore, "_append", append)
 
 
 def a_lost_answer_is_taken_for_a_yes(patch: pytest.MonkeyPatch) -> None:
-    def append(self: Copy, at: Applied, record: bytes) -> Applied:
+    def append(self: ReplicatedStore, at: Applied, record: bytes) -> Applied:
         self._log.append(at.sequence, record)
         self._logged = at.sequence + 1
         return Applied(self._logged, records.digest(record))
 
-    patch.setattr(Copy, "_append", append)
+    patch.setattr(ReplicatedStore, "_append", append)
 
 
 FAULTS = [

@@ -13,7 +13,7 @@ import pytest
 from storage.api import Advance, Batch, Claim, Delivery, Entry
 from storage.api.errors import CopyUnfit, Ousted, StoreFull, StoreUnusable
 from storage.log import records
-from storage.log.heartbeats import VERSION, Beat, read_beat
+from storage.log.heartbeats import VERSION, Heartbeat, read_beat
 from storage.rows.kv import WriteTxn
 from storage.rows.meta import Applied
 from tests.storage.harness import A, message
@@ -93,7 +93,7 @@ async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites)
 
 async def test_the_owner_of_an_earlier_log_ousts_nobody(sites):
     one, two, _ = sites
-    stale = Beat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
+    stale = Heartbeat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
     await two.member.beat(msgspec.msgpack.encode(stale))
     assert not one.ousted
 
@@ -291,7 +291,7 @@ async def test_a_node_that_lags_behind_what_the_log_keeps_says_so(sites: list[Si
 
 
 def test_a_beat_of_a_newer_version_is_read() -> None:
-    beat = Beat("two", b"mark", 7)
+    beat = Heartbeat("two", b"mark", 7)
     newer = [*msgspec.to_builtins(beat, builtin_types=(bytes,)), "what it adds"]
     assert read_beat(msgspec.msgpack.encode(newer)) == beat
 

@@ -5,7 +5,7 @@ import pytest
 
 from storage import api
 from storage.api.errors import StoreUnusable
-from storage.log.heartbeats import VERSION, Beat, Others, read_beat
+from storage.log.heartbeats import VERSION, Heartbeat, PeerNodes, read_beat
 from storage.log.records import pack, read_head, unpack
 from storage.rows import meta
 from tests.storage.log.shared import SharedLog, Site
@@ -43,10 +43,12 @@ async def test_records_of_a_newer_store_format_are_refused_by_name(tmp_path, mon
 @pytest.mark.parametrize(("added", "version"), [([], 1), ([VERSION + 1, "no serial"], VERSION + 1)])
 def test_of_a_heartbeat_of_another_version_the_envelope_is_read(added, version):
     said = msgspec.msgpack.encode([*msgspec.msgpack.decode(BEAT_1), *added])
-    assert read_beat(said) == Beat("a", b"m", 7, 3, False, ("h", 1), b"k", "b", "why", 9, version)
+    assert read_beat(said) == Heartbeat(
+        "a", b"m", 7, 3, False, ("h", 1), b"k", "b", "why", 9, version
+    )
 
 
 def test_a_heartbeat_counts_once_and_never_after_a_later_one():
-    others = Others("b")
-    counted = [n for n in (1, 1, 3, 2, 3, 4) if others.is_new(Beat("a", b"m", 0, serial=n))]
+    others = PeerNodes("b")
+    counted = [n for n in (1, 1, 3, 2, 3, 4) if others.is_new(Heartbeat("a", b"m", 0, serial=n))]
     assert counted == [1, 3, 4]

@@ -10,7 +10,7 @@ import pytest
 
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.maintenance import check
-from broker_ext.cli.options import Keys, Store
+from broker_ext.cli.options import Keys, StoreOptions
 from storage.api.errors import StoreCorrupt, StoreLocked
 from storage.disk.lock import DirectoryLock
 from storage.maintenance.child import run_in_child
@@ -49,7 +49,7 @@ async def test_check_goes_on_when_a_file_ends_the_process_that_reads_it(
     before = files.database.read_bytes()
     monkeypatch.setattr("storage.maintenance.inspect._walk", die)
     with pytest.raises(CannotOperate, match="ended the process"):
-        check(Store(files.data, Keys()), is_repaired=is_repaired, as_json=False)
+        check(StoreOptions(files.data, Keys()), is_repaired=is_repaired, as_json=False)
     monkeypatch.undo()
-    assert check(Store(files.data, Keys()), is_repaired=is_repaired, as_json=True)
+    assert check(StoreOptions(files.data, Keys()), is_repaired=is_repaired, as_json=True)
     assert files.database.read_bytes() == before

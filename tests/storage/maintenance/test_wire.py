@@ -19,7 +19,7 @@ from storage.maintenance.files import Kind, database_file, open_database
 from storage.maintenance.inspect import inspect
 from storage.rows.kv import U64, Space, WriteTxn
 from storage.rows.names import key_of
-from storage.rows.records import Record
+from storage.rows.records import ConsumerRow
 from tests.broker_ext.cli.processes import Ended, Serving, run, serving
 from tests.storage.maintenance.devices import Flood, device, publish
 from tests.storage.maintenance.stores import Files
@@ -130,7 +130,7 @@ def move_ahead(data: Path, kind: Kind, client_id: bytes) -> None:
     def work(txn: WriteTxn) -> None:
         packed_id = txn.get(Space.CLIENT, key_of(client_id)) or b""
         number = int.from_bytes(packed_id, "big")
-        record = Record.unpack(number, txn.get(Space.CONSUMER, packed_id) or b"")
+        record = ConsumerRow.unpack(number, txn.get(Space.CONSUMER, packed_id) or b"")
         record.cursor += 1000
         txn.put(Space.CONSUMER, U64.pack(number), record.pack())
 

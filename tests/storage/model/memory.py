@@ -32,11 +32,12 @@ from storage.api import (
     Acquired,
     Advance,
     Assign,
+    BacklogOwner,
     Batch,
     Bind,
     Cause,
-    Chunk,
     Consumer,
+    ConsumerBacklog,
     DelayWill,
     Detach,
     Discard,
@@ -45,7 +46,7 @@ from storage.api import (
     Erase,
     Expire,
     Expired,
-    Holder,
+    HistoryRange,
     LogState,
     Loss,
     LostBacklog,
@@ -55,7 +56,6 @@ from storage.api import (
     Outcome,
     Prune,
     Pruned,
-    Queued,
     RecordLoss,
     Retain,
     Snapshot,
@@ -356,7 +356,7 @@ class MemoryStore:
             for offset, stored in self._tables.history.items()
             if offset in in_flight or _wants(snapshot, snapshot.consumer.cursor, stored.entry)
         ]
-        return Queued(len(sizes), sum(sizes))
+        return ConsumerBacklog(len(sizes), sum(sizes))
 
     def _create(self, client_id: bytes, now_ms: int) -> Snapshot:
         ends = self._tables.ends
@@ -694,7 +694,7 @@ class MemoryStore:
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
-    ) -> Chunk:
+    ) -> HistoryRange:
         """Scan from ``after`` on; entry bytes are counted as topic and payload."""
         self._must_be_open()
         ends = self._tables.ends
@@ -724,10 +724,10 @@ class MemoryStore:
                 continue
             entry_bytes = len(entry.topic) + len(entry.payload)
             if taken and (len(taken) == entries_max or taken_bytes + entry_bytes > bytes_max):
-                return Chunk(taken, offset - 1, ends.head, loss)
+                return HistoryRange(taken, offset - 1, ends.head, loss)
             taken.append((entry, accepted[entry.topic]))
             taken_bytes += entry_bytes
-        return Chunk(taken, ends.head, ends.head, loss)
+        return HistoryRange(taken, ends.head, ends.head, loss)
 
     async def fetch(self, offsets: Sequence[int]) -> list[Entry]:
         """The entries at these offsets, in the order asked. Raises EntryGone."""
@@ -754,11 +754,13 @@ class MemoryStore:
         before = max((n for n in history if n <= offset <= self._tables.ends.head), default=0)
         return history[before].stored_ms if before else 0
 
-    async def holders(self, after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[Holder]:
+    async def holders(
+        self, after: tuple[int, int] = (0, -1), limit: int = 1000
+    ) -> list[BacklogOwner]:
         """Consumers that need history, in the order of their ids."""
         self._must_be_open()
         found = [
-            Holder(
+            BacklogOwner(
                 min(needs),
                 snapshot.consumer.id,
                 snapshot.consumer.client_id,
@@ -788,7 +790,7 @@ class MemoryStore:
     async def backlog(self, client_id):
         self._must_be_open()
         found = self._tables.consumers.get(client_id)
-        return Queued(0, 0) if found is None else self._queued(found)
+        return ConsumerBacklog(0, 0) if found is None else self._queued(found)
 
     async def losses(self):
         self._must_be_open()

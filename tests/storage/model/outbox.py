@@ -28,11 +28,11 @@ from storage.api.outbox import (
     Failure,
     Message,
     Purge,
-    Purged,
+    PurgeOutcome,
     Reap,
     Reaped,
     Reissue,
-    Reissued,
+    ReissueOutcome,
     Release,
     Settle,
     State,
@@ -248,7 +248,7 @@ class OutboxModel:
             ids[state].append(message.id)
         return Reaped(tuple(ids[State.WAITING]), tuple(ids[State.DEAD]), len(lapsed) == op.limit)
 
-    def purge(self, op: Purge) -> Purged:
+    def purge(self, op: Purge) -> PurgeOutcome:
         """See storage.outbox.Purge."""
         over: list[tuple[int, bool, int, int]] = []
         for message in self._messages():
@@ -267,7 +267,7 @@ class OutboxModel:
         for number in audit:
             self._put(self._of().audit, number, None)
         deleted = min(len(over), op.limit)
-        return Purged(deleted, len(audit), op.limit in {deleted, len(audit)})
+        return PurgeOutcome(deleted, len(audit), op.limit in {deleted, len(audit)})
 
     def _dead(self, queue: bytes | None = None) -> list[Message]:
         """Dead letters, oldest first."""
@@ -304,7 +304,7 @@ class OutboxModel:
         record = AuditRecord(number, op.now_ms, op.actor, old.queue, old.id, 0)
         self._put(self._of().audit, number, record)
 
-    def reissue(self, op: Reissue) -> Reissued:
+    def reissue(self, op: Reissue) -> ReissueOutcome:
         """See storage.outbox.Reissue."""
         kept = self._of().messages.get(op.message_id)
         if kept is None:
@@ -339,7 +339,7 @@ class OutboxModel:
         number = self._next("audit")
         record = AuditRecord(number, op.now_ms, op.actor, old.queue, old.id, fresh.id)
         self._put(self._of().audit, number, record)
-        return Reissued(fresh.id, old.queue)
+        return ReissueOutcome(fresh.id, old.queue)
 
     # -------------------------------------------------------------------------------- reads
 

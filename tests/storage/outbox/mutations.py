@@ -17,7 +17,7 @@ from typing import Any, Final
 import pytest
 
 from storage.api.errors import ClaimNotHeld
-from storage.api.outbox import SETTLED_BY, Event, Failure
+from storage.api.outbox import SETTLED_BY, Failure, MessageEvent
 from storage.commit import queues
 from storage.commit.queues import Worker
 from storage.engine import batch as engine
@@ -65,7 +65,7 @@ def operation(module: ModuleType, name: str, old: str, new: str) -> Patch:
 
 
 def _becomes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SETTLED_BY, Failure.UNREADABLE, Event.RETRY)
+    monkeypatch.setitem(SETTLED_BY, Failure.UNREADABLE, MessageEvent.RETRY)
 
 
 DONE: Final = {"act": ACTS["done"]}
@@ -238,7 +238,7 @@ def _table() -> Iterator[Mutation]:
         "what cannot be read is tried again",
         _becomes,
         test_schedule.test_each_class_of_failure_has_its_end,
-        {"failure": Failure.UNREADABLE, "event": Event.DEAD},
+        {"failure": Failure.UNREADABLE, "event": MessageEvent.DEAD},
     )
     yield Mutation(
         "what cannot be read is a dead letter at once, and holds up nobody",

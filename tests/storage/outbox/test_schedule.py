@@ -9,9 +9,9 @@ from storage.api.outbox import (
     MOVES,
     RETRY_DELAYS_MS,
     SETTLED_BY,
-    Event,
     Failure,
     Message,
+    MessageEvent,
     State,
 )
 from storage.commit import queues
@@ -37,23 +37,23 @@ def test_messages_that_failed_together_do_not_return_together() -> None:
 @pytest.mark.parametrize(
     ("failure", "event"),
     [
-        (Failure.NONE, Event.DONE),
-        (Failure.REJECTED, Event.DEAD),
-        (Failure.THROTTLED, Event.RETRY),
-        (Failure.UNAVAILABLE, Event.RETRY),
-        (Failure.INDETERMINATE, Event.RETRY),
-        (Failure.EXPIRED, Event.EXPIRE),
-        (Failure.UNREADABLE, Event.DEAD),
-        (Failure.UNEXPECTED, Event.RETRY),
+        (Failure.NONE, MessageEvent.DONE),
+        (Failure.REJECTED, MessageEvent.DEAD),
+        (Failure.THROTTLED, MessageEvent.RETRY),
+        (Failure.UNAVAILABLE, MessageEvent.RETRY),
+        (Failure.INDETERMINATE, MessageEvent.RETRY),
+        (Failure.EXPIRED, MessageEvent.EXPIRE),
+        (Failure.UNREADABLE, MessageEvent.DEAD),
+        (Failure.UNEXPECTED, MessageEvent.RETRY),
     ],
 )
-def test_each_class_of_failure_has_its_end(failure: Failure, event: Event) -> None:
+def test_each_class_of_failure_has_its_end(failure: Failure, event: MessageEvent) -> None:
     assert SETTLED_BY[failure] is event
 
 
 def test_the_table_of_moves_knows_every_state_and_event() -> None:
     assert set(MOVES) == set(State)
-    assert {event for moves in MOVES.values() for event in moves} == set(Event)
+    assert {event for moves in MOVES.values() for event in moves} == set(MessageEvent)
     assert {to for moves in MOVES.values() for to in moves.values()} == set(State)
     left = {state for state, moves in MOVES.items() if set(moves.values()) & LIVE}
     assert left == LIVE, "what has ended never comes back under its id"

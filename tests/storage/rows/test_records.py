@@ -9,7 +9,7 @@ import pytest
 from storage.api import HELD, RETAINED, Claim, Delivery, Entry, RetainedDue, Subscription, Will
 from storage.api.errors import RecordDamaged
 from storage.rows.records import (
-    Record,
+    ConsumerRow,
     decode_claim,
     decode_subscription,
     decode_will,
@@ -19,7 +19,7 @@ from storage.rows.records import (
 )
 
 INCARNATION = b"i" * 16
-RECORD = Record(33, b"dev", b"user", "0f" * 16, None, INCARNATION, 7, 2, 3, 0, version=5)
+RECORD = ConsumerRow(33, b"dev", b"user", "0f" * 16, None, INCARNATION, 7, 2, 3, 0, version=5)
 CLAIM = Claim(9, (Delivery(7, 1, 2), Delivery(1, 2, 1, HELD, 255)), 4)
 SUBSCRIPTION = Subscription(b"a/#", 2, 7, 0x08, 5)
 DUE = SUBSCRIPTION._replace(retained=RetainedDue(0, 3, b"a/b"))
@@ -29,7 +29,7 @@ WILL = Will(b"dev", INCARNATION, b"user", Entry(0, b"w", b"gone", 1, RETAINED), 
 @pytest.mark.parametrize(
     ("value", "raw", "decode"),
     [
-        (RECORD, RECORD.pack(), lambda raw: Record.unpack(33, raw)),
+        (RECORD, RECORD.pack(), lambda raw: ConsumerRow.unpack(33, raw)),
         (CLAIM, encode_claim(33, CLAIM), lambda raw: decode_claim(33, 9, raw)),
         (
             SUBSCRIPTION,
@@ -53,6 +53,6 @@ def test_a_row_is_read_as_it_was_written_or_refused(
 
 def test_a_row_of_another_consumer_is_refused() -> None:
     with pytest.raises(RecordDamaged):
-        Record.unpack(34, RECORD.pack())
+        ConsumerRow.unpack(34, RECORD.pack())
     with pytest.raises(RecordDamaged):
         decode_will(b"j" * 16, encode_will(WILL))
