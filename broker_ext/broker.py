@@ -109,7 +109,9 @@ class Broker:
         self.wills.load(opened.wills)
         # without filters and wills, which may be as many as the sessions
         self.opened = replace(opened, filters={}, wills=())
-        self.retention = Retention(self.registry, self.history, self.bytes_max)
+        self.retention = Retention(
+            self.registry, self.history, router, settings, losses, self.bytes_max
+        )
 
     def _raise_limits(self, headroom: Headroom) -> None:
         raised: dict[str, Any] = self.settings.raised_by(headroom)

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import ast
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
+
+import broker_ext
+import broker_ext.client
 
 ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*(ROOT / "broker_ext").rglob("*.py"), *(ROOT / "storage").rglob("*.py")])
@@ -18,18 +22,19 @@ MODULES = {
 
 LINE = {
     "storage": """
-        errors durable clock kv api rows sealing outbox recent committer queues roles engine disk
-        maintenance upgrade log
+        system api topics rows encryption outbox commit engine disk maintenance upgrade log
     """.split(),  # noqa: SIM905
     "broker_ext": """
-        wire client figures events validation entrance routing access delivery history
-        sink_settings cluster settings sinks sessions groups compaction retention connections
-        authentication broker admin plugin mosquitto cli
+        wire client config metrics access routing delivery history retention sessions groups
+        connections listeners sinks broker cluster admin plugin mosquitto cli
     """.split(),  # noqa: SIM905
 }
 """A module imports from its own folder and from what stands before it. A type is an import, too."""
 
-WITHOUT_ASYNCIO = ("wire", "delivery", "routing.topics", "history.resume")
+OLD_PATHS = {"broker_ext.authentication", "storage.errors", "storage.queues", "storage.roles"}
+"""Modules that only keep the import paths of earlier releases alive."""
+
+WITHOUT_ASYNCIO = ("wire", "delivery", "routing.topics", "history.resume", "retention.backlog_scan")
 
 
 def imports(name: str) -> set[str]:
@@ -52,13 +57,56 @@ def under(names: set[str], *packages: str) -> set[str]:
 @pytest.mark.parametrize("name", MODULES)
 def test_imports_go_one_way(name: str) -> None:
     top, *rest = name.split(".")
-    if not rest:
-        return  # a package says what is to be imported from it
+    if not rest or name in OLD_PATHS:
+        return  # these only say what is to be imported from them
     line = LINE[top]
+    assert not imports(name) & OLD_PATHS
     for ours in under(imports(name), top):
         room = ours.split(".")[1:2]
         if room:
             assert line.index(room[0]) <= line.index(rest[0]), ours
+
+
+def test_no_loose_files_but_the_broker_and_old_import_paths() -> None:
+    loose = {
+        name
+        for name, source in MODULES.items()
+        if name.count(".") == 1 and source.stem != "__init__"
+    }
+    assert loose == {"broker_ext.broker", *OLD_PATHS}
+
+
+def test_the_diagram_has_the_folders_in_their_order() -> None:
+    section = (ROOT / "DESIGN.md").read_text().partition("## The folders")[2]
+    rows = [row.split("|")[1] for row in section.split("```")[1].splitlines() if "|" in row]
+    drawn = [name.removesuffix(".py") for row in reversed(rows) for name in row.split()]
+    assert drawn == [*LINE["storage"], *LINE["broker_ext"]]
+
+
+def test_a_class_name_stands_once_unless_it_is_public_or_mirrors_a_packet() -> None:
+    modules: defaultdict[str, list[str]] = defaultdict(list)
+    for module, source in MODULES.items():
+        for node in ast.parse(source.read_text()).body:
+            if isinstance(node, ast.ClassDef):
+                modules[node.name.lstrip("_")].append(module)
+    exported = {
+        (name, getattr(package, name).__module__)
+        for package in (broker_ext, broker_ext.client)
+        for name in package.__all__
+    }
+
+    def may_repeat(name: str, module: str) -> bool:
+        if "broker_ext.wire.packets" in modules[name]:
+            return module in {"broker_ext.wire.packets", "storage.api.operations"}
+        # the results of the admin API are public by their names in the OpenAPI document
+        return (name, module) in exported or module == "broker_ext.admin.answers"
+
+    repeated = {
+        name: found
+        for name, found in modules.items()
+        if len(found) > 1 and not all(may_repeat(name, module) for module in found)
+    }
+    assert repeated == {}
 
 
 def test_no_modules_import_each_other_in_a_circle() -> None:

@@ -18,7 +18,7 @@ from broker_ext.broker import Broker
 from broker_ext.history.reader import Reader
 from storage.api import Snapshot
 from storage.engine.filter_state import start_of
-from storage.rows.names import is_shared
+from storage.topics.filters import is_shared
 
 WAITS_MAX: Final = 10_000
 """So many messages are counted for a session; where there are more, it is said to be these."""

@@ -1,1 +1,1 @@
-"""Several nodes with one broker's sessions; storage.log has what they share."""
+"""Several nodes with one broker's sessions; ``node`` is this one, and storage.log is shared."""

@@ -6,16 +6,16 @@ import asyncio
 import socket
 from collections.abc import Callable
 
+from broker_ext.cluster.host import HostListeners
 from broker_ext.cluster.tunnel import Origin, Tunnel
 from broker_ext.connections.connection import Connection
 from broker_ext.listeners.acceptor import has_room
-from broker_ext.plugin.listeners import Listeners
 from broker_ext.sessions.peer import NODE_LOST
 from storage.log.tasks import Tasks
 
 
 async def serve_tunnel(
-    listeners: Listeners, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    listeners: HostListeners, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     """Serve the clients of one standby. Each gets a socket pair, so a listener treats it like any
     other client. If the standby goes, their wills wait as after a crash of the broker."""

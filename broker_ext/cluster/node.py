@@ -21,14 +21,13 @@ from broker_ext.broker import Broker
 from broker_ext.cluster import address, transfer
 from broker_ext.cluster.forwarded import serve_tunnel
 from broker_ext.cluster.forwarder import Forwarder
+from broker_ext.cluster.host import HostLifecycle, HostListeners
 from broker_ext.cluster.node_options import differences, inherit, options_of
 from broker_ext.cluster.peers import PeerListener, Purpose
 from broker_ext.config.cluster import ClusterSettings, host_and_port
 from broker_ext.config.settings import Settings
 from broker_ext.config.validation import BindAddress
 from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, ServerState, changes
-from broker_ext.plugin.lifecycle import Lifecycle
-from broker_ext.plugin.listeners import Listeners
 from broker_ext.sessions.peer import NODE_LOST
 from storage.api import Opened
 from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
@@ -83,7 +82,9 @@ class ClusterNode:
     ``serve`` when they are bound. must_sync: not even a power cut may take what is acknowledged.
     """
 
-    def __init__(self, settings: ClusterSettings, lifecycle: Lifecycle, *, must_sync: bool) -> None:
+    def __init__(
+        self, settings: ClusterSettings, lifecycle: HostLifecycle, *, must_sync: bool
+    ) -> None:
         self.name = settings.name
         self._settings = settings
         self._lifecycle = lifecycle
@@ -195,7 +196,7 @@ class ClusterNode:
         """Make room for the broker's own listeners."""
         await self._front.close()
 
-    def serve(self, listeners: Listeners) -> None:
+    def serve(self, listeners: HostListeners) -> None:
         """Take the clients of other nodes, and send snapshots to those that need one."""
         listeners.reference = self._settings.server_reference
         self._peers.open(

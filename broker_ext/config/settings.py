@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from broker_ext.config.access import AccessSettings, access_settings
 from broker_ext.config.cluster import ClusterSettings, cluster_settings
+from broker_ext.config.filters import FilterRule, filter_rules
 from broker_ext.config.sinks import SinkSettings, sinks_settings
 from broker_ext.config.validation import (
     Bytes,
@@ -23,7 +24,6 @@ from broker_ext.config.validation import (
     read_values,
     shown,
 )
-from broker_ext.routing.rules import FilterRule, filter_rules
 from broker_ext.wire import valid_filter
 from storage.api import Headroom
 from storage.encryption.keys import looks_like_a_key

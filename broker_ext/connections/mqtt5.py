@@ -32,7 +32,7 @@ from broker_ext.wire import (
     valid_filter,
 )
 from storage.api import Entry
-from storage.rows.names import is_shared, unshared
+from storage.topics.filters import is_shared, unshared
 
 FOR_EVER: Final = 0xFFFF_FFFF
 """Session Expiry Interval: the session does not expire."""

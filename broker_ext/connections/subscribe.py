@@ -22,8 +22,7 @@ from broker_ext.wire import (
     Unsuback,
     Unsubscribe,
 )
-from storage.rows.names import is_shared
-from storage.topics.filters import is_wild, pattern_of
+from storage.topics.filters import is_shared, is_wild, pattern_of
 
 PATTERNS_MAX: Final = 128
 """Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for

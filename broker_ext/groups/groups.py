@@ -46,8 +46,7 @@ from storage.api import (
     Subscription,
 )
 from storage.api.errors import RecordDamaged, ResumeHistoryUnavailable, StoreError
-from storage.rows.names import is_shared
-from storage.topics.filters import matches
+from storage.topics.filters import is_shared, matches
 
 log = logging.getLogger("amqtt_durable.shared")
 

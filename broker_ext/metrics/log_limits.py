@@ -15,8 +15,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from broker_ext.plugin.process import owns_process
-
 LINES_MAX: Final = 100
 """Enough to see which clients cause them, and 20 MB a day at most."""
 PERIOD_S: Final = 60.0
@@ -71,9 +69,12 @@ def _escaped(text: str) -> str:
 
 
 @contextmanager
-def guarded_logs(plugins: Iterable[logging.Logger]) -> Iterator[None]:
-    """Filter our logs, amqtt's, and those of its plugins."""
-    limited = (*LIMITED, "asyncio") if owns_process() else LIMITED
+def guarded_logs(plugins: Iterable[logging.Logger], *, owns_process: bool) -> Iterator[None]:
+    """Filter our logs, amqtt's, and those of its plugins.
+
+    owns_process: the broker is not embedded in another program.
+    """
+    limited = (*LIMITED, "asyncio") if owns_process else LIMITED
     filters = {logging.getLogger(name): LogLines() for name in limited}
     filters |= {logger: LogLines(lines_max=0) for logger in plugins}
     for logger, lines in filters.items():

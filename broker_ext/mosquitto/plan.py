@@ -35,8 +35,7 @@ from broker_ext.mosquitto.database import (
 from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED
 from storage.api import HELD, RECEIVED, RETAINED, SENT, UNCLAIMED, Delivery, Entry, Subscription
 from storage.maintenance.files import Step
-from storage.rows.names import is_shared
-from storage.topics.filters import Filters
+from storage.topics.filters import Filters, is_shared
 
 PACKET_IDS: Final = 65_535
 NEVER: Final = 0xFFFF_FFFF

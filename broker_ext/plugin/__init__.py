@@ -14,25 +14,21 @@ contexts. amqtt stays the broker: its YAML, certificates, authentication and top
     requires       what we need of amqtt, checked at start
     process        a start that fails ends the process; a process that is only a broker
     listeners      binds amqtt's listeners, and takes their connections
-    config_file    reads the YAML file strictly
     amqtt_config   what amqtt would ignore or override in its own options
     access         the password files, ACLs and certificates of a broker, and their reload
     certificates   the TLS files of one listener
     file_plugins   password and ACL files as plugins of amqtt
     transports     connections that somebody else accepted
-    websocket_transport   MQTT over WebSocket
     amqtt_plugins  amqtt's other plugins: what they are asked, and which events they get
-    guard          the same for one connection
+    hooks          the same for one connection
     topic_checks   ACLs and topic plugins
     passwords      password files as authenticators, also in place of FileAuthPlugin
     sys_topics     amqtt's BrokerSysPlugin
     session_db     amqtt's SessionDBPlugin
     context        what plugin contexts call, and what they show
-    subscriptions  subscriptions that a plugin makes for a client
     views          amqtt's objects, for its plugins to look at
     mqtt3          MQTT 5 packets as MQTT 3.1.1 says them
-    log_lines      what strangers may have logged
-    member         a node of a cluster, with lifecycle, node_options and forwarded (its clients)
+    lifecycle      start, shutdown and restart of amqtt's broker as a node of a cluster
 
 What other plugins see (``BrokerContext``):
 

@@ -111,7 +111,7 @@ class Context:
         ):
             return REFUSED
         grant = Grant(topic_filter, min(qos, settings.max_qos))
-        code = await subscribe(self._hub, client_id, grant)
+        code = await subscribe(self._hub.registry, client_id, grant)
         if code < REFUSED:
             shown = self.session_of(str(session.client_id))
             if isinstance(shown, SessionView):

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from amqtt.broker import Broker as AmqttBroker
 from amqtt.broker import BrokerContext
@@ -65,6 +65,9 @@ from storage.encryption.keys import Keyring, read_keys
 from storage.outbox.schedule import Schedule
 from storage.system.clock import Clock, SystemClock
 
+if TYPE_CHECKING:
+    from broker_ext.cluster.node import ClusterNode
+
 log = logging.getLogger("amqtt_durable")
 
 FINISH_S: Final = 5.0
@@ -89,8 +92,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """Page, metrics and health, if the options ask for them."""
         self._control: Control | None = None
         self._is_listening = False
-        self._member: Any = None
-        """A ``broker_ext.cluster.node.ClusterNode``, which is imported only in a cluster."""
+        self._member: ClusterNode | None = None
+        """None outside a cluster, where its module is not imported."""
         self._rekeying: Rekeying | None = None
         """Only if the store is sealed."""
         self._access: AccessControl | None = None
@@ -223,7 +226,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self._check_cluster()
             own_process(broker)  # a standby has to stop gracefully, too
         others = (one for one in self._plugins.all if isinstance(one, BasePlugin))
-        self._undo.enter_context(guarded_logs(one.context.logger for one in others))
+        loggers = (one.context.logger for one in others)
+        self._undo.enter_context(guarded_logs(loggers, owns_process=owns_process()))
         return access
 
     async def on_broker_pre_start(self) -> None:

@@ -18,7 +18,7 @@ In the whole process:
     at import        ``amqtt.plugins.manager.from_dict`` reads our options with our own parser and
                      passes all others on (process); a filter on FileAuthPlugin's logger cuts
                      malformed lines, which may hold passwords (passwords)
-    until shutdown   filters on the loggers of amqtt's broker and of its plugins (log_lines)
+    until shutdown   filters on the loggers of amqtt's broker and of its plugins (log_limits)
 
 Only under `serve` and `amqtt -c` (``process.owns_process``): signal handlers, the thresholds of the
 garbage collector, a filter on asyncio's logger, ending and restarting the process.

@@ -18,21 +18,21 @@ Rule 6. A session is reset only for what it holds at that moment. A census only 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequence
 from heapq import nlargest, nsmallest
 from operator import attrgetter
-from typing import Final
+from typing import Final, Protocol
 
+from broker_ext.config.settings import Settings
+from broker_ext.history.losses import Losses
 from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
 from broker_ext.metrics.counters import DropReason
 from broker_ext.retention.backlog_scan import BacklogScan, BacklogSize
 from broker_ext.retention.compaction import SPARE, Compaction
-from broker_ext.sessions.connect import GaveUpError, Registry
-from broker_ext.sessions.peer import reset_by
+from broker_ext.routing.router import Router
 from storage.api import BacklogOwner, ConsumerBacklog, Erase, LogState, LostBacklog
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable, StoreError
 from storage.topics.filters import Filters
@@ -81,19 +81,46 @@ def _largest(holdings: Iterable[BacklogSize], option: str, count: int) -> list[B
     return [holding for holding in largest if 2 * amount(holding) > amount(largest[0])]
 
 
+class Sessions(Protocol):
+    """What retention needs of the sessions, which stand above it."""
+
+    @property
+    def owners(self) -> Container[bytes]:
+        """The client ids of the online sessions."""
+        ...
+
+    def checkpoint(self) -> None:
+        """Store the cursor of each online session."""
+        ...
+
+    async def reset(self, client_id: bytes, finding: Finding) -> None:
+        """Delete a session and record its loss. Raises StoreError."""
+        ...
+
+
 class Retention:
     """Deletes messages, and resets the sessions that need too many."""
 
-    def __init__(self, registry: Registry, history: History, bytes_max: int) -> None:
-        self._registry = registry
+    def __init__(
+        self,
+        sessions: Sessions,
+        history: History,
+        router: Router,
+        settings: Settings,
+        losses: Losses,
+        bytes_max: int,
+    ) -> None:
+        self._sessions = sessions
+        self._losses = losses
+        self._figures = router.figures
         self._history = history
-        self._settings = registry.settings
-        self._committer = registry.committer
-        self._store = registry.committer.store
-        self._skips = registry.settings.on_history_pruned == "skip"
+        self._settings = settings
+        self._committer = router.committer
+        self._store = router.committer.store
+        self._skips = settings.on_history_pruned == "skip"
         self._is_skipping = False
         self._compaction = Compaction(
-            self._committer, self._settings, registry.figures, bytes_max, self._wake
+            self._committer, self._settings, router.figures, bytes_max, self._wake
         )
         self._pruning = asyncio.Lock()
         self._woken: asyncio.Task[None] | None = None
@@ -177,7 +204,7 @@ class Retention:
             if (
                 holder.position < floor
                 and _is_session(holder)
-                and holder.client_id not in self._registry.owners
+                and holder.client_id not in self._sessions.owners
             ):
                 snapshot = await self._store.snapshot(holder.client_id)
                 if snapshot is None or snapshot.loss is None:
@@ -189,7 +216,7 @@ class Retention:
         self._searched_floor = floor
         if self._is_skipping and not was_skipping:
             why = f"{option} deletes messages that sessions need: they will skip a gap"
-            self._registry.losses.events.add("capped", why=why)
+            self._losses.events.add("capped", why=why)
         self._rest(begun_s)
 
     # ------------------------------------------------------------------------------ the caps
@@ -218,7 +245,7 @@ class Retention:
             if not largest:
                 return False
             if self._committer.full and any(
-                holding.holder.client_id in self._registry.owners for holding in largest
+                holding.holder.client_id in self._sessions.owners for holding in largest
             ):
                 return True  # their end would have to be written, and there is no room
             if any(self._may_catch_up(holding.holder) for holding in largest):
@@ -245,10 +272,10 @@ class Retention:
             if through > after:
                 recorded[holder.consumer_id] = through
                 about = holder.client_id, self._committer.clock.now_ms(), "skipped", 410, option
-                self._registry.losses.record(LostBacklog(*about, after, through, 0, holder.filters))
+                self._losses.record(LostBacklog(*about, after, through, 0, holder.filters))
 
     def _may_catch_up(self, holder: BacklogOwner) -> bool:
-        return not _is_session(holder) or holder.client_id in self._registry.owners
+        return not _is_session(holder) or holder.client_id in self._sessions.owners
 
     async def _recount(self, holding: BacklogSize) -> ConsumerBacklog:
         """Return what a consumer holds now. The census stands if it has not moved."""
@@ -278,7 +305,7 @@ class Retention:
         skipped[holder.consumer_id] = (holder.after + head + 1) // 2
         filters = [topic_filter for topic_filter, _ in holder.filters]
         why = f"{option} takes the older half of what waits for {filters}"
-        self._registry.losses.events.add("capped", why=why)
+        self._losses.events.add("capped", why=why)
 
     async def _bound_sessions(self, state: LogState) -> None:
         """Reset the sessions that need more than a session may."""
@@ -309,9 +336,7 @@ class Retention:
     async def _reset(self, holder: BacklogOwner, lost_through: int, option: str) -> None:
         error = ResumeHistoryUnavailable(holder.after, lost_through)
         finding = Finding(Verdict.RESET, option, error)
-        with contextlib.suppress(GaveUpError):  # a CONNECT hangs: the next run tries again
-            if await self._registry.forget(holder.client_id, reset_by(finding)):
-                self._registry.losses.reset(holder.client_id, finding)
+        await self._sessions.reset(holder.client_id, finding)
 
     # --------------------------------------------------------------------------- the middle
 
@@ -365,7 +390,7 @@ class Retention:
                 if (not entry.qos or 0 < entry.expires_ms <= now_ms) and held.match(topic):
                     going[False].append(offset)
                     if offset > census.needed_after(topic):
-                        self._registry.figures.drop(
+                        self._figures.drop(
                             DropReason.EXPIRED if entry.qos else DropReason.RETENTION
                         )
                 elif makes_room and offset <= census.needed_after(topic):
@@ -388,8 +413,7 @@ class Retention:
 
     async def _save_positions(self) -> None:
         """Store the cursors that have passed messages without a delivery (No Local, QoS 0)."""
-        for session in self._registry.owners.values():
-            session.subscriber.checkpoint()
+        self._sessions.checkpoint()
         if not self._committer.full:
             await self._history.checkpoint()
         await self._committer.delete(Erase(()))  # they are written last in their batch

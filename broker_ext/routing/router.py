@@ -24,8 +24,8 @@ from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.rules import Rules
 from storage.api import RETAINED, Entry, Subscription
 from storage.commit.committer import Committer
-from storage.rows.names import NameCache, is_shared
-from storage.topics.filters import Filters
+from storage.rows.names import NameCache
+from storage.topics.filters import Filters, is_shared
 
 log = logging.getLogger("amqtt_durable.router")
 

@@ -7,14 +7,11 @@ counts, and one ``keep: latest`` is enough.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
-from broker_ext.config.validation import amount
+from broker_ext.config.filters import FilterRule
 from broker_ext.routing.topics import remembered
-from broker_ext.wire import valid_filter
 from storage.api import Entry, Store
 from storage.rows.names import NameCache
 from storage.topics.filters import Filters, matches
@@ -23,43 +20,6 @@ NEWEST_MAX: Final = 100_000
 NEWEST_BYTES_MAX: Final = 8 << 20
 """Topics whose newest message is known, and their bytes. A client can invent a topic for each
 message (P12)."""
-EXPIRE_AFTER_S_MAX: Final = 10 * 365 * 86_400
-
-
-@dataclass(frozen=True, slots=True)
-class FilterRule:
-    """expire_after_ms: 0 = never. keep_latest: a client that was away gets the newest message
-    only."""
-
-    filter: bytes
-    expire_after_ms: int = 0
-    keep_latest: bool = False
-
-
-def filter_rules(filters: Mapping[str, Any]) -> tuple[FilterRule, ...]:
-    """Read ``filters`` of the configuration. Raises ValueError."""
-    return tuple(_rule(str(name), options) for name, options in filters.items())
-
-
-def _rule(name: str, options: object) -> FilterRule:
-    if not valid_filter(name.encode()) or name.startswith("$share/"):
-        raise ValueError(f"filters has {name!r}, which is no topic filter [MQTT-4.7.1]")
-    if not isinstance(options, dict) or not options or options.keys() - {"expire_after", "keep"}:
-        msg = f"filters: {name!r} takes expire_after (seconds) and keep (latest), nothing else"
-        raise ValueError(msg)
-    given = options.get("expire_after", 0)
-    seconds = amount(given, "Seconds") if isinstance(given, str) else given
-    if (
-        isinstance(seconds, bool)
-        or not isinstance(seconds, int | float)
-        or not math.isfinite(seconds)
-        or ("expire_after" in options and not 0.001 <= seconds <= EXPIRE_AFTER_S_MAX)
-    ):
-        msg = f"filters: expire_after of {name!r} is {given}; it must be seconds, above 0"
-        raise ValueError(msg)
-    if options.get("keep", "latest") != "latest":
-        raise ValueError(f"filters: keep of {name!r} is {options['keep']!r}; it must be latest")
-    return FilterRule(name.encode(), int(seconds * 1000), "keep" in options)
 
 
 class Newest:

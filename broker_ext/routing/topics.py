@@ -10,8 +10,8 @@ from typing import Final, Generic, TypeVar
 from sortedcontainers import SortedList
 
 from broker_ext.wire import valid_filter
-from storage.rows.names import NameCache, is_nested_share, is_shared
-from storage.topics.filters import is_wild
+from storage.rows.names import NameCache
+from storage.topics.filters import is_nested_share, is_shared, is_wild
 
 T = TypeVar("T")
 FOUND_MAX: Final = 4096

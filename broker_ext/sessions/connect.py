@@ -22,7 +22,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -41,7 +41,7 @@ from broker_ext.history.resume import (
 )
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
-from broker_ext.sessions.peer import DISCONNECTED, ConnectRequest, End, Peer
+from broker_ext.sessions.peer import DISCONNECTED, ConnectRequest, End, Peer, reset_by
 from broker_ext.sessions.session import TRANSIENT, Session
 from broker_ext.sessions.wills import Wills
 from broker_ext.wire import NO_WORDS, Connect, ConnectWill, Property, Reason, ReasonString
@@ -131,6 +131,17 @@ class Registry:
             self.losses.report_reset(client_id, end.words)
             await self.committer.apply(Erase(()))  # committed after the deletion
             return True
+
+    async def reset(self, client_id: bytes, finding: Finding) -> None:
+        """Delete a session for a retention limit, and record its loss. Raises StoreError."""
+        with suppress(GaveUpError):  # a CONNECT hangs: retention tries again in its next run
+            if await self.forget(client_id, reset_by(finding)):
+                self.losses.reset(client_id, finding)
+
+    def checkpoint(self) -> None:
+        """Store the cursor of each online session."""
+        for session in self.owners.values():
+            session.subscriber.checkpoint()
 
     async def assign(self, client_id: bytes, user: bytes) -> bool:
         """Give a persistent session to a user (b"" = anonymous), with all that is queued. A client

@@ -33,7 +33,7 @@ from broker_ext.sessions.client import ACTIVE, ENDED
 from broker_ext.sessions.peer import Peer
 from broker_ext.sessions.subscriber import Subscriber
 from storage.api import HELD, Entry, Subscribe, Subscription
-from storage.rows.names import is_shared
+from storage.topics.filters import is_shared
 
 log = logging.getLogger("amqtt_durable.session")
 

@@ -10,10 +10,9 @@ import logging
 import os
 from typing import Final
 
-from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
 from broker_ext.history.record import acquire
-from broker_ext.sessions.connect import GaveUpError
+from broker_ext.sessions.connect import GaveUpError, Registry
 from broker_ext.sessions.peer import REFUSED, Grant
 from broker_ext.wire import valid_filter
 from storage.api import (
@@ -43,57 +42,59 @@ def could_subscribe(settings: Settings, client_id: bytes, topic_filter: bytes, q
     )
 
 
-async def subscribe(hub: Broker, client_id: bytes, grant: Grant) -> int:
+async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
     """Subscribe a client, connected or not. If it has no session, a durable one is made, which
     belongs to the first user who connects with this client id. Returns the SUBACK return code."""
-    if client_id not in hub.registry.owners:
+    if client_id not in registry.owners:
         try:
-            async with hub.registry.turn(client_id):
-                if client_id not in hub.registry.owners:
-                    return await _subscribe_at_rest(hub, client_id, grant)
+            async with registry.turn(client_id):
+                if client_id not in registry.owners:
+                    return await _subscribe_at_rest(registry, client_id, grant)
         except GaveUpError:
             return REFUSED
-        if client_id not in hub.registry.owners:
+        if client_id not in registry.owners:
             return REFUSED
-    return (await hub.registry.owners[client_id].subscribe([grant]))[0]
+    return (await registry.owners[client_id].subscribe([grant]))[0]
 
 
-async def _subscribe_at_rest(hub: Broker, client_id: bytes, grant: Grant) -> int:
+async def _subscribe_at_rest(registry: Registry, client_id: bytes, grant: Grant) -> int:
     """Subscribe a client that is not connected: own its record for a moment, as a CONNECT does."""
-    stored = await hub.store.snapshot(client_id)
+    stored = await registry.committer.store.snapshot(client_id)
     user = stored.consumer.user if stored is not None else UNCLAIMED
     incarnation = os.urandom(INCARNATION_BYTES)
-    now_ms = hub.clock.now_ms()
-    left_ms, expiry_s, version = now_ms, hub.settings.session_expiry_interval_s, 4
+    now_ms = registry.committer.clock.now_ms()
+    left_ms, expiry_s, version = now_ms, registry.settings.session_expiry_interval_s, 4
     if stored is not None:  # it goes on expiring from when its client left, as that asked for
         consumer = stored.consumer
         left_ms, expiry_s, version = consumer.detached_ms, consumer.expiry_s, consumer.version
     owner = client_id, incarnation, user
     login = stored.consumer.login if stored is not None else b""
-    acquired = await acquire(hub.router, *owner, login=login, expiry_s=expiry_s, version=version)
+    acquired = await acquire(
+        registry.router, *owner, login=login, expiry_s=expiry_s, version=version
+    )
     assert acquired.snapshot is not None
     if not acquired.existed:
-        left_ms, expiry_s = now_ms, hub.settings.session_expiry_interval_s
+        left_ms, expiry_s = now_ms, registry.settings.session_expiry_interval_s
     consumer_id = acquired.snapshot.consumer.id
     before = [s for s in acquired.snapshot.subscriptions if s.filter == grant.filter]
     had = any(s.qos for s in before)
-    wanted = Subscription(grant.filter, grant.qos, hub.committer.last)
+    wanted = Subscription(grant.filter, grant.qos, registry.committer.last)
     if before:
         wanted = before[0]._replace(qos=grant.qos, from_offset=wanted.from_offset)
     # counted before it is saved, as a session does: what is published meanwhile is logged
-    hub.router.count(grant.filter, 1)
+    registry.router.count(grant.filter, 1)
     try:
-        await hub.committer.apply(Subscribe(consumer_id, incarnation, (wanted,)))
+        await registry.committer.apply(Subscribe(consumer_id, incarnation, (wanted,)))
     except StoreError as error:
         log.warning("client %r: a subscription was not saved: %s", client_id, error)
-        hub.router.count(grant.filter, -1)
+        registry.router.count(grant.filter, -1)
         return REFUSED
     else:
         if had or not grant.qos:
-            hub.router.count(grant.filter, -1)
+            registry.router.count(grant.filter, -1)
         if had and not grant.qos:
-            hub.router.count(grant.filter, -1)
+            registry.router.count(grant.filter, -1)
         return grant.qos
     finally:
         left = Detach(consumer_id, incarnation, left_ms or now_ms, expiry_s=expiry_s)
-        hub.committer.submit(left)
+        registry.committer.submit(left)

@@ -22,8 +22,7 @@ from storage.api import GROUP
 from storage.api.outbox import SESSIONS, Failure, Message
 from storage.commit.committer import Committer
 from storage.commit.queues import Worker
-from storage.rows.names import unshared
-from storage.topics.filters import matches
+from storage.topics.filters import matches, unshared
 
 AGAIN_MS: Final = (5_000, 15_000, 60_000)
 """Pauses between attempts while the client is away."""

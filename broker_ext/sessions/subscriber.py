@@ -21,8 +21,7 @@ from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.sender import Sender
 from storage.api import RETAINED, SENT, Entry, Snapshot, Subscription
 from storage.api.errors import ResumeHistoryUnavailable, StoreError
-from storage.rows.names import is_shared
-from storage.topics.filters import Filters
+from storage.topics.filters import Filters, is_shared
 
 log = logging.getLogger("amqtt_durable.session")
 

@@ -27,8 +27,7 @@ from storage.api import (
     Unsubscribe,
 )
 from storage.api.errors import Fenced, StoreError
-from storage.rows.names import unshared
-from storage.topics.filters import Filters
+from storage.topics.filters import Filters, unshared
 
 log = logging.getLogger("amqtt_durable.session")
 

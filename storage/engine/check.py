@@ -42,8 +42,9 @@ from storage.rows.meta import (
     read_headroom,
     read_identity,
 )
-from storage.rows.names import KEPT_BYTES, is_nested_share, subscription_key, topic_key
+from storage.rows.names import KEPT_BYTES, subscription_key, topic_key
 from storage.rows.records import ConsumerRow, decode_subscription, decode_will, indexes, sound
+from storage.topics.filters import is_nested_share
 
 
 def findings(txn: ReadTxn) -> list[str]:

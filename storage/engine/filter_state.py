@@ -27,8 +27,8 @@ from storage.rows.blocks import Block
 from storage.rows.checksum import checked, with_crc
 from storage.rows.kv import MAX_OFFSET, U64, U64_U64, ReadTxn, Rows, Space, WriteTxn
 from storage.rows.meta import Ends, MetaDamaged
-from storage.rows.names import NameCache, is_shared, topic_key
-from storage.topics.filters import Filters
+from storage.rows.names import NameCache, topic_key
+from storage.topics.filters import Filters, is_shared
 
 BUCKET: Final = 512
 TOPICS_MAX: Final = 16_384

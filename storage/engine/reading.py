@@ -26,8 +26,7 @@ from storage.engine.records import highest_loss, subscriptions_by_name
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import ReadTxn
 from storage.rows.meta import Ends, read_ends
-from storage.rows.names import is_shared
-from storage.topics.filters import covers
+from storage.topics.filters import covers, is_shared
 from storage.topics.prefilter import Prefilter
 
 SLICE_BYTES_MAX: Final = 4 << 20

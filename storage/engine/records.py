@@ -22,13 +22,14 @@ from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.retained_copies import held_by
 from storage.rows.blocks import Damage
 from storage.rows.kv import U64, ReadTxn, Space, get_u64
-from storage.rows.names import is_nested_share, key_of
+from storage.rows.names import key_of
 from storage.rows.records import (
     ConsumerRow,
     decode_claim,
     decode_subscription,
     sound,
 )
+from storage.topics.filters import is_nested_share
 
 OWN_ROWS: Final = (Space.SUBSCRIPTION, Space.CLAIM, Space.HELD, Space.INBOUND)
 """Spaces with the rows of a consumer, beside its record."""

@@ -20,8 +20,8 @@ from storage.outbox.reads import backlog
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import ReadTxn, Space
 from storage.rows.meta import Ends, read_ends, read_identity
-from storage.rows.names import is_shared
 from storage.rows.records import ConsumerRow
+from storage.topics.filters import is_shared
 
 _COUNTED: Final = {
     "blocks": "history",

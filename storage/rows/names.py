@@ -44,26 +44,6 @@ def subscription_key(txn: ReadTxn, consumer_id: int, topic_filter: bytes) -> byt
     return U64.pack(consumer_id) + blinded(txn, filter_hash(topic_filter))
 
 
-def is_shared(topic_filter: bytes) -> bool:
-    """Return whether a filter is of a shared subscription."""
-    return topic_filter.startswith(b"$share/")
-
-
-def unshared(topic_filter: bytes) -> bytes:
-    """Return the filter without ``$share/GROUP/``."""
-    if topic_filter.startswith(b"$share/"):
-        return topic_filter.split(b"/", 2)[-1]
-    return topic_filter
-
-
-def is_nested_share(topic_filter: bytes) -> bool:
-    """Return whether a shared subscription is to another one, as ``$share/a/$share/b``.
-
-    SUBSCRIBE refuses these. Up to 0.2.0 they were stored, and never delivered a message.
-    """
-    return is_shared(topic_filter) and is_shared(unshared(topic_filter))
-
-
 class NameCache(dict[K, V]):
     """A cache with a limit for names and their bytes (P12).
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from storage.rows.names import unshared
+from storage.topics.filters import unshared
 
 FILTERS_MAX: Final = 256
 """With more filters, matching each topic is cheaper."""

@@ -14,7 +14,7 @@ from storage.api import GROUP, Acquire, Subscribe, Subscription
 from storage.engine.check import check
 from storage.maintenance.repair import repair
 from storage.rows.kv import Space
-from storage.rows.names import unshared
+from storage.topics.filters import unshared
 from tests.broker_ext.mqtt import Broker, running, will
 from tests.storage.engine.raw import KINDS, Files
 

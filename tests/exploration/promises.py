@@ -43,8 +43,7 @@ from storage.api import (
     Subscription,
 )
 from storage.api import Subscribe as SubscribeOp
-from storage.rows.names import is_shared
-from storage.topics.filters import matches
+from storage.topics.filters import is_shared, matches
 from tests.exploration.retained import RetainedLedger
 from tests.exploration.store import OwnerOp
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_ext.config.filters import FilterRule
 from broker_ext.config.settings import Settings
-from broker_ext.routing.rules import FilterRule
 from tests.exploration.clients import (
     disconnect,
     drop,

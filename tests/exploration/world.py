@@ -153,7 +153,7 @@ class World:
     async def _subscribe_for(self, client_id: bytes, topic_filter: bytes, qos: int) -> None:
         self.ledger.subscribed_for(client_id, topic_filter, qos)
         with contextlib.suppress(StoreError):
-            await subscribe(self.hub, client_id, Grant(topic_filter, qos))
+            await subscribe(self.hub.registry, client_id, Grant(topic_filter, qos))
 
     async def expire(self) -> None:
         """What the hub does once a second."""

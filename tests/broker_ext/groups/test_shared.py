@@ -12,8 +12,8 @@ import pytest
 
 from broker_ext.admin.overview import groups
 from broker_ext.admin.sessions import sessions
+from broker_ext.config.filters import FilterRule
 from broker_ext.groups import Groups
-from broker_ext.routing.rules import FilterRule
 from broker_ext.routing.topics import filter_of
 from broker_ext.wire import Disconnect, Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback
 from broker_ext.wire.properties import Property

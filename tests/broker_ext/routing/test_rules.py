@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from broker_ext.routing.rules import FilterRule, Newest, Rules, filter_rules
+from broker_ext.config.filters import FilterRule, filter_rules
+from broker_ext.routing.rules import Newest, Rules
 from broker_ext.wire import Properties, Puback, Publish, Pubrec, Pubrel
 from broker_ext.wire.properties import Property
 from storage.api import Entry

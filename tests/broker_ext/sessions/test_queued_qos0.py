@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from broker_ext.routing.rules import FilterRule
+from broker_ext.config.filters import FilterRule
 from broker_ext.sessions.subscriber import AHEAD_MIN
 from broker_ext.wire import Properties, Puback, Publish, Suback
 from broker_ext.wire.properties import Property
