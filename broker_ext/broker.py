@@ -62,10 +62,10 @@ class Broker:
         self.store = store
         self.settings = settings
         self.clock = clock
-        self.figures = Metrics()
+        self.metrics = Metrics()
         self.hour = HourOfSamples()
         self.events = Events(clock)
-        self.losses = Losses(self.figures, self.events)
+        self.losses = Losses(self.metrics, self.events)
         self._timers: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -85,7 +85,7 @@ class Broker:
         self.committer.on_health = self._note_health
         self.retained = RetainedStore(
             self.committer,
-            self.figures,
+            self.metrics,
             boot=log_state.boot,
             messages_max=settings.max_retained_messages,
             bytes_max=settings.max_retained_bytes,
@@ -93,7 +93,7 @@ class Broker:
         router = self.router = Router(
             self.committer,
             self.retained,
-            self.figures,
+            self.metrics,
             Rules(settings.filters),
             allows_name=settings.allows_name,
             queues_qos0=settings.queue_qos0,
@@ -102,7 +102,7 @@ class Broker:
         self.history = History(router, settings.history_filters, log_state)
         self.wills = Wills(router, settings, self.events)
         self.registry = Registry(BrokerParts(router, settings, self.history, losses), self.wills)
-        self.reception = ConnectionSet(self.registry, self.events)
+        self.connection_set = ConnectionSet(self.registry, self.events)
         self.sinks = Sinks(router, settings, losses, log_state)
         self.reissued = ReissuedLetters(self.committer, self.groups, self.registry.owners)
         router.load(opened.filters)
@@ -164,13 +164,13 @@ class Broker:
         await self.retention.close()
         # Store and acknowledge everything that was received. Packets that arrive now are not read,
         # so clients send them again.
-        await self.reception.stop_reading()
+        await self.connection_set.stop_reading()
         await self._drain()
         await self.sinks.stop()
         # The next owner of a cluster waits for the store to close. Closing a fleet's sockets first
         # would delay that, and send the devices back while no node serves.
-        with self.reception.postponed_closing(DRAIN_S):
-            parting = [one.finished(SHUTDOWN) for one in list(self.reception.connections)]
+        with self.connection_set.postponed_closing(DRAIN_S):
+            parting = [one.finished(SHUTDOWN) for one in list(self.connection_set.connections)]
             await self.history.close()
             self.groups.stop()
             await self.wills.settle()
@@ -179,7 +179,7 @@ class Broker:
             await self.store.close()
         if parting:
             await asyncio.wait(parting, timeout=PART_S)
-        for connection in list(self.reception.connections):
+        for connection in list(self.connection_set.connections):
             connection.transport.abort()
 
     async def _drain(self) -> None:
@@ -216,7 +216,7 @@ class Broker:
         self._timers.append(asyncio.ensure_future(run()))
 
     def _look_for_silence(self) -> None:
-        self.reception.check_deadlines(self.clock.monotonic())
+        self.connection_set.check_deadlines(self.clock.monotonic())
         self.wills.publish_due()
 
     def _checkpoint(self) -> None:
@@ -247,7 +247,7 @@ class Broker:
             assert isinstance(gone, tuple)
             for expired in gone:
                 if not expired.was_notice:
-                    self.figures.expired += 1
+                    self.metrics.expired += 1
                     self.events.add("expired", expired.client_id)
                 self.registry.clean_up(expired, EXPIRED)
             if len(gone) < EXPIRE_MAX:
@@ -255,7 +255,7 @@ class Broker:
 
     async def _sample(self) -> None:
         log_state = await self.store.log()
-        self.hour.add(self.figures, self.clock.now_ms(), log_state.bytes)
+        self.hour.add(self.metrics, self.clock.now_ms(), log_state.bytes)
 
     # ------------------------------------------------------------------- for an operator
 

@@ -73,7 +73,7 @@ async def test_an_oversized_message_is_a_dead_letter_and_the_next_arrives_once(c
 async def test_with_mqtt_311_an_oversized_packet_holds_up_no_other():
     async with bridged("max_packet_size 100", version=4) as (broker, arrived):
         await publish(broker, bytes(200), b"1", b"2")
-        await until(lambda: b"2" in arrived and sink(broker).figures.retried)
+        await until(lambda: b"2" in arrived and sink(broker).metrics.retried)
         assert arrived == [b"1", b"2"]
 
 

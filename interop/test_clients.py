@@ -79,7 +79,7 @@ class Accepted:
             if not data:
                 raise EOFError
             self._packets += self._decoder.feed(data)
-            if self._decoder.holds:  # behind the CONNECT
+            if self._decoder.is_buffering:  # behind the CONNECT
                 self._packets += self._decoder.accept()
 
     def send(self, packet: Packet) -> None:
@@ -168,7 +168,7 @@ def paho(port: int, *, clean: bool = False) -> mqtt.Client:
 # ------------------------------------------------------------------------------------- all
 
 
-async def test_a_restarted_publisher_may_use_a_number_that_is_under_way() -> None:
+async def test_a_restarted_publisher_may_use_a_number_that_is_in_flight() -> None:
     async with running() as broker:
         listener = await broker.subscriber(b"listener", (b"t", 2))
         for clean, arrive in ((False, [b"first"]), (True, [b"first", b"second"])):
@@ -195,7 +195,7 @@ async def test_a_restarted_publisher_may_use_a_number_that_is_under_way() -> Non
 
 @library("paho-mqtt")
 @pytest.mark.parametrize("attempts_fail", [False, True])
-def test_paho_publishes_anew_after_a_second_attempt(attempts_fail: bool) -> None:
+def test_paho_publishes_again_after_a_second_attempt(attempts_fail: bool) -> None:
     fails: tuple[Script, ...] = (lambda _: None,) if attempts_fail else ()
     broker = ScriptedBroker(loses_pubcomp, *fails, finishes)
     client = paho(broker.port)

@@ -74,7 +74,7 @@ def queries() -> list[str]:
     return [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
 
 
-def test_every_figure_of_the_dashboard_and_the_alerts_is_measured(tmp_path: Path) -> None:
+def test_every_metric_of_the_dashboard_and_the_alerts_is_measured(tmp_path: Path) -> None:
     measured = set(NAME.findall(metrics(tmp_path).decode()))
     (group,) = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"]
     asked = [*queries(), *(rule["expr"] for rule in group["rules"])]

@@ -86,14 +86,14 @@ def survive(site: Site, old: Path, *, from_backup: bool) -> bool:
         publish(200)
         wait_until(lambda: len(gateways[1].got) > 1000)
         publish(30)
-    in_flight = sum(sensor.under_way for sensor in sensors)
+    in_flight = sum(sensor.unacknowledged for sensor in sensors)
     if from_backup:
         site.run(old, "backup", site.folder / "backup")
         shutil.rmtree(site.data)
         site.run(NEW, "restore", site.folder / "backup")
     with site.serving(NEW):
         connect(2)
-        wait_until(lambda: not any(sensor.under_way for sensor in sensors))
+        wait_until(lambda: not any(sensor.unacknowledged for sensor in sensors))
         publish(20)
         published = sum((sensor.published for sensor in sensors), Counter())
         wait_until(lambda: all(len(one.different) == published.total() for one in gateways))

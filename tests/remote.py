@@ -8,7 +8,7 @@ class Remote:
 
     def __init__(self, port):
         self.port = port
-        self.guards = {}
+        self.hooks_by_name = {}
         self._clients = []
 
     async def connect(self, client_id, **options):

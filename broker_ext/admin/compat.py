@@ -25,7 +25,7 @@ class Counts(Metrics):
 
 def counts(broker: Broker) -> Counts:
     """The broker's counters, with ``logged``."""
-    counted = {one.name: getattr(broker.figures, one.name) for one in fields(Metrics)}
+    counted = {one.name: getattr(broker.metrics, one.name) for one in fields(Metrics)}
     return Counts(**counted, logged=broker.committer.head - broker.opened.log.head)
 
 

@@ -70,7 +70,7 @@ class Control:
         return opened
 
     async def stop(self) -> None:
-        """Take no more requests, end those under way. Idempotent."""
+        """Take no more requests, end those in flight. Idempotent."""
         server, self._server = self._server, None
         if server is None:
             return

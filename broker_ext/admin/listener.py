@@ -75,7 +75,7 @@ class AdminListener:
         self._server.start()
 
     async def stop(self) -> None:
-        """Take no more requests, end those under way. Idempotent."""
+        """Take no more requests, end those in flight. Idempotent."""
         server, self._server = self._server, None
         self.url = ""
         if server is not None:
@@ -117,7 +117,7 @@ def _listen(bind: BindAddress, reserved: Collection[int]) -> socket.socket:
     return listen(0)
 
 
-def check_site(settings: AdminSettings) -> None:
+def check_admin_listener(settings: AdminSettings) -> None:
     """Read the files that the settings name, creating nothing. Raises OSError, ValueError."""
     server_tls(settings)
     if settings.token_file:

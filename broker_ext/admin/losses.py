@@ -41,11 +41,11 @@ def _tightest(*usages: Usage) -> Usage:
     return max(usages, key=lambda usage: usage.share)
 
 
-def session_usage(settings: Settings, held: BacklogSize) -> Usage:
+def session_usage(settings: Settings, backlog: BacklogSize) -> Usage:
     """The per-session limit that a backlog is closest to."""
     return _tightest(
-        Usage("max_held_messages", held.messages, settings.max_held_messages),
-        Usage("max_held_bytes", held.bytes, settings.max_held_bytes),
+        Usage("max_held_messages", backlog.messages, settings.max_held_messages),
+        Usage("max_held_bytes", backlog.bytes, settings.max_held_bytes),
     )
 
 
@@ -78,8 +78,8 @@ async def forecast(broker: Broker) -> Forecast:
     for loss in takewhile(lambda loss: loss.at_ms > counted_ms, reversed(broker.losses.recent)):
         backlogs.pop(loss.client_id, None)  # what was counted is gone
     largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
-    usage = {name: session_usage(broker.settings, held) for name, held in backlogs.items()}
-    times = [(name, held.loses_ms) for name, held in backlogs.items()]
+    usage = {name: session_usage(broker.settings, backlog) for name, backlog in backlogs.items()}
+    times = [(name, backlog.loses_ms) for name, backlog in backlogs.items()]
     times += broker.losses.denied.items()
     tomorrow_ms = broker.clock.now_ms() + DAY_MS
     full_ms = (await history(broker))["full_ms"]
@@ -103,10 +103,10 @@ async def _first_to_lose(
     """The session, sink or shared subscription that holds most of what a limit on the history
     measures, b"" = nothing is queued."""
     amount = attrgetter(limit.removeprefix("max_"))
-    amounts = {name: amount(held) for name, held in sessions.items()}
+    amounts = {name: amount(backlog) for name, backlog in sessions.items()}
     for name in [*(sink.client_id for sink in broker.sinks.sinks), *group_names(broker)]:
-        if held := amount(await broker.store.backlog(name)):
-            amounts[name] = held
+        if backlog := amount(await broker.store.backlog(name)):
+            amounts[name] = backlog
     return max(amounts, key=amounts.__getitem__, default=b"")
 
 
@@ -146,7 +146,7 @@ async def losses(broker: Broker) -> answers.LossReport:
         "largest": text_of(ahead.largest),
         "counted_ms": ahead.counted_ms,
         "recent": loss_rows(broker, _unwanted(broker)),
-        "dropped": {reason.name.lower(): getattr(broker.figures, reason) for reason in DropReason},
+        "dropped": {reason.name.lower(): getattr(broker.metrics, reason) for reason in DropReason},
     }
 
 

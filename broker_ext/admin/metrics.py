@@ -1,4 +1,4 @@
-"""The figures of one broker in the format of Prometheus.
+"""The metrics of one broker in the format of Prometheus.
 
 They are read when somebody asks, so they cost nothing otherwise.
 """
@@ -24,7 +24,7 @@ from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
 from broker_ext.retention.backlog_scan import BacklogSize
 from storage.api import LogState
 
-HOLDERS_MAX: Final = 10
+BACKLOG_OWNERS_MAX: Final = 10
 """Sessions with a series of their own."""
 
 COUNTERS: Final = {
@@ -110,7 +110,7 @@ async def exposition(
     registry = CollectorRegistry(auto_describe=False)
     families = list(_counters(broker))
     if broker.is_loaded:
-        families += [*_gauges(broker, await broker.store.log()), *_holders(urgent)]
+        families += [*_gauges(broker, await broker.store.log()), *_backlog_owners(urgent)]
         families += [*_risk(broker, urgent), *_sinks(await outbox_backlog(broker))]
     if broker.cluster is not None:
         families += _nodes(broker.cluster, await servers_of(broker.cluster))
@@ -121,26 +121,26 @@ async def exposition(
 
 
 def _counters(broker: Broker) -> Iterator[Metric]:
-    figures = broker.figures
+    metrics = broker.metrics
     for name, meaning in COUNTERS.items():
-        yield CounterMetricFamily(_named(name), meaning, value=getattr(figures, name))
+        yield CounterMetricFamily(_named(name), meaning, value=getattr(metrics, name))
     for (name, label, meaning), reasons in LABELLED.items():
         family = CounterMetricFamily(_named(name), meaning, labels=[label])
         for figure, reason in reasons.items():
-            family.add_metric([reason], getattr(figures, figure))
+            family.add_metric([reason], getattr(metrics, figure))
         yield family
     resets = CounterMetricFamily(_named("resets"), "Sessions that were reset.", labels=["reason"])
-    for reason, times in (dict.fromkeys(RESETS, 0) | figures.resets).items():
+    for reason, times in (dict.fromkeys(RESETS, 0) | metrics.resets).items():
         resets.add_metric([reason], times)
     yield resets
     for name, meaning in SINKS.items():
         family = CounterMetricFamily(_named(f"sink_{name}"), meaning, labels=["sink"])
-        for sink, counted in figures.sinks.items():
+        for sink, counted in metrics.sinks.items():
             family.add_metric([_label(sink)], getattr(counted, name))
         yield family
 
 
-def _holders(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
+def _backlog_owners(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
     """The most urgent sessions: a few, because each label is a series of its own."""
     waiting, held = (
         GaugeMetricFamily(
@@ -151,9 +151,9 @@ def _holders(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
             ("session_held_bytes", "Bytes queued for a session"),
         )
     )
-    for client_id, holding in islice(urgent.items(), HOLDERS_MAX):
-        waiting.add_metric([_label(text_of(client_id))], holding.messages)
-        held.add_metric([_label(text_of(client_id))], holding.bytes)
+    for client_id, backlog in islice(urgent.items(), BACKLOG_OWNERS_MAX):
+        waiting.add_metric([_label(text_of(client_id))], backlog.messages)
+        held.add_metric([_label(text_of(client_id))], backlog.bytes)
     return [waiting, held]
 
 
@@ -191,7 +191,7 @@ def _sinks(queues: Iterable[QueueRow]) -> list[Metric]:
 
 def _gauges(broker: Broker, log: LogState) -> Iterator[Metric]:
     for name, meaning, value in (
-        ("connections_open", "Network connections.", len(broker.reception.connections)),
+        ("connections_open", "Network connections.", len(broker.connection_set.connections)),
         ("sessions_connected", "Connected sessions.", len(broker.registry.owners)),
         ("history_bytes", "Size of the history.", log.bytes),
         ("history_max_bytes", "Size that the history may have; 0 = any.", broker.bytes_max),

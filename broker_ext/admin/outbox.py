@@ -1,4 +1,4 @@
-"""Operations on the outbox, for operators: figures, dead letters, one message, and the audit.
+"""Operations on the outbox, for operators: metrics, dead letters, one message, and the audit.
 
 A running broker answers them on its control socket. If none runs, the command line answers them
 from the store. Times are milliseconds since the epoch. A payload is shown only if it is asked for.

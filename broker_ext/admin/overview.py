@@ -29,7 +29,7 @@ async def figures(broker: Broker) -> answers.Statistics:
     log = await broker.store.log()
     return {
         "counts": compat.counts(broker),
-        "connections": len(broker.reception.connections),
+        "connections": len(broker.connection_set.connections),
         "sessions_connected": {"durable": durable, "transient": len(owners) - durable},
         "history": {
             "generation": log.generation,
@@ -118,7 +118,7 @@ async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> answer
             "durable_members": known[name].wanted,
             "lag": known[name].lag,
             "waiting": len(known[name].unassigned),
-            "under_way": known[name].under_way,
+            "under_way": known[name].in_flight,
         }
         for name in page[:limit]
     ]

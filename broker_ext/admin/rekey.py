@@ -52,13 +52,13 @@ class Rekeying:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, *, seal_topics: bool = False) -> asyncio.Task[None]:
-        """Begin, unless it is under way. Returns the task that does it. seal_topics: encrypt
+        """Begin, unless it is in flight. Returns the task that does it. seal_topics: encrypt
         topics too.
 
         Raises KeysUnusable, SealKeyMissing, SealKeyWrong, StoreUnavailable.
         """
         if self._task is None or self._task.done() or seal_topics:
-            key_ids = await self._store.seal_with(self._keys(), seal_topics=seal_topics)
+            key_ids = await self._store.encrypt_with(self._keys(), seal_topics=seal_topics)
             await self.stop()  # a pass that left topics alone
             self.progress = Progress("running", key_ids[0], key_ids)
             self._task = asyncio.ensure_future(self._run(self.progress))
@@ -67,7 +67,7 @@ class Rekeying:
     async def read_keys(self) -> list[str]:
         """Seal new rows with the first key. Returns the ids of the keys that are needed, that one
         first. Raises as ``start``."""
-        return await self._store.seal_with(self._keys())
+        return await self._store.encrypt_with(self._keys())
 
     async def stop(self) -> None:
         """Stop after the current step, before the store is closed. Idempotent."""
@@ -80,7 +80,7 @@ class Rekeying:
         log.info("re-encrypting the store with key %r", progress.key_id)
         while progress.state == "running":
             try:
-                step = await self._store.reseal()
+                step = await self._store.reencrypt()
             except StoreUnavailable as error:
                 log.warning("re-encryption waits for the store: %s", error)
                 await asyncio.sleep(RETRY_S)

@@ -42,9 +42,9 @@ IDLE_S: Final = 30.0
 """How long a connection may be open without a request."""
 HANDSHAKE_S: Final = 10.0
 GRACE_S: Final = 1.0
-"""How long a stop waits for requests that are under way."""
+"""How long a stop waits for requests that are in flight."""
 OPERATIONS_MAX: Final = 8
-"""Operations under way at the same time; others wait for their turn."""
+"""Operations in flight at the same time; others wait for their turn."""
 ANSWER_S: Final = 30.0
 """Time that a request may take, its body and its turn included."""
 PATIENCE_S: Final = 1.0

@@ -52,7 +52,7 @@ class Server:
         asyncio.get_running_loop().add_reader(self._socket, self._first_request)
 
     async def stop(self) -> None:
-        """Take no more requests, end those under way, and close the socket."""
+        """Take no more requests, end those in flight, and close the socket."""
         asyncio.get_running_loop().remove_reader(self._socket)
         if self._beginning is not None:
             self._beginning.cancel()

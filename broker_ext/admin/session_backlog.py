@@ -56,20 +56,20 @@ async def waiting_for(
         if not is_shared(s.filter)
     )
     start = min((s.from_offset for s in own if s.qos), default=consumer.cursor)
-    is_away = consumer.client_id not in broker.registry.owners
-    key = consumer.id, consumer.cursor, is_away, own
+    is_offline = consumer.client_id not in broker.registry.owners
+    key = consumer.id, consumer.cursor, is_offline, own
     counts = _remembered.setdefault(broker, {})
     if by_topic or key not in counts:
         waiting = BacklogCount(start, topics=Counter() if by_topic else None)
     else:
         waiting = replace(counts.pop(key))  # a copy: others may count at the same time
-    held = await broker.store.backlog(consumer.client_id) if is_large else None
-    is_full = held is not None and held.messages >= WAITS_MAX
+    backlog = await broker.store.backlog(consumer.client_id) if is_large else None
+    is_full = backlog is not None and backlog.messages >= WAITS_MAX
     most = 1 if is_full and not by_topic else WAITS_MAX
     if any(subscription.qos for subscription in own):
         reader = Reader(broker.committer, own, client_id=consumer.client_id, router=broker.router)
         # with QoS 0 a client that is there gets everything at once
-        keeps_qos0 = is_away and broker.settings.queue_qos0
+        keeps_qos0 = is_offline and broker.settings.queue_qos0
         qos0_after = consumer.qos0_after if keeps_qos0 else broker.committer.head
         await _count(broker, waiting, reader, qos0_after, most)
     if waiting.lasts and not by_topic:
@@ -77,8 +77,8 @@ async def waiting_for(
         if len(counts) > REMEMBERED_MAX:
             del counts[next(iter(counts))]
     if is_full or waiting.messages >= WAITS_MAX:
-        held = held or await broker.store.backlog(consumer.client_id)
-        return replace(waiting, messages=WAITS_MAX, payload_bytes=held.bytes)
+        backlog = backlog or await broker.store.backlog(consumer.client_id)
+        return replace(waiting, messages=WAITS_MAX, payload_bytes=backlog.bytes)
     return waiting
 
 
@@ -88,9 +88,9 @@ async def _count(
     """Go on counting, to the end of the history or up to ``most``."""
     newest, now_ms, head = broker.router.rules.newest, broker.clock.now_ms(), broker.committer.head
     while waiting.through < head and waiting.messages < most:
-        piece = await reader.next(waiting.through)
-        waiting.through = piece.through
-        for entry in piece.entries:
+        matched = await reader.next(waiting.through)
+        waiting.through = matched.through
+        for entry in matched.entries:
             if reader.granted(entry) < 0 or (not entry.qos and entry.offset <= qos0_after):
                 continue
             waiting.lasts &= newest is None and not entry.expires_ms

@@ -25,12 +25,21 @@ from broker_ext.sessions.connect import GaveUpError
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
-from storage.api import HELD, RECEIVED, UNCLAIMED, UNSENT, Consumer, Delivery, Snapshot, Store
+from storage.api import (
+    RECEIVED,
+    RETAINED_COPY,
+    UNCLAIMED,
+    UNSENT,
+    Consumer,
+    Delivery,
+    Snapshot,
+    Store,
+)
 from storage.api.errors import EntryDamaged, EntryGone, RecordDamaged
 from storage.system.clock import Clock
 
 LISTED_MAX: Final = 100
-"""Topics, and deliveries under way, that are listed for one session."""
+"""Topics, and deliveries in flight, that are listed for one session."""
 
 URGENT, STORED, TRANSIENT = "u", "s", "t"
 """What a page of ``sessions`` goes on with."""
@@ -237,12 +246,12 @@ async def _stored(
     consumer = snapshot.consumer
     owner = broker.registry.owners.get(consumer.client_id)
     expires = owner is None and consumer.expiry_s is not None
-    held = ahead.backlogs.get(consumer.client_id)
-    is_large = held is not None and held.messages >= WAITS_MAX
+    backlog = ahead.backlogs.get(consumer.client_id)
+    is_large = backlog is not None and backlog.messages >= WAITS_MAX
     near = ahead.near_limit.get(consumer.client_id)
     waiting = await waiting_for(broker, snapshot, is_large=is_large, by_topic=has_details)
-    under_way = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
-    offsets = [d.offset for d in under_way if not d.state & HELD]
+    in_flight = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
+    offsets = [d.offset for d in in_flight if not d.state & RETAINED_COPY]
     oldest = min(offsets, default=waiting.oldest)
     told: answers.SessionRow = {
         "client_id": text_of(consumer.client_id),
@@ -251,7 +260,7 @@ async def _stored(
         "connected": owner is not None,
         "since_ms": consumer.detached_ms if owner is None else owner.peer.since_ms,
         "version": consumer.version,
-        "waits": min(waiting.messages + len(under_way), WAITS_MAX),
+        "waits": min(waiting.messages + len(in_flight), WAITS_MAX),
         "oldest_ms": await broker.store.stored_ms(oldest) if oldest else 0,
         "holds": waiting.payload_bytes,
         "expires_ms": consumer.detached_ms + 1000 * (consumer.expiry_s or 0) if expires else 0,
@@ -278,8 +287,8 @@ async def _stored(
                 for topic, messages in waiting.topics.most_common(LISTED_MAX)
             ],
             "losses": loss_rows(broker, reversed(lost)),
-            "under_way_count": len(under_way),
-            "under_way": [await _delivery(broker, snapshot, one) for one in under_way[:LISTED_MAX]],
+            "under_way_count": len(in_flight),
+            "under_way": [await _delivery(broker, snapshot, one) for one in in_flight[:LISTED_MAX]],
         }
     return told
 
@@ -299,10 +308,10 @@ def _transient(session: Session) -> answers.SessionRow:
 async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     """What a client would be told if it came now, and did not ask for a clean start."""
     if is_untold(snapshot):  # an earlier session is gone, and its client does not know it yet
-        words = broker.losses.resets_to_report.get(snapshot.consumer.client_id, GONE)
-        code, _, reason = dict(words.pairs)[b"resume"].decode().partition(" ")
-        is_worded = words in (DELETED, EXPIRED, GONE)
-        why = words.text.decode() if is_worded else f"{LOST[code]} ({reason})"
+        reason_string = broker.losses.resets_to_report.get(snapshot.consumer.client_id, GONE)
+        code, _, reason = dict(reason_string.pairs)[b"resume"].decode().partition(" ")
+        is_worded = reason_string in (DELETED, EXPIRED, GONE)
+        why = reason_string.text.decode() if is_worded else f"{LOST[code]} ({reason})"
         text = f"{OUTLOOK[Verdict.RESET]}: {why}"
         return {"code": int(code), "session_present": False, "reason": reason, "text": text}
     finding = verdict(
@@ -323,9 +332,9 @@ async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
 async def _delivery(broker: Broker, snapshot: Snapshot, delivery: Delivery) -> answers.InFlight:
     offset, packet_id, qos, state, attempts = delivery
     topic = b""
-    if state & HELD:
-        if offset in snapshot.held:
-            topic = snapshot.held[offset].topic
+    if state & RETAINED_COPY:
+        if offset in snapshot.copies:
+            topic = snapshot.copies[offset].topic
         offset = 0
     else:
         with contextlib.suppress(EntryGone, EntryDamaged):

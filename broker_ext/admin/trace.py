@@ -131,20 +131,25 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
     while end > log.floor:
         start = at = max(end - span, log.floor)
         while at < end:
-            chunk = await store.read(
+            history_range = await store.read(
                 at, topic.__eq__, filters=[topic], entries_max=PAGE, bytes_max=1 << 20
             )
             found = max(
-                [found, *(entry.offset for entry, _ in chunk.entries if entry.offset <= end)]
+                [
+                    found,
+                    *(entry.offset for entry, _ in history_range.entries if entry.offset <= end),
+                ]
             )
-            at = chunk.through
+            at = history_range.through
         if found:
             break
         end, span = start, span * 8
     if not at_ms:  # a newer one may have been deleted
-        chunk = await store.read(found, topic.__eq__, filters=[topic], entries_max=1, bytes_max=1)
-        if chunk.loss is not None and chunk.loss.topic == topic:
-            return chunk.loss.pruned_through  # the last one that was deleted
+        history_range = await store.read(
+            found, topic.__eq__, filters=[topic], entries_max=1, bytes_max=1
+        )
+        if history_range.loss is not None and history_range.loss.topic == topic:
+            return history_range.loss.pruned_through  # the last one that was deleted
     if found:
         return found
     then = " from then or before" if at_ms else ""
@@ -201,14 +206,14 @@ def _counted(
     return tuple(
         reason.name.lower()
         for reason, may_apply in applies.items()
-        if may_apply and getattr(broker.figures, reason)
+        if may_apply and getattr(broker.metrics, reason)
     )
 
 
 async def _denied(broker: Broker, topic: bytes) -> frozenset[bytes]:
     """The connected clients whose ACL denies a topic. Topic plugins are not asked."""
     found: set[bytes] = set()
-    if broker.router.guarded:
+    if broker.router.checks_acl:
         for number, (client_id, session) in enumerate(list(broker.registry.owners.items())):
             if not number % PAGE:
                 await asyncio.sleep(0)
@@ -278,17 +283,27 @@ async def _subscribers(
             counts[fate.outcome] += 1
             listed[fate.outcome].append(_row(broker, loss.client_id, fate))
     after = (0, -1)
-    while page := await broker.store.holders(after, PAGE):
+    while page := await broker.store.backlog_owners(after, PAGE):
         after = page[-1][:2]
-        for holder in page:
-            since = [begin for name, begin in holder.filters if matches(name, traced.topic)]
-            if not since or holder.client_id == HISTORY_CLIENT_ID or holder.client_id in settled:
+        for backlog_owner in page:
+            since = [begin for name, begin in backlog_owner.filters if matches(name, traced.topic)]
+            if (
+                not since
+                or backlog_owner.client_id == HISTORY_CLIENT_ID
+                or backlog_owner.client_id in settled
+            ):
                 continue
-            fate = await _fate(broker.store, traced, _current(broker, traced, holder), min(since))
+            fate = await _fate(
+                broker.store, traced, _current(broker, traced, backlog_owner), min(since)
+            )
             counts[fate.outcome] += 1
             if len(listed[fate.outcome]) < limit:
-                by_ms = await _left_ms(broker.store, holder) if fate.outcome == "delivered" else 0
-                listed[fate.outcome].append(_row(broker, holder.client_id, fate, by_ms))
+                by_ms = (
+                    await _left_ms(broker.store, backlog_owner)
+                    if fate.outcome == "delivered"
+                    else 0
+                )
+                listed[fate.outcome].append(_row(broker, backlog_owner.client_id, fate, by_ms))
     return counts, [row for rows in listed.values() for row in rows][:limit]
 
 
@@ -317,31 +332,31 @@ def _row(broker: Broker, client_id: bytes, fate: _Fate, by_ms: int = 0) -> answe
     return {"client_id": name, "outcome": fate.outcome, "why": fate.why, "by_ms": by_ms}
 
 
-def _current(broker: Broker, traced: _Traced, holder: BacklogOwner) -> BacklogOwner:
+def _current(broker: Broker, traced: _Traced, backlog_owner: BacklogOwner) -> BacklogOwner:
     """Correct the position of a connected session: a live QoS 0 delivery does not store it."""
-    owner = broker.registry.owners.get(holder.client_id)
+    owner = broker.registry.owners.get(backlog_owner.client_id)
     may_be_qos0 = traced.message is None or not traced.message.qos
-    if may_be_qos0 and owner is not None and holder.client_id not in broker.losses.denied:
-        return holder._replace(after=owner.cursor.at)
-    return holder
+    if may_be_qos0 and owner is not None and backlog_owner.client_id not in broker.losses.denied:
+        return backlog_owner._replace(after=owner.cursor.at)
+    return backlog_owner
 
 
-async def _left_ms(store: Store, holder: BacklogOwner) -> int:
+async def _left_ms(store: Store, backlog_owner: BacklogOwner) -> int:
     """When a client went offline, 0 = it is connected."""
-    snapshot = await store.snapshot(holder.client_id)
+    snapshot = await store.snapshot(backlog_owner.client_id)
     return 0 if snapshot is None else snapshot.consumer.detached_ms
 
 
-async def _fate(store: Store, traced: _Traced, holder: BacklogOwner, since: int) -> _Fate:
+async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, since: int) -> _Fate:
     """since: the lowest offset after which one of its matching filters needs messages."""
-    offset, client_id = traced.offset, holder.client_id
+    offset, client_id = traced.offset, backlog_owner.client_id
     if client_id in traced.letters:
         return DEAD_LETTER
-    if offset in holder.under_way:
+    if offset in backlog_owner.in_flight:
         return _Fate("under way", "not acknowledged yet")
-    position = holder.after
+    position = backlog_owner.after
     is_own = traced.message is not None and traced.message.origin == client_id
-    needs_record = is_own or offset <= since or (offset > position and holder.under_way)
+    needs_record = is_own or offset <= since or (offset > position and backlog_owner.in_flight)
     if needs_record and (snapshot := await store.snapshot(client_id)) is not None:
         wanted = [
             one

@@ -31,7 +31,7 @@ from storage.api.errors import (
 from storage.maintenance.backup import Manifest, back_up
 from storage.maintenance.backup import restore as restore_backup
 from storage.maintenance.child import run_in_child
-from storage.maintenance.counts import figures
+from storage.maintenance.counts import store_counts
 from storage.maintenance.files import Kind, database_file, kind_in, locked, open_database
 from storage.maintenance.inspect import Inspection, inspect
 from storage.maintenance.migrate import migrate as migrate_directory
@@ -183,7 +183,7 @@ def _inspect(
             mints, key_ids = trial_upgrade(store.data, data, keyring, show_step)
             typer.echo(f"it has format {error.found}; a trial upgrade succeeded", err=True)
             found = replace(inspect(data, keyring), mints=mints, key_ids=key_ids)
-        return found, figures(data, found, keyring) if counts else None
+        return found, store_counts(data, found, keyring) if counts else None
 
 
 def _repair_fields(

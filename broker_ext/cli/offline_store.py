@@ -13,7 +13,7 @@ from broker_ext.admin.errors import CannotOperate
 from broker_ext.admin.operations import OPERATIONS
 from broker_ext.cli.maintenance import as_one_line
 from broker_ext.cli.options import Keys, StoreOptions
-from broker_ext.sessions.connect import assign_at_rest, delete_at_rest
+from broker_ext.sessions.connect import assign_offline, delete_offline
 from storage import open_store
 from storage.api import OVERDUE, DelayWill, Opened
 from storage.api.errors import StoreUnusable
@@ -80,7 +80,7 @@ class OfflineStore:
 
     async def forget(self, client_id: bytes) -> bool:
         """Delete a session. Its will waits for nobody: the next start publishes it."""
-        gone = await delete_at_rest(self.committer, client_id)
+        gone = await delete_offline(self.committer, client_id)
         for will in self._wills if gone is not None else ():
             if will.client_id == client_id:
                 await self.committer.apply(DelayWill(will.incarnation, OVERDUE))
@@ -88,7 +88,7 @@ class OfflineStore:
 
     async def assign(self, client_id: bytes, user: bytes) -> bool:
         """Give a session to a user."""
-        return await assign_at_rest(self.committer, client_id, user)
+        return await assign_offline(self.committer, client_id, user)
 
     def outbox_changed(self) -> None:
         """The next start finds it."""

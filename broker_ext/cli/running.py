@@ -176,7 +176,9 @@ async def _serve(config: dict[str, Any]) -> None:
     broker = await starting
     plugin = DurableSessionPlugin.of(broker)
     calm_collector()
-    summary = _summary(config, plugin.site.url if plugin.site is not None else "")
+    summary = _summary(
+        config, plugin.admin_listener.url if plugin.admin_listener is not None else ""
+    )
     typer.echo(summary)
     notify("READY=1", f"STATUS={summary}")
     await stop.wait()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from broker_ext.cluster.host import HostListeners
 from broker_ext.cluster.tunnel import Origin, Tunnel
 from broker_ext.connections.connection import Connection
-from broker_ext.listeners.acceptor import has_room
+from broker_ext.listeners.acceptor import has_capacity
 from broker_ext.sessions.peer import NODE_LOST
 from storage.log.tasks import Tasks
 
@@ -30,7 +30,7 @@ async def serve_tunnel(
     def accept(origin: Origin) -> tuple[socket.socket, Callable[[], None]]:
         ours, client = socket.socketpair()
         made: list[Connection] = []
-        if has_room(client):
+        if has_capacity(client):
             client.setblocking(False)
             handshakes.spawn(take(origin, client, made))
         else:

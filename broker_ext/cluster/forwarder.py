@@ -37,7 +37,7 @@ class Forwarder:
     def __init__(self, owner: Callable[[], Heartbeat | None]) -> None:
         self.trouble = NO_OWNER
         self._owner = owner
-        self._entrances: list[Acceptor] = []
+        self._acceptors: list[Acceptor] = []
         self._tunnel: Tunnel | None = None
         self._is_up = asyncio.Event()
         self._following, self._forwarding = Tasks(), Tasks()
@@ -46,7 +46,7 @@ class Forwarder:
     async def listen(self, listener: str, host: str | None, port: int) -> None:
         """Forward the clients that connect there. Raises OSError."""
         sockets = await bind(host, port)
-        self._entrances.append(Acceptor(sockets, partial(self._forward, listener)))
+        self._acceptors.append(Acceptor(sockets, partial(self._forward, listener)))
 
     async def _forward(self, listener: str, client: socket.socket) -> None:
         """Raises OSError."""
@@ -101,9 +101,9 @@ class Forwarder:
 
     async def close(self) -> None:
         """Close the listeners, and disconnect the clients. Idempotent."""
-        for entrance in self._entrances:
-            entrance.close()
+        for acceptor in self._acceptors:
+            acceptor.close()
         await self._following.cancel()
         await self._forwarding.cancel()
-        for entrance in self._entrances:
-            await entrance.wait_closed()
+        for acceptor in self._acceptors:
+            await acceptor.wait_closed()

@@ -32,10 +32,10 @@ from broker_ext.sessions.peer import NODE_LOST
 from storage.api import Opened
 from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
 from storage.disk.store import DurableStore
-from storage.log.heartbeats import SILENT_BEATS, VERSION, Heartbeat, Limits, Node
+from storage.log.heartbeats import SILENT_HEARTBEATS, VERSION, Heartbeat, Limits, Node
 from storage.log.jetstream import JetStream, connect
 from storage.log.login import Login
-from storage.log.replica import BEAT_S, STARTING, ReplicatedStore
+from storage.log.replica import HEARTBEAT_S, STARTING, ReplicatedStore
 from storage.log.tasks import Tasks
 from storage.system.clock import Clock
 from storage.system.files import make_directory
@@ -94,8 +94,8 @@ class ClusterNode:
         self._log: JetStream
         self._peers: PeerListener
         self._front: Forwarder
-        self._copy: ReplicatedStore
-        self._hub: Broker
+        self._replica: ReplicatedStore
+        self._broker: Broker
 
     async def join(
         self, disk: DurableStore, clock: Clock, listeners: Mapping[str, tuple[str | None, int]]
@@ -113,7 +113,7 @@ class ClusterNode:
             **asdict(_login(settings)),
         )
         self._opened.push_async_callback(self._log.close)
-        self._copy = copy = ReplicatedStore(
+        self._replica = replica = ReplicatedStore(
             disk,
             self._log,
             clock,
@@ -124,11 +124,11 @@ class ClusterNode:
             fetch=partial(transfer.fetch, disk),
             address=await self._listen_for_peers(disk.directory),
         )
-        self._opened.push_async_callback(copy.close)
-        copy.may_bootstrap = settings.bootstrap
-        copy.profile.certificate = self._peers.certificate
-        copy.profile.listeners = tuple(sorted(listeners))
-        self._front = Forwarder(copy.others.owner)
+        self._opened.push_async_callback(replica.close)
+        replica.may_bootstrap = settings.bootstrap
+        replica.profile.certificate = self._peers.certificate
+        replica.profile.listeners = tuple(sorted(listeners))
+        self._front = Forwarder(replica.others.owner)
         self._opened.push_async_callback(self._front.leave)
         for name, (host, port) in listeners.items():
             try:
@@ -136,7 +136,7 @@ class ClusterNode:
             except OSError as error:
                 raise StoreUnusable(f"listener {name}", error.strerror or str(error)) from error
         log.info("node %s joins the cluster as a standby", settings.name)
-        return copy
+        return replica
 
     async def _listen_for_peers(self, data: Path) -> tuple[str, int]:
         """Returns the address to announce."""
@@ -151,10 +151,10 @@ class ClusterNode:
         self._opened.push_async_callback(self._peers.close)
         return announced, self._peers.port
 
-    def attach(self, hub: Broker) -> None:
+    def attach(self, broker: Broker) -> None:
         """Announce the options of the broker, and record changes among the nodes in its events."""
-        self._hub = hub
-        self._copy.profile.options = options_of(hub.settings)
+        self._broker = broker
+        self._replica.profile.options = options_of(broker.settings)
         self._tasks.spawn(self._watch())
         self._tasks.spawn(self._sync())
 
@@ -171,24 +171,26 @@ class ClusterNode:
         while True:
             await asyncio.sleep(SYNC_S)
             with suppress(StoreUnavailable):  # it is being replaced, or the next commit reports it
-                await self._copy.disk.sync()
+                await self._replica.disk.sync()
 
     # ------------------------------------------------------------------------ as the owner
 
     def _took_over(self, opened: Opened) -> None:
         """Settle the limits, before the broker reads its settings."""
         self._lifecycle.waiting = None
-        copy, hub = self._copy, self._hub
+        replica, broker = self._replica, self._broker
         before: Limits = {}
         with suppress(msgspec.DecodeError):  # no owner has left a note yet
             before = msgspec.json.decode(self._log.note, type=Limits)
-        if (last := copy.predecessor) is not None:
+        if (last := replica.predecessor) is not None:
             is_asked = last.applies_limits and last.heir == self.name
             before = {} if is_asked else last.profile.limits or before
-        beats = [node.beat for node in copy.known() if node.beat.version == VERSION]
-        nodes = {beat.node: beat.profile.options for beat in beats}
-        hub.settings, copy.profile.limits = inherit(
-            hub.settings, self.name, before, nodes, opened.bytes_max
+        heartbeats = [
+            node.heartbeat for node in replica.known() if node.heartbeat.version == VERSION
+        ]
+        nodes = {heartbeat.node: heartbeat.profile.options for heartbeat in heartbeats}
+        broker.settings, replica.profile.limits = inherit(
+            broker.settings, self.name, before, nodes, opened.bytes_max
         )
         self._tasks.spawn(self._keep_log())
 
@@ -200,25 +202,27 @@ class ClusterNode:
         """Take the clients of other nodes, and send snapshots to those that need one."""
         listeners.reference = self._settings.server_reference
         self._peers.open(
-            self._copy.key,
+            self._replica.key,
             {
                 Purpose.TUNNEL: partial(serve_tunnel, listeners),
-                Purpose.SNAPSHOT: transfer.SnapshotSender(self._copy.disk.directory).send,
+                Purpose.SNAPSHOT: transfer.SnapshotSender(self._replica.disk.directory).send,
             },
         )
         log.info("node %s owns the sessions", self.name)
 
     async def _keep_log(self) -> None:
         """Configure the stream, and delete old records that every running node has applied."""
-        copy, age_s = self._copy, self._settings.log_max_age
+        replica, age_s = self._replica, self._settings.log_max_age
         is_told = False
         while True:
             try:
-                await self._log.configure(msgspec.json.encode(copy.profile.limits).decode())
+                await self._log.configure(msgspec.json.encode(replica.profile.limits).decode())
                 await asyncio.sleep(min(TRIM_S, age_s / 2))
-                applied = min(node.beat.applied for node in copy.known() if not node.beat.leaves)
-                await copy.disk.sync()
-                await self._log.trim(applied, self._hub.clock.now_ms() - int(age_s * 1000))
+                applied = min(
+                    node.heartbeat.applied for node in replica.known() if not node.heartbeat.leaves
+                )
+                await replica.disk.sync()
+                await self._log.trim(applied, self._broker.clock.now_ms() - int(age_s * 1000))
                 is_told = False
             except StoreUnavailable as error:
                 if not is_told:
@@ -233,8 +237,8 @@ class ClusterNode:
     def _ousted(self, error: StoreError) -> None:
         log.critical("node %s gives up the sessions: %s", self.name, error)
         self._lifecycle.restart(gracefully=False)
-        if self._hub.is_loaded:  # a shutdown waits for the store; the clients should not
-            for connection in list(self._hub.reception.connections):
+        if self._broker.is_loaded:  # a shutdown waits for the store; the clients should not
+            for connection in list(self._broker.connection_set.connections):
                 connection.finished(NODE_LOST)
 
     def _moved(self) -> None:
@@ -245,57 +249,59 @@ class ClusterNode:
 
     @property
     def trouble(self) -> str:
-        copy = self._copy
-        if copy.owns and not self._hub.is_loaded:
+        replica = self._replica
+        if replica.owns and not self._broker.is_loaded:
             return "it is taking over"
-        if copy.trouble or copy.owns:
-            return copy.trouble
-        owner = copy.others.owner()
+        if replica.trouble or replica.owns:
+            return replica.trouble
+        owner = replica.others.owner()
         if owner is not None and owner.trouble:
             return f"node {owner.node} cannot write: {owner.trouble}"
-        if owner is not None and owner.applied - copy.applied > BEHIND_MAX:
-            return f"it is {owner.applied - copy.applied} records behind"
+        if owner is not None and owner.applied - replica.applied > BEHIND_MAX:
+            return f"it is {owner.applied - replica.applied} records behind"
         return self._forwarding_trouble()
 
     def _forwarding_trouble(self) -> str:
-        copy = self._copy
-        if copy.owns:
+        replica = self._replica
+        if replica.owns:
             return ""
-        owner = copy.others.owner()
+        owner = replica.others.owner()
         if self._front.trouble or owner is None:
             return self._front.trouble
-        missing = [name for name in copy.profile.listeners if name not in owner.profile.listeners]
+        missing = [
+            name for name in replica.profile.listeners if name not in owner.profile.listeners
+        ]
         return f"node {owner.node} has no listener {', '.join(missing)}" if missing else ""
 
     def nodes(self) -> list[NodeState]:
-        self._copy.profile.forwarding_trouble = self._forwarding_trouble()
-        known = self._copy.known()
-        owners = [one.beat for one in known if one.beat.owns and not _is_away(one)]
-        owner = max(owners, key=lambda beat: beat.owns, default=None)
-        last = owner.applied if owner else max(one.beat.applied for one in known)
+        self._replica.profile.forwarding_trouble = self._forwarding_trouble()
+        known = self._replica.known()
+        owners = [one.heartbeat for one in known if one.heartbeat.owns and not _is_offline(one)]
+        owner = max(owners, key=lambda heartbeat: heartbeat.owns, default=None)
+        last = owner.applied if owner else max(one.heartbeat.applied for one in known)
         return sorted(_state(one, owner, last) for one in known)
 
     async def servers(self) -> list[ServerState]:
         return [ServerState(*one) for one in await self._log.members()]
 
     async def move(self, node: str, *, apply_limits: bool = False) -> None:
-        await self._copy.move(node, applies_limits=apply_limits)
+        await self._replica.move(node, applies_limits=apply_limits)
 
     async def _watch(self) -> None:
         before = [one for one in self.nodes() if one.node == self.name]
         told: set[str] = set()
         while True:
-            await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(HEARTBEAT_S)
             nodes = self.nodes()
             for kind, about in changes(before, nodes):
                 if about.get("why") != STARTING:
-                    self._hub.events.add(kind, **about)
+                    self._broker.events.add(kind, **about)
             before = nodes
             own = next(one for one in nodes if one.node == self.name)
             for difference in sorted(set(own.differences) - told):
                 log.warning("an option of this node differs from the cluster's: %s", difference)
             told.update(own.differences)
-            if self._copy.is_standby:
+            if self._replica.is_standby:
                 self._lifecycle.has_joined.set()
 
     async def close(self) -> None:
@@ -304,25 +310,25 @@ class ClusterNode:
         await self._opened.aclose()
 
 
-def _is_away(node: Node) -> bool:
-    return node.silent >= SILENT_BEATS or node.beat.leaves
+def _is_offline(node: Node) -> bool:
+    return node.silent >= SILENT_HEARTBEATS or node.heartbeat.leaves
 
 
 def _state(node: Node, owner: Heartbeat | None, last: int) -> NodeState:
     """last: number of the newest record."""
-    beat = node.beat
-    role: Literal["owner", "standby", "away"] = "owner" if beat is owner else "standby"
+    heartbeat = node.heartbeat
+    role: Literal["owner", "standby", "away"] = "owner" if heartbeat is owner else "standby"
     differing: tuple[str, ...] = ()
-    if owner is not None and beat.version != owner.version:
-        differing = (f"cluster protocol: {beat.version}, in force: {owner.version}",)
+    if owner is not None and heartbeat.version != owner.version:
+        differing = (f"cluster protocol: {heartbeat.version}, in force: {owner.version}",)
     elif owner is not None:
-        differing = differences(beat.profile, owner.profile)
+        differing = differences(heartbeat.profile, owner.profile)
     return NodeState(
-        beat.node,
-        "away" if _is_away(node) else role,
-        max(last - beat.applied, 0),
-        str(BindAddress(*beat.address)),
-        beat.trouble,
-        beat.profile.forwarding_trouble,
+        heartbeat.node,
+        "away" if _is_offline(node) else role,
+        max(last - heartbeat.applied, 0),
+        str(BindAddress(*heartbeat.address)),
+        heartbeat.trouble,
+        heartbeat.profile.forwarding_trouble,
         differing,
     )

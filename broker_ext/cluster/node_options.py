@@ -103,7 +103,7 @@ def inherit(
     included. bytes_max: what the store allows where ``max_bytes`` is not set.
     """
 
-    def room(name: str, value: Value) -> float:
+    def capacity(name: str, value: Value) -> float:
         if name == "max_bytes":
             value = bytes_max if value is None else value or None
         return math.inf if value is None else float(value)
@@ -125,7 +125,7 @@ def inherit(
                 both = sorted({*changes.get(name, settings.history_filters), *missing})
                 limits[f"{name}@{source}"] = value, source
                 limits[name], changes[name] = (json.dumps(both), source), tuple(both)
-        elif room(name, value) > room(name, own[name]):
+        elif capacity(name, value) > capacity(name, own[name]):
             limits[name], changes[name] = (value, source), value
     limits |= {f"{name}@{node}": (own[name], node) for name in COMBINED if name in changes}
     return replace(settings, **changes), limits

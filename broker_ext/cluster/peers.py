@@ -96,11 +96,11 @@ class PeerListener:
         self._socket = socket.create_server((host, port), family=family, dualstack_ipv6=is_dual)
         self.port: int = self._socket.getsockname()[1]
         self._unauthenticated = asyncio.Semaphore(UNAUTHENTICATED_MAX)
-        self._entrance: Acceptor | None = None
+        self._acceptor: Acceptor | None = None
 
     def open(self, key: bytes, handlers: Mapping[int, Handler]) -> None:
         """Hand each caller that knows the key to the handler of its purpose."""
-        self._entrance = Acceptor([self._socket], partial(self._welcome, key, handlers))
+        self._acceptor = Acceptor([self._socket], partial(self._welcome, key, handlers))
 
     async def _welcome(
         self, key: bytes, handlers: Mapping[int, Handler], caller: socket.socket
@@ -132,7 +132,7 @@ class PeerListener:
 
     async def close(self) -> None:
         """Stop listening, and end all handlers. Idempotent."""
-        if self._entrance is not None:
-            self._entrance.close()
-            await self._entrance.wait_closed()
+        if self._acceptor is not None:
+            self._acceptor.close()
+            await self._acceptor.wait_closed()
         self._socket.close()

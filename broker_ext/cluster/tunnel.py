@@ -91,7 +91,7 @@ class _Stream:
             self._loop.add_reader(self._socket, self._read)
 
     def _read(self) -> None:
-        if self._state is _StreamState.OPEN and (self._credit <= 0 or self._tunnel.holds(self)):
+        if self._state is _StreamState.OPEN and (self._credit <= 0 or self._tunnel.pauses(self)):
             self._loop.remove_reader(self._socket)
             return
         try:
@@ -176,7 +176,7 @@ class Tunnel:
         self._numbers = count(1)
         self._queued = bytearray()
         self._has_queued = asyncio.Event()
-        self._held: list[_Stream] = []
+        self._paused: list[_Stream] = []
         self._silent = 0
 
     def forward(self, client: socket.socket, origin: Origin) -> None:
@@ -192,11 +192,11 @@ class Tunnel:
         self._queued += body
         self._has_queued.set()
 
-    def holds(self, stream: _Stream) -> bool:
+    def pauses(self, stream: _Stream) -> bool:
         """Whether a stream has to wait (rule 2). If so, it is resumed later."""
         if len(self._queued) < QUEUED_BYTES_MAX:
             return False
-        self._held.append(stream)
+        self._paused.append(stream)
         return True
 
     def close(self) -> None:
@@ -244,8 +244,8 @@ class Tunnel:
                 self._has_queued.clear()
                 self._writer.write(bytes(self._queued))
                 self._queued.clear()
-                held, self._held = self._held, []
-                for stream in held:
+                paused, self._paused = self._paused, []
+                for stream in paused:
                     stream.resume()
                 await self._writer.drain()
 

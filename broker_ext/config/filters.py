@@ -15,7 +15,7 @@ EXPIRE_AFTER_S_MAX: Final = 10 * 365 * 86_400
 
 @dataclass(frozen=True, slots=True)
 class FilterRule:
-    """expire_after_ms: 0 = never. keep_latest: a client that was away gets the newest message
+    """expire_after_ms: 0 = never. keep_latest: a client that was offline gets the newest message
     only."""
 
     filter: bytes

@@ -71,9 +71,9 @@ class Authentication:
         "_provide",
         "_send",
         "_timeout_s",
+        "in_progress",
         "method",
         "told",
-        "under_way",
     )
 
     def __init__(
@@ -86,7 +86,7 @@ class Authentication:
     ) -> None:
         self.method = method
         self.told: Properties | None = None
-        self.under_way = False
+        self.in_progress = False
         self._provide = provide
         self._send = send
         self._timeout_s = timeout_s
@@ -109,7 +109,7 @@ class Authentication:
         """Whether an AUTH packet may begin a re-authentication [MQTT5-4.12.1-1]."""
         return (
             packet.reason == Reason.RE_AUTHENTICATE
-            and not self.under_way
+            and not self.in_progress
             and self.method is not None
             and method_of(packet.properties) == self.method
         )
@@ -135,7 +135,7 @@ class Authentication:
         """Exchange packets until the method has decided, within the time that a CONNECT has.
         Returns None if the method refuses or the client has left."""
         data = first.get(Property.AUTHENTICATION_DATA) if first is not None else None
-        self.under_way = True
+        self.in_progress = True
         try:
             async with asyncio.timeout(self._timeout_s):
                 while True:
@@ -152,7 +152,7 @@ class Authentication:
         except TimeoutError:
             return None
         finally:
-            self.under_way = False
+            self.in_progress = False
             self._answer = None
 
     def answer(self, packet: Auth) -> None:

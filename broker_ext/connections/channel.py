@@ -53,10 +53,10 @@ class Channel:
 
     __slots__ = (
         "_committer",
+        "_connection_set",
         "_is_lost",
         "_parts",
         "_parts_bytes",
-        "_reception",
         "_timer",
         "_transport",
         "_unread_bytes",
@@ -66,15 +66,15 @@ class Channel:
         "uncommitted",
     )
 
-    def __init__(self, reception: ConnectionSet, transport: Transport, timer: Timer) -> None:
+    def __init__(self, connection_set: ConnectionSet, transport: Transport, timer: Timer) -> None:
         self.paused: tuple[Pause, ...] = ()
         self.on_sent: Callable[[bytes], None] | None = None
         self.on_acknowledged: Callable[[bytes], None] | None = None
         self.uncommitted: list[tuple[object, bytearray]] = []
         """Acknowledgements that wait for a commit: batch and bytes. There are few batches, and a
         deque would take 760 bytes for each client."""
-        self._reception = reception
-        self._committer = reception.registry.committer
+        self._connection_set = connection_set
+        self._committer = connection_set.registry.committer
         self._timer = timer
         self._transport: Transport | None = transport
         """None once it is closed."""
@@ -89,13 +89,13 @@ class Channel:
     def write(self, data: bytes) -> None:
         """Send bytes, together with all others of this turn of the loop."""
         if not self._parts:
-            self._reception.flush_soon(self.flush)
+            self._connection_set.flush_soon(self.flush)
         self._parts.append(data)
 
     def write_message(self, parts: tuple[bytes, ...], size: int) -> None:
         """Send a PUBLISH of about this size."""
         if not self._parts:
-            self._reception.flush_soon(self.flush)
+            self._connection_set.flush_soon(self.flush)
         self._parts += parts
         self._parts_bytes += size
         if self._parts_bytes > WRITE_HIGH_BYTES:
@@ -139,8 +139,8 @@ class Channel:
             return
         if self.on_sent is not None:
             self.on_sent(data)
-        if self._reception.traffic is not None:
-            self._reception.traffic.sent(data)
+        if self._connection_set.traffic is not None:
+            self._connection_set.traffic.sent(data)
         if self._unread_bytes is not None:
             self._unread_bytes += len(data)
             if self._unread_bytes > ANSWERS_BYTES_MAX and Pause.UNREAD not in self.paused:
@@ -171,7 +171,7 @@ class Channel:
         """Stop reading until the store has room. owes_acks: deliveries are in flight."""
         if Pause.STORE not in self.paused:
             self.pause(Pause.STORE)
-            self._committer.when_room(lambda: self.resume(Pause.STORE), owes_acks=owes_acks)
+            self._committer.when_has_capacity(lambda: self.resume(Pause.STORE), owes_acks=owes_acks)
 
     def resume(self, reason: Pause) -> None:
         """Withdraw a reason to pause, and read again if it was the last one."""
@@ -194,7 +194,7 @@ class Channel:
         self.flush()
         transport, self._transport = self._transport, None
         if transport is not None:
-            self._reception.close_socket(partial(self._close, transport, half=half))
+            self._connection_set.close_socket(partial(self._close, transport, half=half))
 
     def _close(self, transport: Transport, *, half: bool) -> None:
         if self._is_lost:  # while its closing was postponed

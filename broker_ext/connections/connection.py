@@ -26,7 +26,7 @@ from broker_ext.connections.ends import ANSWER_TOO_LARGE, BY_CLIENT, KEEP_ALIVE,
 from broker_ext.connections.handshake import Handshake
 from broker_ext.connections.hooks import ClientAcl, PluginHooks
 from broker_ext.connections.inbound import Inbound
-from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, with_words
+from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, reason_properties
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
 from broker_ext.metrics.counters import DropReason
@@ -93,9 +93,9 @@ class ConnectionState(Enum):
 class Connection(asyncio.Protocol):
     """One client. Implements ``sessions.peer.Peer`` and ``connections.link.Link``."""
 
-    reception: ConnectionSet
+    connection_set: ConnectionSet
     transport: Transport
-    guard: PluginHooks
+    hooks: PluginHooks
     peername: str
 
     _: KW_ONLY
@@ -140,21 +140,21 @@ class Connection(asyncio.Protocol):
     channel: Channel = field(init=False)
 
     def __post_init__(self) -> None:
-        reception = self.reception
-        self.registry = reception.registry
+        connection_set = self.connection_set
+        self.registry = connection_set.registry
         settings = self.registry.settings
         self.decoder = Decoder(
             packet_bytes_max=settings.max_packet_bytes,
             connect_bytes_max=settings.max_connect_bytes,
-            names=reception.names,
+            names=connection_set.names,
         )
-        self.timer = Timer(reception.timers, self._check_timeouts)
+        self.timer = Timer(connection_set.timers, self._check_timeouts)
         self.timer.limit(settings.connect_timeout_s)
-        self.channel = Channel(reception, self.transport, self.timer)
-        if self.guard.slow:
-            self.channel.on_sent = self.guard.packet_sent
-        self.registry.figures.connections += 1
-        reception.connections.add(self)
+        self.channel = Channel(connection_set, self.transport, self.timer)
+        if self.hooks.slow:
+            self.channel.on_sent = self.hooks.packet_sent
+        self.registry.metrics.connections += 1
+        connection_set.connections.add(self)
 
     def __repr__(self) -> str:
         return f"<connection {self.peername}>"
@@ -172,7 +172,7 @@ class Connection(asyncio.Protocol):
     def _note(self, kind: str, **about: object) -> None:
         """Record an event of this connection."""
         client_id, user = self._names
-        self.reception.events.add(
+        self.connection_set.events.add(
             kind, client_id, user=user, address=self.peername, version=self.version, **about
         )
 
@@ -181,11 +181,11 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.ended is not None:
             return
-        reception = self.reception
-        self.timer.heard = reception.timers.tick
+        connection_set = self.connection_set
+        self.timer.heard = connection_set.timers.tick
         packets = self.decoder.feed(data)
-        if reception.traffic is not None:
-            reception.traffic.received(len(data), packets)
+        if connection_set.traffic is not None:
+            connection_set.traffic.received(len(data), packets)
         if self.inbound is None:
             self._read_unaccepted(len(data), packets)
             return
@@ -196,7 +196,7 @@ class Connection(asyncio.Protocol):
         self.inbound.handle(packets)
 
     def _read_unaccepted(self, size: int, packets: list[Packet]) -> None:
-        self.reception.strangers.received(self, size)
+        self.connection_set.unauthenticated.received(self, size)
         if self.decoder.error is not None:
             self.malformed(self.decoder.error)
         if self.ended is not None:
@@ -205,7 +205,7 @@ class Connection(asyncio.Protocol):
             assert type(packet) is Connect
             self._begin(packet)
         if self.handshake is not None:
-            self.handshake.data_held()
+            self.handshake.data_buffered()
 
     def stop_reading(self) -> asyncio.Task[None] | None:
         """Read nothing more, because the broker stops. Returns the task that handles messages that
@@ -226,7 +226,7 @@ class Connection(asyncio.Protocol):
         if connect.version == 5:
             settings = self.registry.settings
             authentication = Authentication(
-                self.guard.exchange,
+                self.hooks.exchange,
                 self.send,
                 method=method_of(connect.properties),
                 timeout_s=settings.connect_timeout_s,
@@ -255,8 +255,11 @@ class Connection(asyncio.Protocol):
             return self.mqtt5.expiry_s
         return 0 if connect.clean_start else self.registry.settings.session_expiry_interval_s
 
-    def accept(self, connect: Connect, *, session_present: bool, words: ReasonString) -> None:
-        """Send the CONNACK that accepts. words: what became of the stored session, for MQTT 5."""
+    def accept(
+        self, connect: Connect, *, session_present: bool, reason_string: ReasonString
+    ) -> None:
+        """Send the CONNACK that accepts. reason_string: what became of the stored session, for MQTT
+        5."""
         session = self.session
         assert session is not None
         self._names = connect.client_id, session.user
@@ -266,8 +269,8 @@ class Connection(asyncio.Protocol):
         if self.mqtt5 is None:
             self.channel.write(_CONNACKS[session_present])
         else:
-            self.send(self.mqtt5.connack(connect, session_present, words))
-        self.guard.connected(session)
+            self.send(self.mqtt5.connack(connect, session_present, reason_string))
+        self.hooks.connected(session)
 
     def _open(self, connect: Connect) -> None:
         """Go on after the CONNACK, with the packets that came behind the CONNECT."""
@@ -276,11 +279,11 @@ class Connection(asyncio.Protocol):
         inbound = self.inbound = Inbound(self, self.session)
         if self.state is ConnectionState.CONNECTING:
             self.state = ConnectionState.CONNECTED
-            self.reception.strangers.forget(self)
+            self.connection_set.unauthenticated.forget(self)
             self._start_keep_alive(connect.keep_alive_s)
         packets = self.decoder.accept()
-        if self.reception.traffic is not None:
-            self.reception.traffic.received(0, packets)
+        if self.connection_set.traffic is not None:
+            self.connection_set.traffic.received(0, packets)
         self.receipt = self.session.receipt
         if self.receipt is not None:
             self.receipt.observe(packets, are_early=True)
@@ -292,7 +295,7 @@ class Connection(asyncio.Protocol):
     def refuse(self, reason: Reason, text: bytes = b"") -> None:
         """Answer a CONNECT with a reason why not, and close [MQTT-3.2.2-5]."""
         if self.ended is None:
-            self.registry.figures.connects_refused += 1
+            self.registry.metrics.connects_refused += 1
             self._note("refused", code=int(reason), why=text.decode() or reason.text)
             self.finish(LOST, self._refusing_connack(reason, text))
 
@@ -303,7 +306,9 @@ class Connection(asyncio.Protocol):
             return encode(Connack(False, reason), 5)
         is_elsewhere = reason == Reason.USE_ANOTHER_SERVER
         pairs = ((Property.SERVER_REFERENCE, self.elsewhere),) if is_elsewhere else ()
-        return self.mqtt5.encode(Connack(False, reason, with_words(ReasonString(text), pairs)))
+        return self.mqtt5.encode(
+            Connack(False, reason, reason_properties(ReasonString(text), pairs))
+        )
 
     # ------------------------------------------------------------------------------------ rights
 
@@ -311,13 +316,13 @@ class Connection(asyncio.Protocol):
         """Whether the client may have a subscription. Awaitable if a plugin has to be asked."""
         if self.acl is not None:
             return self.acl.may_subscribe(topic_filter)
-        return self.guard.may_subscribe(topic_filter)
+        return self.hooks.may_subscribe(topic_filter)
 
     def may_receive(self, topic: bytes) -> bool | Awaitable[bool | None]:
         """Whether the client may receive a topic. Awaitable if a plugin has to be asked."""
         if self.acl is not None:
             return self.acl.may_receive(topic)
-        return self.guard.may_receive(topic)
+        return self.hooks.may_receive(topic)
 
     # ----------------------------------------------------------------------------------- writing
 
@@ -422,18 +427,18 @@ class Connection(asyncio.Protocol):
         """End the connection because of a packet that breaks the protocol."""
         if self.ended is not None:
             return
-        self.registry.figures.malformed += 1
+        self.registry.metrics.malformed += 1
         reason = error.reason_code
-        words = ReasonString(f"{error.what} [{error.clause}]".encode())
+        reason_string = ReasonString(f"{error.what} [{error.clause}]".encode())
         connack = None
         if self.session is None:
-            self._note("refused", code=int(reason), why=words.text.decode())
+            self._note("refused", code=int(reason), why=reason_string.text.decode())
             # only a CONNECT is answered, if its version has a code for the error
             has_code = self.decoder.level == 5 and valid_reason(CONNACK, reason)
             if has_code or reason == Reason.UNSUPPORTED_PROTOCOL_VERSION:
                 self.version = 5 if has_code else self.version
-                connack = self._refusing_connack(reason, words.text)
-        self.finish(End("malformed packet", reason=reason, words=words), connack)
+                connack = self._refusing_connack(reason, reason_string.text)
+        self.finish(End("malformed packet", reason=reason, reason_string=reason_string), connack)
 
     def give_way(self) -> None:
         """End the connection, because ``UnauthenticatedConnections`` needs its memory."""
@@ -450,13 +455,15 @@ class Connection(asyncio.Protocol):
         has_socket = self.state is not ConnectionState.DRAINING
         if self.inbound is not None:
             end = self.inbound.close(end)
-        elif last_packet is None and (lost := self.decoder.held_qos0):  # it was not refused
-            self.registry.figures.drop(DropReason.SLOW_CLIENT, lost)
+        elif last_packet is None and (lost := self.decoder.buffered_qos0):  # it was not refused
+            self.registry.metrics.drop(DropReason.SLOW_CLIENT, lost)
         self.state, self.ended = ConnectionState.CLOSING, end
         if self.session is not None:
             self._leave(self.session, end)
             if self.mqtt5 is not None and end.reason:
-                last_packet = self.mqtt5.encode(Disconnect(end.reason, with_words(end.words)))
+                last_packet = self.mqtt5.encode(
+                    Disconnect(end.reason, reason_properties(end.reason_string))
+                )
         if self.mqtt5 is not None:
             self.mqtt5.authentication.stop()
         if has_socket:
@@ -466,17 +473,17 @@ class Connection(asyncio.Protocol):
 
     def finished(self, end: End) -> asyncio.Future[None]:
         """Call ``finish``. Returns a future that is done when the socket is gone."""
-        gone = self._gone = self.reception.loop.create_future()
+        gone = self._gone = self.connection_set.loop.create_future()
         self.finish(end)
         return gone
 
     def _leave(self, session: Session, end: End) -> None:
         seconds = (self.registry.committer.clock.now_ms() - self.since_ms) / 1000
         counts = {"published": self.published, "delivered": self.delivered}
-        why = {"why": end.words.text.decode()} if end.words.text else {}
+        why = {"why": end.reason_string.text.decode()} if end.reason_string.text else {}
         self._note("disconnected", reason=end.name, seconds=seconds, **counts, **why)
         self.registry.leave(session, end)
-        self.guard.disconnected(session, end)
+        self.hooks.disconnected(session, end)
 
     def _close_socket(self, end: End, last_packet: bytes | None) -> None:
         if last_packet is not None:
@@ -511,7 +518,7 @@ class Connection(asyncio.Protocol):
         self.state = ConnectionState.DRAINING
         if size := self._unhandled_bytes():
             self.timer.limit(DRAIN_S)
-            self.reception.strangers.received(self, size + DRAINING_BYTES)
+            self.connection_set.unauthenticated.received(self, size + DRAINING_BYTES)
         else:
             self.finish(LOST)
 
@@ -519,7 +526,7 @@ class Connection(asyncio.Protocol):
         """Return the size of the packets that must be handled although the client has hung up."""
         if self.inbound is None:
             # a client need not wait for its CONNACK before it publishes (section 3.1.4)
-            return self.decoder.pending_bytes if self.decoder.holds_publish else 0
+            return self.decoder.pending_bytes if self.decoder.has_buffered_publish else 0
         inbox = self.inbound.inbox
         return inbox.bytes if inbox is not None and inbox.outlives_socket else 0
 
@@ -531,7 +538,7 @@ class Connection(asyncio.Protocol):
     async def drained(self) -> None:
         """Wait for the last packets of a client that has left, before its next connection takes
         over. Half of the time of that CONNECT is left to it."""
-        loop = self.reception.loop
+        loop = self.connection_set.loop
         until_s = loop.time() + self.registry.settings.takeover_timeout_s / 2
         while self.inbound and loop.time() < until_s:
             # a socket that is not read, behind a full inbox or store, does not show a hang-up
@@ -554,9 +561,9 @@ class Connection(asyncio.Protocol):
     def _release(self) -> None:
         self.state = ConnectionState.CLOSED
         self.timer.stop()
-        self.reception.connections.discard(self)
-        self.reception.strangers.forget(self)
-        self.guard.closed()
+        self.connection_set.connections.discard(self)
+        self.connection_set.unauthenticated.forget(self)
+        self.hooks.closed()
         if self._gone is not None:
             self._gone.set_result(None)
         # breaks reference cycles, so that the memory is freed without the garbage collector

@@ -75,7 +75,7 @@ class ConnectionSet:
         self.events = events
         self.loop = asyncio.get_running_loop()
         self.connections: set[OpenConnection] = set()
-        self.strangers = UnauthenticatedConnections()
+        self.unauthenticated = UnauthenticatedConnections()
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
         self.names = TopicNames()
         self.timers = Wheel(clock)

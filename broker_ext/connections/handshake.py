@@ -18,7 +18,7 @@ from broker_ext.wire import Auth, Connect, Disconnect, MalformedPacket, Protocol
 
 log = logging.getLogger("amqtt_durable.connection")
 
-HELD_BYTES_MAX: Final = 64 << 10
+BUFFERED_BYTES_MAX: Final = 64 << 10
 """Bytes that a client may send behind a CONNECT that is not answered. More stay in the socket."""
 
 _FAILED_LOGINS: Final = frozenset({Reason.BAD_USER_NAME_OR_PASSWORD, Reason.NOT_AUTHORIZED})
@@ -33,15 +33,15 @@ class Handshake:
         self, link: Link, connect: Connect, on_accepted: Callable[[Connect], None]
     ) -> None:
         self._link = link
-        self.task = link.reception.loop.create_task(self._run(connect, on_accepted))
+        self.task = link.connection_set.loop.create_task(self._run(connect, on_accepted))
 
     async def _run(self, connect: Connect, on_accepted: Callable[[Connect], None]) -> None:
         link = self._link
         if link.ended is not None:
             return
         try:
-            link.guard.packet_received(connect)
-            await link.reception.registry.connect(link, connect)
+            link.hooks.packet_received(connect)
+            await link.connection_set.registry.connect(link, connect)
             if link.session is None:
                 link.finish(LOST)
             elif link.ended is None:
@@ -54,7 +54,7 @@ class Handshake:
             else:
                 link.finish(FAILED)
 
-    def data_held(self) -> None:
+    def data_buffered(self) -> None:
         """Look at the bytes behind the CONNECT, which the decoder holds."""
         link = self._link
         if link.mqtt5 is not None and link.mqtt5.authentication.method is not None:
@@ -62,14 +62,14 @@ class Handshake:
                 self._read_answers(link.mqtt5.authentication.answer)
             except MalformedPacket as error:
                 link.malformed(error)
-        if link.decoder.pending_bytes > HELD_BYTES_MAX:
+        if link.decoder.pending_bytes > BUFFERED_BYTES_MAX:
             link.channel.pause(Pause.CONNECT)
 
     def _read_answers(self, answer: Callable[[Auth], None]) -> None:
         """Handle AUTH and DISCONNECT: a client that named a method sends nothing else until its
         CONNACK [MQTT5-3.1.2-30]."""
         link = self._link
-        while link.ended is None and (packet := link.decoder.next_held()) is not None:
+        while link.ended is None and (packet := link.decoder.next_buffered()) is not None:
             if type(packet) is Auth:
                 answer(packet)
             elif type(packet) is Disconnect:
@@ -82,8 +82,8 @@ class Handshake:
     async def authenticate(self, connect: Connect) -> bytes | Reason:
         """Return the user of the CONNECT (b"" = anonymous), or why it is refused."""
         link = self._link
-        failures = link.reception.failures
-        if failures.are_too_many(link.address) and not link.guard.remembers(connect):
+        failures = link.connection_set.failures
+        if failures.are_too_many(link.address) and not link.hooks.remembers(connect):
             return Reason.CONNECTION_RATE_EXCEEDED
         try:
             user = await self._ask_for_user(connect)
@@ -94,15 +94,15 @@ class Handshake:
         return user
 
     async def _ask_for_user(self, connect: Connect) -> bytes | Reason:
-        guard, mqtt5 = self._link.guard, self._link.mqtt5
+        hooks, mqtt5 = self._link.hooks, self._link.mqtt5
         if mqtt5 is not None and mqtt5.authentication.method is not None:
             user = await mqtt5.authentication.begin(connect)
             if not mqtt5.can_accept(connect):
                 return Reason.PACKET_TOO_LARGE
             if not isinstance(user, Reason):
-                guard.accepted(connect, user)
+                hooks.accepted(connect, user)
             return user
-        known = await guard.authenticate(connect)
+        known = await hooks.authenticate(connect)
         if known is None:
             named = connect.username is not None or connect.password is not None
             return Reason.BAD_USER_NAME_OR_PASSWORD if named else Reason.NOT_AUTHORIZED

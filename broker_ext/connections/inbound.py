@@ -60,8 +60,8 @@ class Inbound:
     __slots__ = (
         "_committer",
         "_denied",
-        "_figures",
         "_link",
+        "_metrics",
         "_reauthenticating",
         "_session",
         "_undecided",
@@ -69,12 +69,12 @@ class Inbound:
     )
 
     def __init__(self, link: Link, session: Session) -> None:
-        registry = link.reception.registry
+        registry = link.connection_set.registry
         self.inbox: Inbox | None = None
         self._link = link
         self._session = session
         self._committer = registry.committer
-        self._figures = registry.figures
+        self._metrics = registry.metrics
         self._denied: tuple[bytes, ...] = ()
         self._reauthenticating: asyncio.Task[None] | None = None
         self._undecided: Undecided | None = None
@@ -83,7 +83,7 @@ class Inbound:
         """Handle packets, then the malformed one behind them, if there is one."""
         link = self._link
         try:
-            if link.guard.slow or self.inbox is not None:
+            if link.hooks.slow or self.inbox is not None:
                 self._queue(packets)
             else:
                 self._handle_now(packets)
@@ -95,7 +95,7 @@ class Inbound:
     def _handle_now(self, packets: list[Packet]) -> None:
         link, session = self._link, self._session
         waiting_bytes = None  # of the store, before the first PUBLISH
-        may_have_room = False
+        may_have_capacity = False
         rest = iter(packets)
         for packet in rest:
             if type(packet) is Publish:
@@ -103,14 +103,14 @@ class Inbound:
                     waiting_bytes = self._committer.waiting_bytes
                 self._publish(packet if link.mqtt5 is None else link.mqtt5.received(packet))
             else:
-                may_have_room = True
+                may_have_capacity = True
                 if type(packet) is Puback and not packet.reason:
-                    session.out.puback(packet.packet_id)
+                    session.window.puback(packet.packet_id)
                 elif not self._control(packet):
                     self._queue([packet, *rest])
             if link.ended is not None:
                 return
-        if may_have_room:
+        if may_have_capacity:
             session.send_more()
         if waiting_bytes is not None:
             self._throttle(waiting_bytes)
@@ -118,7 +118,7 @@ class Inbound:
     def _throttle(self, waiting_bytes: int) -> None:
         """Pause a client that has added to a crowded store. Other clients are served while a disk
         hangs (P11). waiting_bytes: of the store before."""
-        committer, owes_acks = self._committer, self._session.out.sent > 0
+        committer, owes_acks = self._committer, self._session.window.sent > 0
         if committer.must_wait(owes_acks=owes_acks) and committer.waiting_bytes > waiting_bytes:
             self._link.channel.pause_for_store(owes_acks=owes_acks)
 
@@ -133,7 +133,7 @@ class Inbound:
         # those with QoS 1 and 2 were not acknowledged, so the client still has them
         lost = sum(type(packet) is Publish and not packet.qos for packet in inbox.packets)
         if lost:
-            self._figures.drop(DropReason.SLOW_CLIENT, lost)
+            self._metrics.drop(DropReason.SLOW_CLIENT, lost)
         if inbox.disconnect is not None and not inbox.disconnect.reason:
             return end._replace(publish_will=False)
         return end
@@ -160,7 +160,7 @@ class Inbound:
             if interval_s is not None:
                 expires_ms = self._committer.clock.now_ms() + interval_s * 1000
             forwarded = properties.forwarded()
-        self._figures.published += 1
+        self._metrics.published += 1
         link.published += 1
         self._session.publisher.receive(
             topic,
@@ -174,16 +174,16 @@ class Inbound:
 
     async def _publish_through_plugins(self, packet: Publish) -> None:
         link = self._link
-        guard = link.guard
+        hooks = link.hooks
         is_reserved = packet.topic[0] == _DOLLAR
         # such a plugin acts on the event, so it gets only what the client may publish
-        is_for_plugin = is_reserved and link.reception.is_for_plugin(packet.topic)
+        is_for_plugin = is_reserved and link.connection_set.is_for_plugin(packet.topic)
         if not is_for_plugin:
-            guard.message_received(packet, permitted=None)
+            hooks.message_received(packet, permitted=None)
             if is_reserved:
                 self._answer(packet, Reason.TOPIC_NAME_INVALID)
                 return
-        is_allowed = await guard.may_publish(packet.topic)
+        is_allowed = await hooks.may_publish(packet.topic)
         if is_allowed is None and link.ended is None:
             self._undecided = self._undecided or Undecided(link)
             is_allowed = await self._undecided.ask_again(packet)
@@ -194,10 +194,10 @@ class Inbound:
         if not is_allowed:
             self._deny(packet)
         elif is_for_plugin:
-            guard.message_received(packet, permitted=None)
+            hooks.message_received(packet, permitted=None)
             self._answer(packet, Reason.SUCCESS)
         else:
-            guard.message_received(packet, permitted=True)
+            hooks.message_received(packet, permitted=True)
             waiting_bytes = self._committer.waiting_bytes
             self._publish(packet)
             self._throttle(waiting_bytes)
@@ -219,7 +219,7 @@ class Inbound:
         if packet.qos == 2 and packet_id in received:
             reason = Reason.SUCCESS  # a repetition of a message that was taken
         elif reason and (link.mqtt5 is None or not packet.qos):
-            self._figures.drop(DropReason.PUBLISH_DENIED)
+            self._metrics.drop(DropReason.PUBLISH_DENIED)
             reason = Reason.SUCCESS
         if packet.qos == 1:
             link.acknowledge(encode(Puback(packet_id, reason), link.version), stored=False)
@@ -244,17 +244,17 @@ class Inbound:
         session = self._session
         match packet:
             case Puback():
-                if session.out.puback(packet.packet_id) and packet.reason >= _FIRST_ERROR:
-                    self._figures.drop(DropReason.REJECTED)
+                if session.window.puback(packet.packet_id) and packet.reason >= _FIRST_ERROR:
+                    self._metrics.drop(DropReason.REJECTED)
             case Pubrec() if packet.reason < _FIRST_ERROR:
                 session.pubrec(packet.packet_id)
             case Pubrec():
-                if session.out.refused(packet.packet_id):
-                    self._figures.drop(DropReason.REJECTED)
+                if session.window.refused(packet.packet_id):
+                    self._metrics.drop(DropReason.REJECTED)
             case Pubrel():
                 session.publisher.pubrel(packet.packet_id)
             case Pubcomp():
-                session.out.pubcomp(packet.packet_id)
+                session.window.pubcomp(packet.packet_id)
             case Pingreq():
                 self._link.write(PINGRESP)
             case Auth():
@@ -296,11 +296,11 @@ class Inbound:
         link = self._link
         for packet in packets:
             if type(packet) in _NEVER_QUEUED and not (self.inbox and self.inbox.holds_back(packet)):
-                link.guard.packet_received(packet)
+                link.hooks.packet_received(packet)
                 self._handle_out_of_turn(packet)
                 continue
             if self.inbox is None:
-                self.inbox = Inbox(link.reception.loop.create_task(self._handle_inbox()))
+                self.inbox = Inbox(link.connection_set.loop.create_task(self._handle_inbox()))
             self.inbox.add(packet)
             if type(packet) is Publish and link.mqtt5 is not None:
                 # count it now, since the PUBREL of an earlier message does not queue
@@ -336,7 +336,7 @@ class Inbound:
         link = self._link
         if type(packet) is Publish and link.mqtt5 is not None:
             packet = link.mqtt5.received(packet)
-        link.guard.packet_received(packet)
+        link.hooks.packet_received(packet)
         match packet:
             case Publish():
                 await self._publish_through_plugins(packet)

@@ -15,10 +15,10 @@ from broker_ext.wire import Decoder, MalformedPacket, Packet
 class Link(Peer, Protocol):
     """What ``Handshake`` and ``Inbound`` use beyond what sessions use."""
 
-    reception: ConnectionSet
+    connection_set: ConnectionSet
     channel: Channel
     decoder: Decoder
-    guard: PluginHooks
+    hooks: PluginHooks
     acl: ClientAcl | None
     mqtt5: Mqtt5 | None
     peername: str

@@ -13,7 +13,7 @@ from broker_ext.connections.aliases import Aliases, AliasesIn
 from broker_ext.connections.authentication import Authentication
 from broker_ext.routing.topics import filter_of
 from broker_ext.wire import (
-    NO_WORDS,
+    NO_REASON_STRING,
     Connack,
     Connect,
     ConnectWill,
@@ -46,7 +46,7 @@ _DISCONNECTS: Final = frozenset(
 )
 """Reason codes that a client may send in DISCONNECT (table 3-10)."""
 _BRIDGE_STATES: Final = b"$SYS/broker/connection/"
-_WORDS: Final = (Property.USER_PROPERTY, Property.REASON_STRING)
+_EXPLANATIONS: Final = (Property.USER_PROPERTY, Property.REASON_STRING)
 _PUBACK: Final = 0x40
 _PUBREC: Final = 0x50
 _PUBCOMP: Final = 0x70
@@ -56,7 +56,7 @@ _PUBCOMP: Final = 0x70
 class ConnectOptions:
     """The limits and wishes in the properties of a CONNECT.
 
-    receive_maximum: deliveries (QoS >= 1) under way to the client. packet_bytes_max: 0 = no limit.
+    receive_maximum: deliveries (QoS >= 1) in flight to the client. packet_bytes_max: 0 = no limit.
     expiry_s: Session Expiry Interval. aliases_max: Topic Alias Maximum. problems: the client wants
     Reason Strings and User Properties in refusals. responses: it wants Response Information.
     """
@@ -113,8 +113,8 @@ def _connack_properties(
     expiry_s = FOR_EVER if expiry_s is None else expiry_s
     asked_s = connect.keep_alive_s
     client_id = connect.client_id if assigned else b""
-    words = settings.response_information.encode() if terms.responses else b""
-    words = words.replace(b"{client_id}", connect.client_id)
+    information = settings.response_information.encode() if terms.responses else b""
+    information = information.replace(b"{client_id}", connect.client_id)
     said: tuple[tuple[Property, PropertyValue, PropertyValue | None], ...] = (
         # property, its value, the value that a client assumes without it
         (Property.SESSION_EXPIRY_INTERVAL, expiry_s, terms.expiry_s),
@@ -127,7 +127,7 @@ def _connack_properties(
         (Property.WILDCARD_SUBSCRIPTION_AVAILABLE, settings.wildcard_subscriptions, True),
         (Property.SUBSCRIPTION_IDENTIFIER_AVAILABLE, settings.subscription_identifiers, True),
         (Property.SERVER_KEEP_ALIVE, keep_alive_s(settings, asked_s), asked_s),
-        (Property.RESPONSE_INFORMATION, words, b""),
+        (Property.RESPONSE_INFORMATION, information, b""),
     )
     return tuple((ident, value) for ident, value, assumed in said if value != assumed)
 
@@ -297,7 +297,7 @@ class Mqtt5:
         """
         most = self.terms.packet_bytes_max
         explains = self.terms.problems or (type(packet) is Connack and not packet.reason)
-        for left_out in ((), _WORDS[:1], _WORDS) if explains else (_WORDS,):
+        for left_out in ((), _EXPLANATIONS[:1], _EXPLANATIONS) if explains else (_EXPLANATIONS,):
             data = encode(_without(packet, left_out), 5)
             if not most or len(data) <= most:
                 return data
@@ -307,13 +307,13 @@ class Mqtt5:
         self,
         connect: Connect,
         session_present: bool = False,
-        words: ReasonString = NO_WORDS,
+        reason_string: ReasonString = NO_REASON_STRING,
     ) -> Connack:
         """Return the CONNACK that accepts. connect: with its final client id."""
         pairs = _connack_properties(self.settings, self.terms, connect, assigned=self._assigns)
         if self.authentication.told is not None:
             pairs = (*pairs, *self.authentication.told.pairs)
-        return Connack(session_present, Reason.SUCCESS, with_words(words, pairs))
+        return Connack(session_present, Reason.SUCCESS, reason_properties(reason_string, pairs))
 
     def leave(self, packet: Disconnect) -> None:
         """Take the Session Expiry Interval of a DISCONNECT. Raises MalformedPacket."""
@@ -350,15 +350,15 @@ class Mqtt5:
         return len(entry.topic) + len(properties) + len(entry.payload) + OVERHEAD_BYTES > most
 
 
-def with_words(
-    words: ReasonString, pairs: tuple[tuple[int, PropertyValue], ...] = ()
+def reason_properties(
+    reason_string: ReasonString, pairs: tuple[tuple[int, PropertyValue], ...] = ()
 ) -> Properties | None:
     """Return properties, then a Reason String and User Properties; None = none at all."""
-    if words is NO_WORDS and not pairs:
+    if reason_string is NO_REASON_STRING and not pairs:
         return None
-    if words.text:
-        pairs = (*pairs, (Property.REASON_STRING, words.text))
-    pairs = (*pairs, *((Property.USER_PROPERTY, pair) for pair in words.pairs))
+    if reason_string.text:
+        pairs = (*pairs, (Property.REASON_STRING, reason_string.text))
+    pairs = (*pairs, *((Property.USER_PROPERTY, pair) for pair in reason_string.pairs))
     return Properties(pairs) if pairs else None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker_ext.connections.link import Link
-from broker_ext.connections.mqtt5 import not_available, with_words
+from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED, gives_retained
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.feed import BadAskError, ask_of
@@ -13,7 +13,7 @@ from broker_ext.sessions.peer import End, Grant, refused
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
 from broker_ext.wire import (
-    NO_WORDS,
+    NO_REASON_STRING,
     Property,
     Reason,
     ReasonString,
@@ -42,7 +42,7 @@ def subscribe_now(connection: Link, session: Session, packet: Subscribe) -> bool
     if not session.can_subscribe_now(grants):
         return False
     codes = session.subscribe_now(grants)
-    _subscribed(connection, session, packet, grants, codes, NO_WORDS)
+    _subscribed(connection, session, packet, grants, codes, NO_REASON_STRING)
     return True
 
 
@@ -52,27 +52,27 @@ async def subscribe(connection: Link, session: Session, packet: Subscribe) -> No
     for i, grant in enumerate(grants):
         # for a shared subscription, ask about the filter without its group
         plain = plain_filter(grant.filter)
-        if not (grant.code or (answer := await connection.guard.may_subscribe(plain))):
+        if not (grant.code or (answer := await connection.hooks.may_subscribe(plain))):
             # clients give up after "not authorized", and an outage passes
             code = Reason.UNSPECIFIED_ERROR if answer is None else Reason.NOT_AUTHORIZED
             grants[i] = grant._replace(code=code)
-    words = NO_WORDS
+    reason_string = NO_REASON_STRING
     try:
         ask = ask_of(packet.properties)
     except BadAskError as error:
         codes = refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
-        words = error.words
+        reason_string = error.reason_string
     else:
         if ask is None:
             codes = await session.subscribe(grants)
         else:
             grants = [_without_position(grant) for grant in grants]
-            codes, words = await session.read_history(grants, ask)
-    _subscribed(connection, session, packet, grants, codes, words)
+            codes, reason_string = await session.read_history(grants, ask)
+    _subscribed(connection, session, packet, grants, codes, reason_string)
 
 
 def _grants(connection: Link, session: Session, packet: Subscribe) -> list[Grant]:
-    settings, acl = connection.reception.registry.settings, connection.acl
+    settings, acl = connection.connection_set.registry.settings, connection.acl
     identifier = (
         packet.properties.get(Property.SUBSCRIPTION_IDENTIFIER, 0) if packet.properties else 0
     )
@@ -122,14 +122,14 @@ def _subscribed(
     packet: Subscribe,
     grants: list[Grant],
     codes: list[int],
-    words: ReasonString,
+    reason_string: ReasonString,
 ) -> None:
     if connection.ended is not None:
         return
-    connection.send(Suback(packet.packet_id, bytes(codes), with_words(words)))
+    connection.send(Suback(packet.packet_id, bytes(codes), reason_properties(reason_string)))
     granted = [g for g, code in zip(grants, codes, strict=True) if code < Reason.UNSPECIFIED_ERROR]
     for grant in granted:
-        connection.guard.subscribed(grant.filter, grant.qos)
+        connection.hooks.subscribed(grant.filter, grant.qos)
     session.suback_sent()
 
 
@@ -144,5 +144,5 @@ async def unsubscribe(connection: Link, session: Session, packet: Unsubscribe) -
         return
     for topic_filter, code in zip(packet.filters, codes, strict=True):
         if code < Reason.UNSPECIFIED_ERROR:
-            connection.guard.unsubscribed(topic_filter)
+            connection.hooks.unsubscribed(topic_filter)
     connection.send(Unsuback(packet.packet_id, bytes(codes)))

@@ -17,14 +17,14 @@ BYTES_MAX: Final = 64 << 20
 
 
 class UnauthenticatedConnection(Protocol):
-    """A connection whose client is not accepted yet. ``give_way`` ends it, because strangers use
-    too much memory."""
+    """A connection whose client is not accepted yet. ``give_way`` ends it, because unauthenticated
+    connections use too much memory."""
 
     def give_way(self) -> None: ...
 
 
 class UnauthenticatedConnections:
-    """The strangers of one broker, and how many bytes each has sent."""
+    """The unauthenticated connections of one broker, and how many bytes each has sent."""
 
     __slots__ = ("_bytes", "_received")
 
@@ -32,16 +32,16 @@ class UnauthenticatedConnections:
         self._received: dict[UnauthenticatedConnection, int] = {}  # the oldest is the first
         self._bytes = 0
 
-    def received(self, stranger: UnauthenticatedConnection, size: int) -> None:
+    def received(self, connection: UnauthenticatedConnection, size: int) -> None:
         """Count bytes of a client. This may end any connection, also that of this client."""
         received = self._received
-        received[stranger] = received.get(stranger, 0) + size
+        received[connection] = received.get(connection, 0) + size
         self._bytes += size
         while self._bytes > BYTES_MAX:
             oldest = next(iter(received))
             self.forget(oldest)
             oldest.give_way()
 
-    def forget(self, stranger: UnauthenticatedConnection) -> None:
+    def forget(self, connection: UnauthenticatedConnection) -> None:
         """Stop counting a client that is accepted, or has left."""
-        self._bytes -= self._received.pop(stranger, 0)
+        self._bytes -= self._received.pop(connection, 0)

@@ -38,9 +38,9 @@ class Undecided:
         The first repetition is at once, which reaches the other backend of a round robin. QoS 0
         gets no further one. A topic that stays undecided for ``denial_grace`` counts as denied.
         """
-        topic, guard = packet.topic, self._link.guard
+        topic, hooks = packet.topic, self._link.hooks
         pause_ms = RECHECK_MS_MIN
-        while (answer := await guard.may_publish(topic)) is None:
+        while (answer := await hooks.may_publish(topic)) is None:
             if not (packet.qos and self._may_wait(topic)):
                 return False
             with suppress(TimeoutError):
@@ -59,7 +59,7 @@ class Undecided:
     def _may_wait(self, topic: bytes) -> bool:
         if not self._since_ms:
             log.info("client %s: a PUBLISH waits for the access server", self._link.peername)
-        registry = self._link.reception.registry
+        registry = self._link.connection_set.registry
         now_ms, grace_s = registry.committer.clock.now_ms(), registry.settings.denial_grace_s
         return is_in_grace(self._since_ms, topic, now_ms, grace_s=grace_s, topics_max=TOPICS_MAX)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from broker_ext.routing.options import PLAIN, Options
-from storage.api import HELD, RECEIVED, SENT, UNRECORDED, UNSENT, Claim, Delivery, Entry
+from storage.api import RECEIVED, RETAINED_COPY, SENT, UNRECORDED, UNSENT, Claim, Delivery, Entry
 from storage.api.outbox import DeadLetter
 
 ROW_MAX: Final = 128
@@ -30,17 +30,17 @@ COPY: Final = 0x400
 has."""
 PAST: Final = SETTLED | RECEIVED
 """States in which a delivery is not sent any more."""
-_STORED: Final = HELD | RECEIVED | UNSENT
+_STORED: Final = RETAINED_COPY | RECEIVED | UNSENT
 
 
 class DeliveryOwner(Protocol):
     """The consumer that a delivery belongs to: the ledger of a session, or a group."""
 
-    def receive(self, flight: Any) -> bool: ...
-    def settle(self, flight: Any) -> None: ...
+    def receive(self, inflight: Any) -> bool: ...
+    def settle(self, inflight: Any) -> None: ...
     def add_dead_letter(self, letter: DeadLetter) -> None: ...
-    def count_attempt(self, flight: Any) -> None: ...
-    def read(self, flights: Iterable[Any]) -> None: ...
+    def count_attempt(self, inflight: Any) -> None: ...
+    def read(self, inflights: Iterable[Any]) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -48,13 +48,13 @@ class InFlightMessage:
     """One delivery.
 
     owner: None = it is not stored: it has QoS 0, or is of a transient session.
-    offset: of the entry, or number of the held message (state & HELD).
+    offset: of the entry, or number of the retained copy (state & RETAINED_COPY).
     entry: the message, until it is sent. None = it must be read first.
     is_due: it waits for no commit, so it may be sent (P2).
     dup: an earlier connection may have sent it [MQTT-3.3.1-1]. So its client may acknowledge it
     before this connection sends it again.
     sent: this connection has sent it, or its client has acknowledged it.
-    options: of the subscriptions that match. A held message has them in its properties.
+    options: of the subscriptions that match. A retained copy has them in its properties.
     attempts: connections that ended while it was the first unacknowledged delivery.
     row: its claim, None = it is not stored.
     """
@@ -74,26 +74,26 @@ class InFlightMessage:
 
 
 class ClaimRow:
-    """A claim. flights: the deliveries that were stored together. left: how many of them it still
+    """A claim. inflights: the deliveries that were stored together. left: how many of them it still
     has. member: see ``Claim.member``."""
 
-    __slots__ = ("flights", "is_dirty", "left", "member", "number")
+    __slots__ = ("inflights", "is_dirty", "left", "member", "number")
 
-    def __init__(self, number: int, member: int, flights: Sequence[InFlightMessage]) -> None:
+    def __init__(self, number: int, member: int, inflights: Sequence[InFlightMessage]) -> None:
         self.number = number
         self.member = member
-        self.flights = flights
-        self.left = len(flights)
+        self.inflights = inflights
+        self.left = len(inflights)
         self.is_dirty = False
-        for flight in flights:
-            flight.row = self
+        for inflight in inflights:
+            inflight.row = self
 
     def claim(self) -> Claim:
         """Encode it for the store."""
         keeps_ids = self.member != UNRECORDED
         new = tuple.__new__  # a named tuple's own __new__ is a Python function
         deliveries = []
-        for f in self.flights:
+        for f in self.inflights:
             if f.row is self:
                 packet_id = f.packet_id if keeps_ids else 0
                 fields = f.offset, packet_id, f.qos, f.state & _STORED, f.attempts
@@ -113,8 +113,8 @@ class Changes:
     rows: Sequence[ClaimRow] = ()
     settled: Sequence[int] = ()
     ended: int = 0
-    held: Sequence[tuple[int, Entry]] = ()
-    unheld: Sequence[int] = ()
+    copies: Sequence[tuple[int, Entry]] = ()
+    dropped_copies: Sequence[int] = ()
     received: Sequence[InFlightMessage] = ()
     qos0: Sequence[InFlightMessage] = ()
     dead: Sequence[DeadLetter] = ()
@@ -132,16 +132,16 @@ class Ledger:
     """
 
     __slots__ = (
+        "_copies",
         "_dead",
         "_dirty",
+        "_dropped_copies",
         "_ended",
-        "_held",
         "_receiving",
-        "_unheld",
         "claiming",
         "joined",
         "next_claim",
-        "next_held",
+        "next_copy",
         "qos0",
         "unsettled",
     )
@@ -149,14 +149,14 @@ class Ledger:
     def __init__(self) -> None:
         self.joined = False
         self.next_claim = 1
-        self.next_held = 1
+        self.next_copy = 1
         self.unsettled = 0
         self.claiming: dict[InFlightMessage, None] = {}
         self.qos0: list[InFlightMessage] = []
         self._ended = 0
         self._dirty: list[ClaimRow] = []
-        self._held: dict[InFlightMessage, Entry] = {}
-        self._unheld: list[int] = []
+        self._copies: dict[InFlightMessage, Entry] = {}
+        self._dropped_copies: list[int] = []
         self._receiving: list[InFlightMessage] = []
         self._dead: list[DeadLetter] = []
 
@@ -165,16 +165,16 @@ class Ledger:
         del lazy
         self.joined = True
 
-    def read(self, flights: Iterable[InFlightMessage]) -> None:
+    def read(self, inflights: Iterable[InFlightMessage]) -> None:
         """Read the messages of deliveries, which are not in memory."""
 
-    def restore(self, claim: Claim, flights: Sequence[InFlightMessage]) -> ClaimRow:
+    def restore(self, claim: Claim, inflights: Sequence[InFlightMessage]) -> ClaimRow:
         """Continue a claim of an earlier connection."""
-        for flight, delivery in zip(flights, claim.deliveries, strict=True):
-            flight.packet_id = delivery.packet_id
-            flight.attempts = delivery.attempts
-        self.unsettled += len(flights)
-        return ClaimRow(claim.number, claim.member, flights)
+        for inflight, delivery in zip(inflights, claim.deliveries, strict=True):
+            inflight.packet_id = delivery.packet_id
+            inflight.attempts = delivery.attempts
+        self.unsettled += len(inflights)
+        return ClaimRow(claim.number, claim.member, inflights)
 
     # ------------------------------------------------------------------------- changes
 
@@ -183,61 +183,61 @@ class Ledger:
         """Whether all deliveries have ended."""
         return not (self.claiming or self.unsettled)
 
-    def claim(self, flight: InFlightMessage) -> None:
+    def claim(self, inflight: InFlightMessage) -> None:
         """Store a delivery with the next write. If it is stored already, it moves to another
         row."""
         if not self.claiming:
             self.join(lazy=False)  # at once, even if an acknowledgement joined lazily
-        self.claiming[flight] = None
-        flight.is_due = False
-        if flight.row is not None:
-            self._remove(flight, flight.row)
+        self.claiming[inflight] = None
+        inflight.is_due = False
+        if inflight.row is not None:
+            self._remove(inflight, inflight.row)
 
-    def hold(self, flight: InFlightMessage, message: Entry) -> None:
+    def add_copy(self, inflight: InFlightMessage, message: Entry) -> None:
         """Store a delivery and its message, which is not in the history."""
-        flight.offset = self.next_held
-        self.next_held += 1
-        flight.state = SENT | HELD
-        self._held[flight] = message
-        self.claim(flight)
+        inflight.offset = self.next_copy
+        self.next_copy += 1
+        inflight.state = SENT | RETAINED_COPY
+        self._copies[inflight] = message
+        self.claim(inflight)
 
     def add_dead_letter(self, letter: DeadLetter) -> None:
         """Store a dead letter with the next write."""
         self._dead.append(letter)
         self.join(lazy=True)
 
-    def receive(self, flight: InFlightMessage) -> bool:
+    def receive(self, inflight: InFlightMessage) -> bool:
         """Note a PUBREC. Returns whether PUBREL has to wait for a commit."""
-        if flight.row is None:
+        if inflight.row is None:
             return False
-        flight.state |= RECEIVING
-        self._receiving.append(flight)
-        self.change(flight)
+        inflight.state |= RECEIVING
+        self._receiving.append(inflight)
+        self.change(inflight)
         return True
 
-    def count_attempt(self, flight: InFlightMessage) -> None:
+    def count_attempt(self, inflight: InFlightMessage) -> None:
         """Count an attempt: the connection ended, and this was the first unacknowledged
         delivery."""
-        flight.attempts = min(flight.attempts + 1, ATTEMPTS_MAX)
-        self.change(flight)
+        inflight.attempts = min(inflight.attempts + 1, ATTEMPTS_MAX)
+        self.change(inflight)
 
-    def change(self, flight: InFlightMessage) -> None:
+    def change(self, inflight: InFlightMessage) -> None:
         """Write the new state or attempts of a delivery, if it is stored."""
-        if flight.row is not None:
-            self._touch(flight.row)
+        if inflight.row is not None:
+            self._touch(inflight.row)
 
-    def settle(self, flight: InFlightMessage) -> None:
-        if flight.state & HELD:
-            self._unheld.append(flight.offset)
-        flight.state |= SETTLED
+    def settle(self, inflight: InFlightMessage) -> None:
+        if inflight.state & RETAINED_COPY:
+            self._dropped_copies.append(inflight.offset)
+        inflight.state |= SETTLED
         self._ended += 1
-        if flight.row is None:
-            self.claiming.pop(flight, None)
+        if inflight.row is None:
+            self.claiming.pop(inflight, None)
         else:
-            self._remove(flight, flight.row)
+            self._remove(inflight, inflight.row)
 
-    def _remove(self, flight: InFlightMessage, row: ClaimRow) -> None:
-        flight.row = None
+    def _remove(self, inflight: InFlightMessage, row: ClaimRow) -> None:
+        inflight.row = None
         row.left -= 1
         self.unsettled -= 1
         if not row.is_dirty:
@@ -260,9 +260,11 @@ class Ledger:
             for row in changes.rows:
                 self.unsettled += row.left
                 claims.append(row.claim())
-            if self._held:
-                changes.held = [(flight.offset, held) for flight, held in self._held.items()]
-                self._held = {}
+            if self._copies:
+                changes.copies = [
+                    (inflight.offset, copies) for inflight, copies in self._copies.items()
+                ]
+                self._copies = {}
         if self._dirty:
             changes.settled = settled = []
             for row in self._dirty:
@@ -273,30 +275,30 @@ class Ledger:
                     settled.append(row.number)
             self._dirty.clear()
             changes.ended, self._ended = self._ended, 0
-            if self._unheld or self._receiving:
-                changes.unheld, self._unheld = self._unheld, []
+            if self._dropped_copies or self._receiving:
+                changes.dropped_copies, self._dropped_copies = self._dropped_copies, []
                 changes.received, self._receiving = self._receiving, []
         if self.qos0 or self._dead:
             changes.qos0, self.qos0 = self.qos0, []
             changes.dead, self._dead = self._dead, []
         return changes
 
-    def _new_rows(self, flights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
+    def _new_rows(self, inflights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
         """Make the claims for these deliveries. member: see ``Claim.member``."""
         rows = []
-        while flights:
-            rows.append(ClaimRow(self.next_claim, member, flights[:ROW_MAX]))
+        while inflights:
+            rows.append(ClaimRow(self.next_claim, member, inflights[:ROW_MAX]))
             self.next_claim += 1
-            del flights[:ROW_MAX]
+            del inflights[:ROW_MAX]
         return rows
 
     def committed(self, changes: Changes) -> None:
         """Note that these changes are committed."""
         for row in changes.rows:
-            for flight in row.flights:
-                if flight.row is row:  # else it is settled, or waits for a later claim
-                    flight.is_due = True
-        for flight in changes.qos0:
-            flight.is_due = True
-        for flight in changes.received:
-            flight.state &= ~RECEIVING
+            for inflight in row.inflights:
+                if inflight.row is row:  # else it is settled, or waits for a later claim
+                    inflight.is_due = True
+        for inflight in changes.qos0:
+            inflight.is_due = True
+        for inflight in changes.received:
+            inflight.state &= ~RECEIVING

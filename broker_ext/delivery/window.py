@@ -23,7 +23,7 @@ from typing import Final
 from broker_ext.delivery.ledger import RECEIVING, SETTLED, InFlightMessage, Ledger
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.wire import MalformedPacket, ProtocolError
-from storage.api import HELD, RECEIVED, SENT, UNSENT, Entry, Snapshot
+from storage.api import RECEIVED, RETAINED_COPY, SENT, UNSENT, Entry, Snapshot
 
 PACKET_IDS: Final = 65_535
 AHEAD_BYTES_MAX: Final = 1 << 20
@@ -44,7 +44,7 @@ _RECEIVED: Final = InFlightMessage(None, 0, None, 2, RECEIVED, sent=True)
 
 
 class Window:
-    """The deliveries under way to one client.
+    """The deliveries in flight to one client.
 
     size: how many may be sent and not settled (1..65535). ahead: how many more may be claimed.
     ledger: stores the session's own deliveries, None = the session is transient.
@@ -54,7 +54,7 @@ class Window:
 
     __slots__ = (
         "_last_claimed",
-        "flights",
+        "inflights",
         "ledger",
         "limit",
         "next_packet_id",
@@ -70,7 +70,7 @@ class Window:
         self.size = size
         self.limit = min(size + ahead, PACKET_IDS)
         self.ledger = ledger
-        self.flights: dict[int, InFlightMessage] = {}
+        self.inflights: dict[int, InFlightMessage] = {}
         self.ready: deque[InFlightMessage] = deque()
         self.parked: list[InFlightMessage] = []
         self.qos0_bytes = 0
@@ -88,26 +88,26 @@ class Window:
         assert ledger is not None
         self.next_packet_id = snapshot.consumer.next_packet_id or 1
         for claim in snapshot.claims:
-            flights = [
+            inflights = [
                 InFlightMessage(ledger, d.offset, None, d.qos, d.state) for d in claim.deliveries
             ]
-            ledger.restore(claim, flights)
-            for flight in flights:
-                self.flights[flight.packet_id] = flight
-                if flight.state & HELD:
-                    flight.entry = snapshot.held.get(flight.offset)
-                if flight.state & UNSENT and flight.entry is not None:
+            ledger.restore(claim, inflights)
+            for inflight in inflights:
+                self.inflights[inflight.packet_id] = inflight
+                if inflight.state & RETAINED_COPY:
+                    inflight.entry = snapshot.copies.get(inflight.offset)
+                if inflight.state & UNSENT and inflight.entry is not None:
                     # no connection has sent it: before this one does, the store must know
-                    flight.state &= ~UNSENT
-                    ledger.claim(flight)
-                    self.unsent_bytes += _size(flight.entry)
+                    inflight.state &= ~UNSENT
+                    ledger.claim(inflight)
+                    self.unsent_bytes += _size(inflight.entry)
                     continue
-                flight.dup = True
-                if flight.state & RECEIVED:
-                    flight.sent = True
+                inflight.dup = True
+                if inflight.state & RECEIVED:
+                    inflight.sent = True
                     self.sent += 1
                 else:
-                    self.ready.append(flight)
+                    self.ready.append(inflight)
         self.ready.extend(ledger.claiming)
 
     def avoid_packet_ids(self) -> None:
@@ -117,9 +117,9 @@ class Window:
         self.next_packet_id = (self.next_packet_id + PACKET_IDS // 2) % PACKET_IDS + 1
 
     @property
-    def room(self) -> bool:
+    def has_quota(self) -> bool:
         """Whether another delivery may be claimed."""
-        claimed = len(self.flights)
+        claimed = len(self.inflights)
         if claimed >= self.limit and claimed >= min(self.limit + len(self.parked), PACKET_IDS):
             return False
         return self.unsent_bytes < AHEAD_BYTES_MAX
@@ -127,91 +127,93 @@ class Window:
     @property
     def low(self) -> bool:
         """Whether so few are claimed that it is time to look for more."""
-        claimed = len(self.flights) - len(self.parked)
+        claimed = len(self.inflights) - len(self.parked)
         return claimed * 2 <= self.limit and self.unsent_bytes * 2 < AHEAD_BYTES_MAX
 
-    def add(self, flight: InFlightMessage, packet_id: int = 0) -> bool:
+    def add(self, inflight: InFlightMessage, packet_id: int = 0) -> bool:
         """Add a delivery under a free packet id, or under the one that it had before. False: that
         id is in use."""
         if not packet_id:
             packet_id = self._free_id()
-            if flight.entry is not None:
-                self.unsent_bytes += _size(flight.entry)
-        elif packet_id in self.flights:
+            if inflight.entry is not None:
+                self.unsent_bytes += _size(inflight.entry)
+        elif packet_id in self.inflights:
             return False
-        flight.packet_id = packet_id
-        self.flights[packet_id] = flight
+        inflight.packet_id = packet_id
+        self.inflights[packet_id] = inflight
         return True
 
     def _free_id(self) -> int:
         """Return a packet id that is not in use [MQTT-2.3.1-4]. There must be one."""
         packet_id = self.next_packet_id
-        while packet_id in self.flights:
+        while packet_id in self.inflights:
             packet_id = packet_id % PACKET_IDS + 1
         self.next_packet_id = packet_id % PACKET_IDS + 1
         return packet_id
 
     def claim(self, entry: Entry, qos: int, options: Options = PLAIN) -> bool:
-        """Claim the delivery of an entry of the history. False: there is no ``room``."""
-        if not self.room:
+        """Claim the delivery of an entry of the history. False: there is no ``has_quota``."""
+        if not self.has_quota:
             return False
         ledger = self.ledger
         assert ledger is not None
         packet_id = self.next_packet_id
-        if packet_id in self.flights:
+        if packet_id in self.inflights:
             packet_id = self._free_id()
         self.next_packet_id = packet_id % PACKET_IDS + 1
-        flight = InFlightMessage(ledger, entry.offset, entry, qos, SENT, options, packet_id)
-        self.flights[packet_id] = self._last_claimed = flight
+        inflight = InFlightMessage(ledger, entry.offset, entry, qos, SENT, options, packet_id)
+        self.inflights[packet_id] = self._last_claimed = inflight
         self.unsent_bytes += len(entry.payload) + len(entry.properties)
-        self.ready.append(flight)
-        ledger.claim(flight)
+        self.ready.append(inflight)
+        ledger.claim(inflight)
         return True
 
     def begin(self, qos: int) -> int:
         """Count a message of a transient session that is sent at once. Returns its packet id."""
         packet_id = self.next_packet_id
-        if packet_id in self.flights:
+        if packet_id in self.inflights:
             packet_id = self._free_id()
         self.next_packet_id = packet_id % PACKET_IDS + 1
-        self.flights[packet_id] = _SENT[qos]
+        self.inflights[packet_id] = _SENT[qos]
         self.sent += 1
         return packet_id
 
     def queue(self, entry: Entry, qos: int, options: Options) -> InFlightMessage:
         """Add a message of a transient session that has to wait."""
-        flight = InFlightMessage(None, 0, entry, qos, SENT, options)
-        self.add(flight)
-        self.ready.append(flight)
-        return flight
+        inflight = InFlightMessage(None, 0, entry, qos, SENT, options)
+        self.add(inflight)
+        self.ready.append(inflight)
+        return inflight
 
-    def hold(self, message: Entry, qos: int) -> None:
+    def add_copy(self, message: Entry, qos: int) -> None:
         """Claim a message that is not in the history. The store holds a copy until it is
         settled."""
-        flight = InFlightMessage(self.ledger, 0, message, qos, SENT | HELD)
-        self.add(flight)
-        self.ready.append(flight)
+        inflight = InFlightMessage(self.ledger, 0, message, qos, SENT | RETAINED_COPY)
+        self.add(inflight)
+        self.ready.append(inflight)
         if self.ledger is not None:
-            self.ledger.hold(flight, message)
+            self.ledger.add_copy(inflight, message)
 
-    def add_qos0(self, flight: InFlightMessage, queue: deque[InFlightMessage]) -> None:
+    def add_qos0(self, inflight: InFlightMessage, queue: deque[InFlightMessage]) -> None:
         """Queue a QoS 0 delivery. It has no packet id, and ends with ``discard``."""
-        size = qos0_bytes(flight)
+        size = qos0_bytes(inflight)
         self.unsent_bytes += size
         self.qos0_bytes += size
-        queue.append(flight)
+        queue.append(inflight)
 
     def add_retained_qos0(self, message: Entry) -> None:
         """Queue a retained message with QoS 0. It is due after the commit that calls it sent."""
-        flight = InFlightMessage(None, 0, message, 0, SENT | HELD, is_due=self.ledger is None)
-        self.add_qos0(flight, self.ready)
+        inflight = InFlightMessage(
+            None, 0, message, 0, SENT | RETAINED_COPY, is_due=self.ledger is None
+        )
+        self.add_qos0(inflight, self.ready)
         if self.ledger is not None:
-            self.ledger.qos0.append(flight)
+            self.ledger.qos0.append(inflight)
 
-    def park(self, flight: InFlightMessage) -> None:
+    def park(self, inflight: InFlightMessage) -> None:
         """Keep a delivery that has left its queue unsent, so that it takes no room from others."""
-        self.parked.append(flight)
-        self.unsent_bytes -= _unsent_bytes(flight)
+        self.parked.append(inflight)
+        self.unsent_bytes -= _unsent_bytes(inflight)
 
     def unpark(self) -> None:
         """Put all parked deliveries back, first in the queue."""
@@ -221,48 +223,48 @@ class Window:
 
     # --------------------------------------------------------------------------- settling
 
-    def discard(self, flight: InFlightMessage) -> None:
+    def discard(self, inflight: InFlightMessage) -> None:
         """End a delivery of any QoS without an acknowledgement."""
-        if flight.qos:
-            self.settle(flight.packet_id)
+        if inflight.qos:
+            self.settle(inflight.packet_id)
             return
-        size = qos0_bytes(flight)
+        size = qos0_bytes(inflight)
         self.unsent_bytes -= size
         self.qos0_bytes -= size
-        flight.state |= SETTLED
+        inflight.state |= SETTLED
 
     def settle(self, packet_id: int) -> None:
         """End a delivery."""
-        flight = self.flights.pop(packet_id)
-        if not flight.sent:
-            self.note_sent(flight)
-            flight.entry = None  # if it is in ``ready``, it is passed over
+        inflight = self.inflights.pop(packet_id)
+        if not inflight.sent:
+            self.note_sent(inflight)
+            inflight.entry = None  # if it is in ``ready``, it is passed over
         self.sent -= 1
-        if flight.owner is not None:
-            flight.owner.settle(flight)
+        if inflight.owner is not None:
+            inflight.owner.settle(inflight)
 
-    def release(self, flight: InFlightMessage) -> None:
+    def release(self, inflight: InFlightMessage) -> None:
         """Remove a delivery of a group, which may go to another member."""
-        del self.flights[flight.packet_id]
-        was_sent = flight.sent
+        del self.inflights[inflight.packet_id]
+        was_sent = inflight.sent
         if not was_sent:
-            self.note_sent(flight)
-        flight.sent = was_sent
+            self.note_sent(inflight)
+        inflight.sent = was_sent
         self.sent -= 1
 
     def puback(self, packet_id: int) -> bool:
         """Handle a PUBACK. False: no delivery has this packet id. Raises MalformedPacket if the
         delivery waits for another acknowledgement, as the next methods do."""
-        flight = self.flights.get(packet_id)
-        if flight is None or not (flight.sent or flight.dup):
+        inflight = self.inflights.get(packet_id)
+        if inflight is None or not (inflight.sent or inflight.dup):
             return False
-        if flight.qos != 1:
+        if inflight.qos != 1:
             raise _wrong_type()
-        if flight.sent:  # as ``settle``, and one call less for each message
-            del self.flights[packet_id]
+        if inflight.sent:  # as ``settle``, and one call less for each message
+            del self.inflights[packet_id]
             self.sent -= 1
-            if flight.owner is not None:
-                flight.owner.settle(flight)
+            if inflight.owner is not None:
+                inflight.owner.settle(inflight)
         else:
             self.settle(packet_id)
         return True
@@ -271,62 +273,62 @@ class Window:
         """Handle a PUBREC. Returns when PUBREL is due: after the next commit (True), after the
         commit that an earlier PUBREC waits for (False), or at once (None). An unknown id is
         answered, too, so that the client can finish [MQTT-4.3.3-1]."""
-        flight = self.flights.get(packet_id)
-        if flight is None or not (flight.sent or flight.dup):
+        inflight = self.inflights.get(packet_id)
+        if inflight is None or not (inflight.sent or inflight.dup):
             return None
-        if flight.qos != 2:
+        if inflight.qos != 2:
             raise _wrong_type()
-        if flight.state & RECEIVED:
-            return False if flight.state & RECEIVING else None
-        if flight.owner is None:
-            self.flights[packet_id] = _RECEIVED
+        if inflight.state & RECEIVED:
+            return False if inflight.state & RECEIVING else None
+        if inflight.owner is None:
+            self.inflights[packet_id] = _RECEIVED
             return None
-        flight.state |= RECEIVED
-        if not flight.sent:
-            self.note_sent(flight)
-        flight.entry = None
-        return True if flight.owner.receive(flight) else None
+        inflight.state |= RECEIVED
+        if not inflight.sent:
+            self.note_sent(inflight)
+        inflight.entry = None
+        return True if inflight.owner.receive(inflight) else None
 
     def refused(self, packet_id: int) -> bool:
         """Handle a PUBREC with a reason code of 0x80 or above, which ends the delivery. False: no
         delivery with this packet id waits for a PUBREC."""
-        flight = self.flights.get(packet_id)
-        if flight is None or not (flight.sent or flight.dup):
+        inflight = self.inflights.get(packet_id)
+        if inflight is None or not (inflight.sent or inflight.dup):
             return False
-        if flight.qos != 2:
+        if inflight.qos != 2:
             raise _wrong_type()
-        if flight.state & RECEIVED:
+        if inflight.state & RECEIVED:
             return False
         self.settle(packet_id)
         return True
 
     def pubcomp(self, packet_id: int) -> bool:
         """Handle a PUBCOMP. False: no delivery has this packet id."""
-        flight = self.flights.get(packet_id)
-        if flight is None or not (flight.sent or flight.dup):
+        inflight = self.inflights.get(packet_id)
+        if inflight is None or not (inflight.sent or inflight.dup):
             return False
-        if flight.state & (RECEIVED | RECEIVING) != RECEIVED:
+        if inflight.state & (RECEIVED | RECEIVING) != RECEIVED:
             raise _wrong_type()  # no PUBREL was sent
         self.settle(packet_id)
         return True
 
     # ---------------------------------------------------------------------------- sending
 
-    def note_sent(self, flight: InFlightMessage) -> None:
+    def note_sent(self, inflight: InFlightMessage) -> None:
         """Note that a delivery is sent now, or that its client has acknowledged it."""
-        flight.sent = True
+        inflight.sent = True
         self.sent += 1
-        entry = flight.entry
-        if entry is not None and not flight.dup:
+        entry = inflight.entry
+        if entry is not None and not inflight.dup:
             self.unsent_bytes -= len(entry.payload) + len(entry.properties)
 
     # ------------------------------------------------------------- at the end of a connection
 
     def count_attempt(self) -> None:
         """Count an attempt for the first unacknowledged delivery."""
-        for flight in self.flights.values():
-            if flight.sent and not flight.state & RECEIVED and flight.owner is not None:
-                flight.owner.count_attempt(flight)
+        for inflight in self.inflights.values():
+            if inflight.sent and not inflight.state & RECEIVED and inflight.owner is not None:
+                inflight.owner.count_attempt(inflight)
                 return
 
     @property
@@ -337,41 +339,41 @@ class Window:
     def _unsent(self) -> list[InFlightMessage]:
         """Return the session's own deliveries that no connection has sent."""
         return [
-            flight
-            for flight in self.flights.values()
-            if flight.owner is self.ledger and not (flight.sent or flight.dup)
+            inflight
+            for inflight in self.inflights.values()
+            if inflight.owner is self.ledger and not (inflight.sent or inflight.dup)
         ]
 
     def release_unsent(self) -> int | None:
         """Settle deliveries that no connection has sent, since the history has their messages.
 
-        Returns the cursor to go back to, None = there were none. Held messages stay claimed.
+        Returns the cursor to go back to, None = there were none. Retained copies stay claimed.
         """
         if self.ledger is None:
             return None
-        unsent = [flight for flight in self._unsent() if not flight.state & HELD]
-        for flight in unsent:
-            self.settle(flight.packet_id)
-        return min((flight.offset - 1 for flight in unsent), default=None)
+        unsent = [inflight for inflight in self._unsent() if not inflight.state & RETAINED_COPY]
+        for inflight in unsent:
+            self.settle(inflight.packet_id)
+        return min((inflight.offset - 1 for inflight in unsent), default=None)
 
     def mark_unsent(self) -> None:
-        """Store which held messages no connection has sent, so that they come without DUP."""
+        """Store which retained copies no connection has sent, so that they come without DUP."""
         assert self.ledger is not None
-        for flight in self._unsent():
-            if flight.state & HELD:
-                flight.state |= UNSENT
-                self.ledger.change(flight)
+        for inflight in self._unsent():
+            if inflight.state & RETAINED_COPY:
+                inflight.state |= UNSENT
+                self.ledger.change(inflight)
 
 
 def _size(message: Entry) -> int:
     return len(message.payload) + len(message.properties)
 
 
-def _unsent_bytes(flight: InFlightMessage) -> int:
-    return 0 if flight.dup or flight.entry is None else _size(flight.entry)
+def _unsent_bytes(inflight: InFlightMessage) -> int:
+    return 0 if inflight.dup or inflight.entry is None else _size(inflight.entry)
 
 
-def qos0_bytes(flight: InFlightMessage) -> int:
+def qos0_bytes(inflight: InFlightMessage) -> int:
     """Return the memory that a waiting QoS 0 delivery takes."""
-    assert flight.entry is not None
-    return flight.entry.size + MESSAGE_BYTES
+    assert inflight.entry is not None
+    return inflight.entry.size + MESSAGE_BYTES

@@ -43,12 +43,12 @@ class AllGroups(Protocol):
     stopping: bool
     committer: Committer
     router: Router
-    figures: Metrics
+    metrics: Metrics
     settings: Settings
     losses: Losses
 
-    def keep_for(self, consumer_id: int, flight: GroupDelivery) -> None: ...
-    def reassigned(self, flight: GroupDelivery) -> None: ...
+    def keep_for(self, consumer_id: int, inflight: GroupDelivery) -> None: ...
+    def reassigned(self, inflight: GroupDelivery) -> None: ...
     def forget(self, group: Group) -> None: ...
     def reload(self, group: Group) -> None: ...
 
@@ -72,7 +72,7 @@ class Group:
         self.groups = groups
         self.router = groups.router
         self.committer = groups.committer
-        self.figures = groups.figures
+        self.metrics = groups.metrics
         self.settings = groups.settings
         self.losses = groups.losses
         self.name = name
@@ -86,7 +86,7 @@ class Group:
         self.durable = False
         self.awaits_history = False
         self.making = asyncio.Lock()
-        self.record = GroupRecord(self.committer, self.figures, groups.incarnation)
+        self.record = GroupRecord(self.committer, self.metrics, groups.incarnation)
         self.subscription = Subscription(topic_filter, QOS, 0)
         """Of the group itself. Each member has another one."""
         self._last_from_memory = -(1 << 62)
@@ -109,9 +109,9 @@ class Group:
         return max(self.committer.head - self.cursor.at, 0) if self.durable else 0
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """How many deliveries the connected members have."""
-        return sum(f.group is self for member in self.members for f in member.flights)
+        return sum(f.group is self for member in self.members for f in member.inflights)
 
     # --------------------------------------------------------------------- its record
 
@@ -128,34 +128,34 @@ class Group:
             if subscription.filter == self.filter:
                 self.follow(snapshot.consumer.cursor, subscription)
         for claim in snapshot.claims:
-            flights = [
+            inflights = [
                 GroupDelivery(self, d.offset, None, d.qos, d.state) for d in claim.deliveries
             ]
-            record.restore(claim, flights)
-            for flight in flights:
-                self._restore(flight, claim.member, is_gone=claim.member in snapshot.gone)
+            record.restore(claim, inflights)
+            for inflight in inflights:
+                self._restore(inflight, claim.member, is_gone=claim.member in snapshot.gone)
         if not self.wanted:
             self.end_if_unused()
 
-    def _restore(self, flight: GroupDelivery, member: int, *, is_gone: bool) -> None:
+    def _restore(self, inflight: GroupDelivery, member: int, *, is_gone: bool) -> None:
         """Continue a delivery. member: the session that had it. is_gone: that session is
         deleted."""
         if member not in {0, UNRECORDED} and not is_gone:
-            self.groups.keep_for(member, flight)
-            if flight.qos < QOS:
-                self.unassigned.put(flight)
-        elif member and flight.qos == QOS:
-            self.give_up(flight)
+            self.groups.keep_for(member, inflight)
+            if inflight.qos < QOS:
+                self.unassigned.put(inflight)
+        elif member and inflight.qos == QOS:
+            self.give_up(inflight)
         else:
-            self.unassigned.put(flight)
+            self.unassigned.put(inflight)
 
     def end_if_unused(self) -> None:
         """End the group if it has no connected members. The caller knows that none can return."""
         if self.members or self.making.locked():
             return
-        self.figures.drop(DropReason.SESSION_ENDED, len(self.unassigned))
-        for flight in self.unassigned.flights[:]:
-            self.settle(flight)
+        self.metrics.drop(DropReason.SESSION_ENDED, len(self.unassigned))
+        for inflight in self.unassigned.inflights[:]:
+            self.settle(inflight)
         record = self.record
         if self.durable:
             self._unfollow()
@@ -190,7 +190,7 @@ class Group:
         """Save the position, and try to read again if that failed (by the clock)."""
         if self.durable:
             self.record.checkpoint()
-            self.make_use_of_room()
+            self.use_quota()
             for member in [m for m in self.members if m.ready and m.ready[0].dup]:
                 member.sender.send()
 
@@ -201,20 +201,20 @@ class Group:
         is_first = not self.members
         self.turns.add(member, MemberOptions(qos, options))
         member.groups[self] = None
-        for flight in member.flights:
-            if flight.group is self:
-                flight.options = options
+        for inflight in member.inflights:
+            if inflight.group is self:
+                inflight.options = options
         if is_first:
             self.router.attach(self, self.subscription)
-        self.make_use_of_room()
+        self.use_quota()
 
     def leave(self, member: Member) -> None:
         """Remove a member that has unsubscribed, or whose connection has ended."""
         if self.turns.remove(member):
             member.groups.pop(self, None)
-            for flight in [f for f in member.flights if f.group is self and not f.begun]:
-                member.release(flight)
-                self.return_delivery(flight, 0)
+            for inflight in [f for f in member.inflights if f.group is self and not f.begun]:
+                member.release(inflight)
+                self.return_delivery(inflight, 0)
             if not self.members:
                 self.router.detach(self, self.filter)
                 self.cursor.go_back(self.cursor.at)
@@ -223,88 +223,88 @@ class Group:
         if not self.members and not self.wanted:
             self.end_if_unused()
         else:
-            self.make_use_of_room()
+            self.use_quota()
 
-    def return_delivery(self, flight: GroupDelivery, consumer_id: int) -> None:
+    def return_delivery(self, inflight: GroupDelivery, consumer_id: int) -> None:
         """A member gives a delivery back. consumer_id: the session that may return for it, 0 =
         none."""
         if self.is_abandoned:
             return
-        self.turns.release_topic(flight)
-        if flight.begun and flight.qos == QOS:
+        self.turns.release_topic(inflight)
+        if inflight.begun and inflight.qos == QOS:
             if consumer_id:
-                self.groups.keep_for(consumer_id, flight)
+                self.groups.keep_for(consumer_id, inflight)
             else:
-                self.give_up(flight)
+                self.give_up(inflight)
             return
-        begun = flight.begun
-        flight.sent = flight.dup = False
-        flight.state = SENT
-        self.unassigned.put(flight)
-        if begun and consumer_id and flight.row is not None:
-            self.groups.keep_for(consumer_id, flight)
-        elif flight.offset > 0 and (flight.row is None or not begun):
-            self.record.claim(flight)  # without a member
+        begun = inflight.begun
+        inflight.sent = inflight.dup = False
+        inflight.state = SENT
+        self.unassigned.put(inflight)
+        if begun and consumer_id and inflight.row is not None:
+            self.groups.keep_for(consumer_id, inflight)
+        elif inflight.offset > 0 and (inflight.row is None or not begun):
+            self.record.claim(inflight)  # without a member
 
-    def give_back(self, flight: GroupDelivery, member: Member) -> None:
+    def give_back(self, inflight: GroupDelivery, member: Member) -> None:
         """Give a delivery to the member that had it before its connection ended."""
-        was_unassigned = flight.is_unassigned
-        if not member.take_back(flight):
+        was_unassigned = inflight.is_unassigned
+        if not member.take_back(inflight):
             log.warning("group %r: a packet id of %r was used again", self.name, member)
             if was_unassigned:
-                self.record.claim(flight)  # without a member
+                self.record.claim(inflight)  # without a member
             else:
-                self.give_up(flight)
+                self.give_up(inflight)
         elif was_unassigned:
-            self.unassigned.remove(flight)
+            self.unassigned.remove(inflight)
 
-    def forbid(self, flight: GroupDelivery, entry: Entry, member: Member) -> None:
+    def forbid(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None:
         """The ACL denies a member this message: another member may have it."""
-        forbidden = (*flight.forbidden, member)
-        if not flight.qos:
-            member.out.discard(flight)
-            flight = self._delivery_from_memory(entry)
+        forbidden = (*inflight.forbidden, member)
+        if not inflight.qos:
+            member.window.discard(inflight)
+            inflight = self._delivery_from_memory(entry)
         else:
-            member.release(flight)
-        flight.forbidden = forbidden
-        flight.entry = entry
-        flight.sent = flight.dup = False
-        self.return_delivery(flight, 0)
-        self.make_use_of_room()
+            member.release(inflight)
+        inflight.forbidden = forbidden
+        inflight.entry = entry
+        inflight.sent = inflight.dup = False
+        self.return_delivery(inflight, 0)
+        self.use_quota()
 
     # -------------------------------------------------------------------------- assigning
 
-    def make_use_of_room(self) -> None:
+    def use_quota(self) -> None:
         """Assign deliveries that have returned, then new messages, as far as members have room."""
-        if self.unassigned and self.turns.has_room and not self.is_stopping:
+        if self.unassigned and self.turns.has_quota and not self.is_stopping:
             self._assign_returned()
         if self.durable and not self.cursor.live:
             self.cursor.pump()
 
     def _assign_returned(self) -> None:
         while self.unassigned:
-            flight = self.unassigned.flights[0]
-            entry = flight.entry
+            inflight = self.unassigned.inflights[0]
+            entry = inflight.entry
             if entry is None:
-                self.record.read(self.unassigned.flights[:FETCH_MAX])
+                self.record.read(self.unassigned.inflights[:FETCH_MAX])
                 return
             if self.router.has_expired(entry):
-                self.settle(flight)
+                self.settle(inflight)
                 continue
-            member, fits = self.turns.choose(entry, flight.forbidden)
+            member, fits = self.turns.choose(entry, inflight.forbidden)
             if member is not None:
-                self.unassigned.remove(flight)
-                self.assign(flight, entry, member)
+                self.unassigned.remove(inflight)
+                self.assign(inflight, entry, member)
             elif fits and entry.qos:
                 return
             else:
                 if fits:
-                    self.figures.drop(DropReason.SLOW_CLIENT)
-                elif flight.forbidden:
-                    self.figures.drop(DropReason.FORBIDDEN)
+                    self.metrics.drop(DropReason.SLOW_CLIENT)
+                elif inflight.forbidden:
+                    self.metrics.drop(DropReason.FORBIDDEN)
                 else:
-                    self.too_large(entry, flight.attempts)
-                self.settle(flight)
+                    self.too_large(entry, inflight.attempts)
+                self.settle(inflight)
 
     def _assign_new(self, entry: Entry) -> bool:
         """Assign a message of the history. False: no member has room."""
@@ -330,7 +330,7 @@ class Group:
             entry = entry._replace(qos=qos)
         if qos and self.unassigned:
             self._queue(entry)
-            self.make_use_of_room()
+            self.use_quota()
             return
         member, fits = self.turns.choose(entry)
         if member is not None:
@@ -340,7 +340,7 @@ class Group:
         elif qos:
             self._queue(entry)
         else:
-            self.figures.drop(DropReason.SLOW_CLIENT)
+            self.metrics.drop(DropReason.SLOW_CLIENT)
 
     def _delivery_from_memory(self, entry: Entry) -> GroupDelivery:
         """Make a delivery of a message that is not in the history."""
@@ -350,16 +350,16 @@ class Group:
     def _new_delivery(self, entry: Entry) -> GroupDelivery:
         """Make a delivery of a message from the router. It may have to wait for a commit (P5),
         whichever member has it by then."""
-        flight = self._delivery_from_memory(entry)
+        inflight = self._delivery_from_memory(entry)
         if self.router.awaits_commit(entry):
-            flight.is_due = False
-            self.committer.after(partial(self._committed, flight))
-        return flight
+            inflight.is_due = False
+            self.committer.after(partial(self._committed, inflight))
+        return inflight
 
-    def _committed(self, flight: GroupDelivery) -> None:
-        flight.is_due = True
-        if flight.member is not None:
-            flight.member.sender.send()
+    def _committed(self, inflight: GroupDelivery) -> None:
+        inflight.is_due = True
+        if inflight.member is not None:
+            inflight.member.sender.send()
 
     def _queue(self, entry: Entry) -> None:
         """Keep a message in memory until a member has room. The limits are those of a transient
@@ -369,13 +369,13 @@ class Group:
             len(unassigned) >= settings.max_queued_messages
             or unassigned.memory_bytes >= settings.max_queued_bytes
         ):
-            self.figures.drop(DropReason.QUEUE_FULL)
+            self.metrics.drop(DropReason.QUEUE_FULL)
         else:
             unassigned.put(self._new_delivery(entry))
 
     def too_large(self, entry: Entry, attempts: int = 0) -> None:
         """Give up a message that is too large for all connected members [MQTT5-3.1.2-25]."""
-        self.figures.drop(DropReason.TOO_LARGE)
+        self.metrics.drop(DropReason.TOO_LARGE)
         now_ms = self.committer.clock.now_ms()
         self.add_dead_letter(DeadLetter(entry, Failure.TOO_LARGE, now_ms, attempts))
 
@@ -384,63 +384,65 @@ class Group:
         if letter.message.offset and self.record.consumer_id:
             self.record.add_dead_letter(letter)
 
-    def assign(self, flight: GroupDelivery, entry: Entry, member: Member) -> None:
+    def assign(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None:
         """Give a delivery to a member that has room."""
         self.turns.move_to_end(member)
         granted, options = self.members[member]
         qos = min(entry.qos, granted)
-        if flight.kept_for:
-            self.groups.reassigned(flight)
-        if flight.offset < 0 and qos and member.session.durable:
+        if inflight.kept_for:
+            self.groups.reassigned(inflight)
+        if inflight.offset < 0 and qos and member.session.durable:
             # a durable session stores its deliveries (P2), and the group has no record of this one:
             # so the session holds a copy of the message, and the group is done with it
             member.session.deliver(entry, qos, options)
-            self.settle(flight)
+            self.settle(inflight)
         elif qos:
-            flight.qos = qos
-            member.add(flight, options)
+            inflight.qos = qos
+            member.add(inflight, options)
             if self.turns.by_topic:
-                self.turns.keep_topic(flight, member, entry.topic)
-            if flight.offset > 0:
-                self.record.claim(flight)
+                self.turns.keep_topic(inflight, member, entry.topic)
+            if inflight.offset > 0:
+                self.record.claim(inflight)
             else:
                 member.sender.send()
-        elif flight.offset > 0:
+        elif inflight.offset > 0:
             # due when the commit has moved the cursor behind it, so that it comes at most once
             copy = self._delivery_from_memory(entry)
-            copy.options, copy.forbidden, copy.is_due = options, flight.forbidden, False
+            copy.options, copy.forbidden, copy.is_due = options, inflight.forbidden, False
             copy.state |= COPY
-            member.out.add_qos0(copy, member.ready)
-            flight.taker = member, copy
-            self.record.qos0.append(flight)
+            member.window.add_qos0(copy, member.ready)
+            inflight.recipient = member, copy
+            self.record.qos0.append(inflight)
             self.record.join(lazy=False)
-        elif member.ready or not flight.is_due or not member.sender.send_at_once(entry, 0, options):
-            flight.qos, flight.options = 0, options
-            member.sender.add_live_qos0(flight, member.ready)
+        elif (
+            member.ready or not inflight.is_due or not member.sender.send_at_once(entry, 0, options)
+        ):
+            inflight.qos, inflight.options = 0, options
+            member.sender.add_live_qos0(inflight, member.ready)
 
     def saved(self, changes: Changes) -> None:
         """Send what is committed: deliveries (P2), and PUBREL for those that were received (P5)."""
-        for flight in _own(changes.received):
-            if flight.member is not None:
-                flight.member.sender.pubrel(flight.packet_id)
-        members = {f.member: None for row in changes.rows for f in _own(row.flights)}
-        for flight in _own(changes.qos0):
-            assert flight.taker is not None
-            (taker, copy), flight.taker = flight.taker, None
-            members[taker] = None
-            if taker in self.members:
+        for inflight in _own(changes.received):
+            if inflight.member is not None:
+                inflight.member.sender.pubrel(inflight.packet_id)
+        members = {f.member: None for row in changes.rows for f in _own(row.inflights)}
+        for inflight in _own(changes.qos0):
+            assert inflight.recipient is not None
+            (recipient, copy), inflight.recipient = inflight.recipient, None
+            members[recipient] = None
+            if recipient in self.members:
                 copy.is_due = True
-                self.settle(flight)
+                self.settle(inflight)
             else:
-                taker.out.discard(copy)
-                self.return_delivery(flight, 0)
+                recipient.window.discard(copy)
+                self.return_delivery(inflight, 0)
         for member in members:
             if member is not None:
                 member.sender.send()
                 member.reopen()
         if not self.members and not self.wanted:
             self.end_if_unused()
-        self.make_use_of_room()
+        self.use_quota()
 
     def fenced(self, error: BaseException) -> None:
         """A write was refused: the record is not as this object knows it."""
@@ -465,8 +467,8 @@ class Group:
         self.router.follow(self.filter, -1)
 
     @property
-    def has_room(self) -> bool:
-        return self.durable and not (self.unassigned or self.is_stopping) and self.turns.has_room
+    def has_quota(self) -> bool:
+        return self.durable and not (self.unassigned or self.is_stopping) and self.turns.has_quota
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
         del qos, options
@@ -493,55 +495,55 @@ class Group:
     def reader(self) -> Reader:
         return Reader(self.committer, [self.subscription], router=self.router)
 
-    def read(self, flights: Iterable[InFlightMessage]) -> None:
-        self.record.read(flights)
+    def read(self, inflights: Iterable[InFlightMessage]) -> None:
+        self.record.read(inflights)
 
-    def found(self, flights: list[GroupDelivery]) -> None:
-        for member in dict.fromkeys(f.member for f in flights):
+    def found(self, inflights: list[GroupDelivery]) -> None:
+        for member in dict.fromkeys(f.member for f in inflights):
             if member is not None:
                 member.sender.send()
-        self.make_use_of_room()
+        self.use_quota()
 
-    def drop(self, flight: GroupDelivery) -> None:
-        member = flight.member
+    def drop(self, inflight: GroupDelivery) -> None:
+        member = inflight.member
         if member is not None:
-            member.release(flight)
+            member.release(inflight)
             asyncio.get_running_loop().call_soon(member.sender.send)  # others waited behind it
-        self.settle(flight)
+        self.settle(inflight)
 
     # --------------------------------------------------------------------------- settling
 
-    def settle(self, flight: GroupDelivery) -> None:
+    def settle(self, inflight: GroupDelivery) -> None:
         """End a delivery, whether a member has it or not."""
-        if flight.holder is not None:
-            self.turns.release_topic(flight)
-        if flight.state & SETTLED:
+        if inflight.assignee is not None:
+            self.turns.release_topic(inflight)
+        if inflight.state & SETTLED:
             return
-        if flight.member is not None:
-            flight.member.forget(flight)
-        if flight.is_unassigned:
-            self.unassigned.remove(flight)
-        if flight.kept_for:
-            self.groups.reassigned(flight)
-        flight.entry = None
-        self.record.settle(flight)
-        if flight.offset > 0 and not self.durable:
+        if inflight.member is not None:
+            inflight.member.forget(inflight)
+        if inflight.is_unassigned:
+            self.unassigned.remove(inflight)
+        if inflight.kept_for:
+            self.groups.reassigned(inflight)
+        inflight.entry = None
+        self.record.settle(inflight)
+        if inflight.offset > 0 and not self.durable:
             self.discard_if_settled()
             if not (self.record.consumer_id or self.members or self.wanted):
                 self.groups.forget(self)
 
-    def give_up(self, flight: GroupDelivery) -> None:
+    def give_up(self, inflight: GroupDelivery) -> None:
         """End a QoS 2 delivery that its member cannot finish, and no other one may have."""
-        if not flight.state & PAST:
-            self.figures.drop(DropReason.SESSION_ENDED)
-        self.settle(flight)
+        if not inflight.state & PAST:
+            self.metrics.drop(DropReason.SESSION_ENDED)
+        self.settle(inflight)
 
-    def receive(self, flight: GroupDelivery) -> bool:
-        return self.record.receive(flight)
+    def receive(self, inflight: GroupDelivery) -> bool:
+        return self.record.receive(inflight)
 
-    def count_attempt(self, flight: GroupDelivery) -> None:
-        self.record.count_attempt(flight)
+    def count_attempt(self, inflight: GroupDelivery) -> None:
+        self.record.count_attempt(inflight)
 
 
-def _own(flights: Iterable[InFlightMessage]) -> list[GroupDelivery]:
-    return [flight for flight in flights if isinstance(flight, GroupDelivery)]
+def _own(inflights: Iterable[InFlightMessage]) -> list[GroupDelivery]:
+    return [inflight for inflight in inflights if isinstance(inflight, GroupDelivery)]

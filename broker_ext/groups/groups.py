@@ -66,7 +66,7 @@ class Groups:
     def __init__(self, router: Router, settings: Settings, losses: Losses) -> None:
         self.router = router
         self.committer = router.committer
-        self.figures = router.figures
+        self.metrics = router.metrics
         self.settings = settings
         self.losses = losses
         self.stopping = False
@@ -95,7 +95,7 @@ class Groups:
         for name in self.counts.keys() - self.groups.keys():
             # its record is damaged, or was left out by a repair: so its position is lost
             self._tell_reset(name, "record-missing", None)
-            self.figures.drop(DropReason.DAMAGED)
+            self.metrics.drop(DropReason.DAMAGED)
             await self._make_durable(self._group(name))
 
     async def _acquire(self, client_id: bytes) -> Acquired:
@@ -131,7 +131,7 @@ class Groups:
                 self.forget(group)
             return
         if finding.verdict is Verdict.REBIND:
-            self.figures.rebound += 1
+            self.metrics.rebound += 1
             log.warning("group %r: %s; it goes on unchecked", name, finding.error)
         group.needs_bind = finding.verdict is Verdict.REBIND
         group.restore(snapshot)
@@ -148,7 +148,7 @@ class Groups:
             self.losses.deleted(lost)
 
     def _tell_reset(self, name: bytes, reason: str, error: object) -> None:
-        resets = self.figures.resets
+        resets = self.metrics.resets
         resets[reason] = resets.get(reason, 0) + 1
         log.warning("group %r begins again at the end of the history: %s", name, error or reason)
 
@@ -180,10 +180,10 @@ class Groups:
         """Remove a group, and end the connections that have deliveries of it, or may get some."""
         self.forget(group)
         for kept in self._kept.values():
-            for flight in [flight for flight in kept if flight.group is group]:
-                del kept[flight]
+            for inflight in [inflight for inflight in kept if inflight.group is group]:
+                del kept[inflight]
         for member in list(self._members):
-            if group in member.groups or any(f.group is group for f in member.flights):
+            if group in member.groups or any(f.group is group for f in member.inflights):
                 member.client.close(STORE)
 
     # ---------------------------------------------------------------------------- groups
@@ -231,12 +231,12 @@ class Groups:
             if not group.wanted:
                 group.end_if_unused()
             group.discard_if_settled()
-            group.make_use_of_room()
+            group.use_quota()
 
     async def _make_record(self, group: Group) -> None:
         record = group.record
         if not record.consumer_id:
-            # random: a client id stands in the store in clear, topics may be sealed
+            # random: a client id stands in the store in clear, topics may be encrypted
             acquired = await self._acquire(GROUP + os.urandom(ID_BYTES).hex().encode())
             assert acquired.snapshot is not None
             group.own(acquired.snapshot)
@@ -259,7 +259,7 @@ class Groups:
         group.follow(head, follows)
         record.save_position(lazy=False)
 
-    def taker(self, client_id: bytes, message: Entry) -> tuple[Subscriber | None, int]:
+    def recipient(self, client_id: bytes, message: Entry) -> tuple[Subscriber | None, int]:
         """Find a durable member for a message that was a dead letter. client_id: of the group's
         record. Returns its session and the QoS that it was granted; None = no member has room."""
         for group in self.groups.values():
@@ -292,36 +292,36 @@ class Groups:
         if group is not None and session.member is not None:
             group.leave(self._member(session))
 
-    def keep_for(self, consumer_id: int, flight: GroupDelivery) -> None:
+    def keep_for(self, consumer_id: int, inflight: GroupDelivery) -> None:
         """Remember that a durable session may return for a delivery."""
-        flight.kept_for = consumer_id
-        self._kept.setdefault(consumer_id, {})[flight] = None
+        inflight.kept_for = consumer_id
+        self._kept.setdefault(consumer_id, {})[inflight] = None
 
-    def reassigned(self, flight: GroupDelivery) -> None:
+    def reassigned(self, inflight: GroupDelivery) -> None:
         """Forget that: another member has the delivery, or it is settled."""
-        of_member = self._kept.get(flight.kept_for)
+        of_member = self._kept.get(inflight.kept_for)
         if of_member is not None:
-            of_member.pop(flight, None)
+            of_member.pop(inflight, None)
             if not of_member:
-                del self._kept[flight.kept_for]
-        flight.kept_for = 0
+                del self._kept[inflight.kept_for]
+        inflight.kept_for = 0
 
     def returned(self, session: Subscriber) -> None:
         """Give a durable session that has returned its deliveries back, in their order. They are
         sent after ``attach``, with the options of the subscription."""
         if session.consumer_id in self._kept:
             member = self._member(session)
-            for flight in self._kept.pop(session.consumer_id):
-                flight.kept_for = 0
-                flight.group.give_back(flight, member)
+            for inflight in self._kept.pop(session.consumer_id):
+                inflight.kept_for = 0
+                inflight.group.give_back(inflight, member)
 
     def ended(self, consumer_id: int) -> None:
         """Settle what a deleted session may have received with QoS 2: no other client may have it
         [MQTT-4.8.2-5]."""
-        for flight in self._kept.pop(consumer_id, {}):
-            flight.kept_for = 0
-            if not flight.is_unassigned:
-                flight.group.give_up(flight)
+        for inflight in self._kept.pop(consumer_id, {}):
+            inflight.kept_for = 0
+            if not inflight.is_unassigned:
+                inflight.group.give_up(inflight)
 
     # --------------------------------------------------------------------- by the clock
 

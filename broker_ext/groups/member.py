@@ -33,11 +33,11 @@ class GroupOfMember(DeliveryOwner, Protocol):
 
     name: bytes
 
-    def make_use_of_room(self) -> None: ...
-    def forbid(self, flight: GroupDelivery, entry: Entry, member: Member) -> None: ...
-    def return_delivery(self, flight: GroupDelivery, consumer_id: int) -> None: ...
-    def give_back(self, flight: GroupDelivery, member: Member) -> None: ...
-    def give_up(self, flight: GroupDelivery) -> None: ...
+    def use_quota(self) -> None: ...
+    def forbid(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None: ...
+    def return_delivery(self, inflight: GroupDelivery, consumer_id: int) -> None: ...
+    def give_back(self, inflight: GroupDelivery, member: Member) -> None: ...
+    def give_up(self, inflight: GroupDelivery) -> None: ...
     def leave(self, member: Member) -> None: ...
 
 
@@ -59,15 +59,23 @@ class TopicAssignee:
 class GroupDelivery(InFlightMessage):
     """A delivery of a group. offset: below 0 for a message that is not in the history.
 
-    member: the connected member that has it. taker: the member that is sent it with QoS 0 after the
-    next commit, and the copy that waits in its queue.
+    member: the connected member that has it. recipient: the member that is sent it with QoS 0 after
+    the next commit, and the copy that waits in its queue.
     forbidden: members that may not have it, because topic plugins say so.
-    holder: see ``TopicAssignee``, with ``shared_order: topic``. is_unassigned: it waits for a
+    assignee: see ``TopicAssignee``, with ``shared_order: topic``. is_unassigned: it waits for a
     member.
     kept_for: number of the consumer that may return for it, 0 = none.
     """
 
-    __slots__ = ("forbidden", "group", "holder", "is_unassigned", "kept_for", "member", "taker")
+    __slots__ = (
+        "assignee",
+        "forbidden",
+        "group",
+        "is_unassigned",
+        "kept_for",
+        "member",
+        "recipient",
+    )
 
     def __init__(
         self,
@@ -80,8 +88,8 @@ class GroupDelivery(InFlightMessage):
         InFlightMessage.__init__(self, group, offset, entry, qos, state)
         self.group = group
         self.member: Member | None = None
-        self.taker: tuple[Member, GroupDelivery] | None = None
-        self.holder: TopicAssignee | None = None
+        self.recipient: tuple[Member, GroupDelivery] | None = None
+        self.assignee: TopicAssignee | None = None
         self.forbidden: tuple[Member, ...] = ()
         self.is_unassigned = False
         self.kept_for = 0
@@ -103,7 +111,7 @@ class Member:
         self.session = session
         self.client = session.client
         self.sender = session.sender
-        self.out = session.out
+        self.window = session.window
         self.consumer_id = session.consumer_id
         self.groups: dict[GroupOfMember, None] = {}
         self.full_in: list[Line] = []
@@ -124,16 +132,16 @@ class Member:
     def places(self) -> int:
         """How many deliveries more it may have now. If the session's own deliveries fill the
         window, it is the last choice, and may have half a window of them."""
-        client, out, count = self.client, self.out, self.count
-        if client.peer.congested or client.state is ENDED or len(out.flights) >= PACKET_IDS:
+        client, window, count = self.client, self.window, self.count
+        if client.peer.congested or client.state is ENDED or len(window.inflights) >= PACKET_IDS:
             return 0
-        free = out.size - count if count > out.sent else out.size - out.sent
-        return free if free > 0 else int(count < max(out.size // 2, 1))
+        free = window.size - count if count > window.sent else window.size - window.sent
+        return free if free > 0 else int(count < max(window.size // 2, 1))
 
-    def use_room(self) -> None:
+    def use_quota(self) -> None:
         self.reopen()
         for group in list(self.groups):
-            group.make_use_of_room()
+            group.use_quota()
 
     def reopen(self) -> None:
         """Take turns again: it may have room."""
@@ -143,79 +151,79 @@ class Member:
     # ------------------------------------------------------------------------ deliveries
 
     @property
-    def flights(self) -> list[GroupDelivery]:
+    def inflights(self) -> list[GroupDelivery]:
         """The deliveries of groups that it has."""
-        return [f for f in self.out.flights.values() if isinstance(f, GroupDelivery)]
+        return [f for f in self.window.inflights.values() if isinstance(f, GroupDelivery)]
 
-    def add(self, flight: GroupDelivery, options: Options) -> None:
+    def add(self, inflight: GroupDelivery, options: Options) -> None:
         """Assign a delivery. There must be a place for it."""
-        flight.options = options
-        self.out.add(flight)
-        self.ready.append(flight)
-        flight.member = self
+        inflight.options = options
+        self.window.add(inflight)
+        self.ready.append(inflight)
+        inflight.member = self
         self.count += 1
 
-    def take_back(self, flight: GroupDelivery) -> bool:
+    def take_back(self, inflight: GroupDelivery) -> bool:
         """Take a delivery of an earlier connection back, with its packet id. False: the id is in
         use."""
-        out = self.out
-        if not out.add(flight, flight.packet_id):
+        window = self.window
+        if not window.add(inflight, inflight.packet_id):
             return False
-        flight.dup = True
-        flight.sent = False
-        flight.member = self
+        inflight.dup = True
+        inflight.sent = False
+        inflight.member = self
         self.count += 1
-        if flight.state & RECEIVED:
-            out.note_sent(flight)
-            self.sender.pubrel(flight.packet_id)
+        if inflight.state & RECEIVED:
+            window.note_sent(inflight)
+            self.sender.pubrel(inflight.packet_id)
         else:
-            self.client.figures.redelivered += 1
-            self.ready.append(flight)
+            self.client.metrics.redelivered += 1
+            self.ready.append(inflight)
         return True
 
-    def release(self, flight: GroupDelivery) -> None:
+    def release(self, inflight: GroupDelivery) -> None:
         """Remove a delivery, and free its packet id."""
-        self.out.release(flight)
-        self.forget(flight)
-        if flight in self.ready:
-            self.ready.remove(flight)
+        self.window.release(inflight)
+        self.forget(inflight)
+        if inflight in self.ready:
+            self.ready.remove(inflight)
 
-    def forget(self, flight: GroupDelivery) -> None:
+    def forget(self, inflight: GroupDelivery) -> None:
         """Count a delivery that it does not have any more."""
-        flight.member = None
+        inflight.member = None
         self.count -= 1
         if self.full_in:
             self.reopen()
 
     # ------------------------------------------------------------------------------ ACL
 
-    def group_of(self, flight: InFlightMessage) -> bytes | None:
+    def group_of(self, inflight: InFlightMessage) -> bytes | None:
         """Return the shared subscription of a delivery, None = it is the session's own."""
-        return flight.group.name if isinstance(flight, GroupDelivery) else None
+        return inflight.group.name if isinstance(inflight, GroupDelivery) else None
 
-    def forbidden(self, flight: InFlightMessage, entry: Entry) -> None:
+    def forbidden(self, inflight: InFlightMessage, entry: Entry) -> None:
         """The ACL denies its client this message: another member may have it."""
-        assert isinstance(flight, GroupDelivery)
-        flight.group.forbid(flight, entry, self)
+        assert isinstance(inflight, GroupDelivery)
+        inflight.group.forbid(inflight, entry, self)
 
-    def hand_back(self, flight: InFlightMessage) -> None:
+    def hand_back(self, inflight: InFlightMessage) -> None:
         """Return a delivery to a group that the client is denied for now."""
-        assert isinstance(flight, GroupDelivery)
-        self.release(flight)
-        flight.dup = False
-        flight.group.return_delivery(flight, 0)
-        flight.group.make_use_of_room()
+        assert isinstance(inflight, GroupDelivery)
+        self.release(inflight)
+        inflight.dup = False
+        inflight.group.return_delivery(inflight, 0)
+        inflight.group.use_quota()
 
     # ------------------------------------------------------------------------------- end
 
     def end(self, *, for_good: bool) -> None:
         """The connection has ended. for_good: the session, too."""
-        flights = self.flights
+        inflights = self.inflights
         self.ready.clear()
-        groups = dict.fromkeys([*self.groups, *(f.group for f in flights)])
-        for flight in flights:
-            self.release(flight)
-            flight.group.return_delivery(flight, 0 if for_good else self.consumer_id)
+        groups = dict.fromkeys([*self.groups, *(f.group for f in inflights)])
+        for inflight in inflights:
+            self.release(inflight)
+            inflight.group.return_delivery(inflight, 0 if for_good else self.consumer_id)
         for group in groups:
             group.leave(self)
 
@@ -227,19 +235,19 @@ class GroupRecord(Record):
     client_id: of the record, GROUP = there is none.
     """
 
-    def __init__(self, committer: Committer, figures: Metrics, incarnation: bytes) -> None:
-        super().__init__(committer, figures, incarnation)
+    def __init__(self, committer: Committer, metrics: Metrics, incarnation: bytes) -> None:
+        super().__init__(committer, metrics, incarnation)
         self.client_id = GROUP
 
-    def _new_rows(self, flights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
+    def _new_rows(self, inflights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
         """Make claims for each member, by its consumer number; 0 = no member has them."""
         apart: dict[int, list[InFlightMessage]] = {}
-        for flight in flights:
-            assert isinstance(flight, GroupDelivery)
-            if flight.member is None:
-                flight.packet_id, flight.qos, member = 0, max(flight.qos, 1), 0
+        for inflight in inflights:
+            assert isinstance(inflight, GroupDelivery)
+            if inflight.member is None:
+                inflight.packet_id, inflight.qos, member = 0, max(inflight.qos, 1), 0
             else:
-                member = flight.member.consumer_id or UNRECORDED
-            apart.setdefault(member, []).append(flight)
+                member = inflight.member.consumer_id or UNRECORDED
+            apart.setdefault(member, []).append(inflight)
         rows_of = super()._new_rows
         return [row for number, some in apart.items() for row in rows_of(some, number)]

@@ -60,7 +60,7 @@ class Turns:
         member.full_in.append(self)
 
     @property
-    def has_room(self) -> bool:
+    def has_quota(self) -> bool:
         """Whether a member has room for a message."""
         while self._line:
             member = next(iter(self._line))
@@ -72,8 +72,8 @@ class Turns:
     def choose(self, entry: Entry, refused: Sequence[Member] = ()) -> tuple[Member | None, bool]:
         """Choose a member for a message, but none of ``refused``. Returns None if no member has
         room, and whether the message is small enough for any of them."""
-        if self.by_topic and (holder := self.topics.get(entry.topic)) is not None:
-            member = holder.member
+        if self.by_topic and (assignee := self.topics.get(entry.topic)) is not None:
+            member = assignee.member
             if member in self.members and self._fits(member, entry, refused):
                 needs_place = entry.qos and self.members[member].qos
                 if member.places() if needs_place else member.is_open:
@@ -124,21 +124,21 @@ class Turns:
         if member in self._line:
             self._line.move_to_end(member)
 
-    def keep_topic(self, flight: GroupDelivery, member: Member, topic: bytes) -> None:
+    def keep_topic(self, inflight: GroupDelivery, member: Member, topic: bytes) -> None:
         """Let the topic of a delivery stay with this member."""
-        holder = self.topics.get(topic)
-        if holder is None or holder.member is not member:
-            holder = self.topics[topic] = TopicAssignee(topic, member)
-        holder.unsettled += 1
-        flight.holder = holder
+        assignee = self.topics.get(topic)
+        if assignee is None or assignee.member is not member:
+            assignee = self.topics[topic] = TopicAssignee(topic, member)
+        assignee.unsettled += 1
+        inflight.assignee = assignee
 
-    def release_topic(self, flight: GroupDelivery) -> None:
+    def release_topic(self, inflight: GroupDelivery) -> None:
         """Release the topic, if the member has no other unsettled message of it."""
-        holder, flight.holder = flight.holder, None
-        if holder is not None:
-            holder.unsettled -= 1
-            if not holder.unsettled and self.topics.get(holder.topic) is holder:
-                del self.topics[holder.topic]
+        assignee, inflight.assignee = inflight.assignee, None
+        if assignee is not None:
+            assignee.unsettled -= 1
+            if not assignee.unsettled and self.topics.get(assignee.topic) is assignee:
+                del self.topics[assignee.topic]
 
 
 class Unassigned:
@@ -149,24 +149,24 @@ class Unassigned:
     """
 
     def __init__(self) -> None:
-        self.flights: list[GroupDelivery] = []
+        self.inflights: list[GroupDelivery] = []
         self.memory_bytes = 0
 
     def __len__(self) -> int:
-        return len(self.flights)
+        return len(self.inflights)
 
-    def put(self, flight: GroupDelivery) -> None:
+    def put(self, inflight: GroupDelivery) -> None:
         """Add a delivery."""
-        flight.is_unassigned = True
-        insort(self.flights, flight, key=_OFFSET)
-        self._count(flight, 1)
+        inflight.is_unassigned = True
+        insort(self.inflights, inflight, key=_OFFSET)
+        self._count(inflight, 1)
 
-    def remove(self, flight: GroupDelivery) -> None:
+    def remove(self, inflight: GroupDelivery) -> None:
         """Remove a delivery: a member has it, or it is settled."""
-        self.flights.remove(flight)
-        flight.is_unassigned = False
-        self._count(flight, -1)
+        self.inflights.remove(inflight)
+        inflight.is_unassigned = False
+        self._count(inflight, -1)
 
-    def _count(self, flight: GroupDelivery, change: int) -> None:
-        if flight.offset < 0 and flight.entry is not None:
-            self.memory_bytes += change * len(flight.entry.payload)
+    def _count(self, inflight: GroupDelivery, change: int) -> None:
+        if inflight.offset < 0 and inflight.entry is not None:
+            self.memory_bytes += change * len(inflight.entry.payload)

@@ -4,7 +4,7 @@
     lagging   entries behind ``at`` are still to be offered: from memory, or read from the store
     held      its subscriptions are being changed: nothing is offered
 
-Messages with QoS 0 that were published while a session was away (``queue_qos0``) are read, too,
+Messages with QoS 0 that were published while a session was offline (``queue_qos0``) are read, too,
 until the cursor is live for the first time. From then on the session gets such messages as they are
 published. ``Detach`` stores where this changed, so that each arrives at most once [MQTT-4.3.1-1].
 If the broker dies instead, none of them is delivered again.
@@ -28,7 +28,7 @@ class HistoryConsumer(Protocol):
     """A consumer of the history: a session, a group of a shared subscription, a sink."""
 
     @property
-    def has_room(self) -> bool:
+    def has_quota(self) -> bool:
         """Whether it can take a message now."""
         ...
 
@@ -66,12 +66,12 @@ class Cursor:
         "_at",
         "_changes",
         "_committer",
-        "_holds",
         "_lost_through",
-        "_piece",
-        "_piece_through",
+        "_pauses",
         "_reader",
         "_ref",
+        "_unoffered",
+        "_unoffered_through",
         "_was_live",
         "catches_up",
         "denied_through",
@@ -83,23 +83,23 @@ class Cursor:
 
     def __init__(
         self,
-        taker: HistoryConsumer,
+        consumer: HistoryConsumer,
         committer: Committer,
         at: int,
         *,
         retained: RetainedBacklog | None = None,
         qos0_after: int | None = None,
     ) -> None:
-        self._ref = ref(taker)  # weak: so a session is freed as soon as it has ended
+        self._ref = ref(consumer)  # weak: so a session is freed as soon as it has ended
         self._committer = committer
         self._at = at
         self._reader: Reader | None = None
-        self._holds = 0
+        self._pauses = 0
         self._changes = 0
         self._lost_through = 0
-        self._piece: list[Entry] = []
+        self._unoffered: list[Entry] = []
         """Entries that were read and not taken yet, the next one last."""
-        self._piece_through = 0
+        self._unoffered_through = 0
         self.live = False
         self._was_live = False
         self.retained = retained
@@ -121,14 +121,14 @@ class Cursor:
     def reader(self) -> Reader:
         """The reader for the consumer's subscriptions."""
         if self._reader is None:
-            self._reader = self._taker.reader()
+            self._reader = self._consumer.reader()
         return self._reader
 
     @property
-    def _taker(self) -> HistoryConsumer:
-        taker = self._ref()
-        assert taker is not None, "only the consumer calls"
-        return taker
+    def _consumer(self) -> HistoryConsumer:
+        consumer = self._ref()
+        assert consumer is not None, "only the consumer calls"
+        return consumer
 
     # ---------------------------------------------------------------------------- moving
 
@@ -141,24 +141,24 @@ class Cursor:
         """Offer the entries behind this offset again."""
         self._at = min(offset, self.at)
         self.live = False
-        self._piece = []
+        self._unoffered = []
         self._changes += 1
 
     def skip_to_end(self) -> None:
         """Pass over all entries unread: the caller knows that none of them matches."""
         self._at = self._committer.last
 
-    def hold(self) -> None:
+    def pause(self) -> None:
         """Offer nothing while the subscriptions are being changed."""
         self._at = self.at
         self.live = False
-        self._piece = []
-        self._holds += 1
+        self._unoffered = []
+        self._pauses += 1
         self._changes += 1
 
-    def release(self) -> None:
-        """Continue after ``hold``, with the subscriptions as they are now."""
-        self._holds -= 1
+    def unpause(self) -> None:
+        """Continue after ``pause``, with the subscriptions as they are now."""
+        self._pauses -= 1
         self._changes += 1
         self._reader = None
         if self._ref() is not None:  # else the session has ended meanwhile
@@ -168,12 +168,12 @@ class Cursor:
 
     def pump(self) -> None:
         """Offer the next messages, as far as the consumer has room."""
-        taker, retained = self._taker, self.retained
-        while not (self.live or self._holds or self.reading) and taker.has_room:
+        consumer, retained = self._consumer, self.retained
+        while not (self.live or self._pauses or self.reading) and consumer.has_quota:
             if retained and self._at >= retained.behind:
                 if not retained.claim():
                     return
-            elif self._piece:
+            elif self._unoffered:
                 if not self._offer():
                     return
             elif self._at >= self._committer.last:  # no reader is needed
@@ -183,23 +183,23 @@ class Cursor:
             else:
                 self._keep(near)
 
-    def _keep(self, piece: MatchedRange) -> None:
+    def _keep(self, matched: MatchedRange) -> None:
         """Keep a piece until all of it is taken: a consumer may have room for one at a time."""
-        self._piece, self._piece_through = piece.entries[::-1], piece.through
-        if not piece.entries:
-            self._at = piece.through
+        self._unoffered, self._unoffered_through = matched.entries[::-1], matched.through
+        if not matched.entries:
+            self._at = matched.through
 
     async def _read(self) -> None:
         """Read the next piece from the store, offer it, and continue."""
-        taker, changes = self._taker, self._changes
+        consumer, changes = self._consumer, self._changes
         try:
-            piece = await self.reader.next(self._at)
-            if changes == self._changes and taker.has_room:
-                if piece.lost is not None and not self.pass_gap(piece.lost):
+            matched = await self.reader.next(self._at)
+            if changes == self._changes and consumer.has_quota:
+                if matched.lost is not None and not self.pass_gap(matched.lost):
                     return
-                self._keep(piece)
+                self._keep(matched)
         except Exception as error:  # noqa: BLE001 - the consumer decides
-            taker.failed(error)
+            consumer.failed(error)
             return
         finally:
             self.reading = None
@@ -210,17 +210,17 @@ class Cursor:
         if lost.floor <= self._lost_through:
             return True
         self._lost_through = lost.floor
-        return self._taker.lost(lost)
+        return self._consumer.lost(lost)
 
     def _offer(self) -> bool:
         """Offer the piece, in order. False: the consumer has no more room."""
-        taker, reader, piece = self._taker, self.reader, self._piece
+        consumer, reader, matched = self._consumer, self.reader, self._unoffered
         granted, options, newest = reader.granted, reader.options, reader.newest
-        through = self._piece_through
+        through = self._unoffered_through
         if self.retained:
             through = min(through, self.retained.behind)
-        while piece and piece[-1].offset <= through:
-            entry = piece.pop()
+        while matched and matched[-1].offset <= through:
+            entry = matched.pop()
             qos = granted(entry)
             if qos <= 0 and (qos or not self.catches_up or entry.offset <= self.qos0_after):
                 if not qos and entry.offset <= self.denied_through:
@@ -228,8 +228,8 @@ class Cursor:
                 continue
             if (entry.expires_ms or newest) and reader.is_stale(entry):
                 continue
-            if not taker.take(entry, qos, options(entry)):
-                piece.append(entry)
+            if not consumer.take(entry, qos, options(entry)):
+                matched.append(entry)
                 self._at = entry.offset - 1
                 return False
         self._at = through
@@ -240,4 +240,4 @@ class Cursor:
             self._was_live, self._reader = True, None
         self.live = True
         self.catches_up = False
-        self._taker.reached()
+        self._consumer.reached()

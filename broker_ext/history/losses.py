@@ -18,7 +18,7 @@ from broker_ext.history.resume import (
     Finding,
     Verdict,
     is_untold,
-    words_of,
+    reason_string_of,
 )
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.events import Events
@@ -49,8 +49,8 @@ class Losses:
     on_reset: called for each reset with client id, reason, position and floor.
     """
 
-    def __init__(self, figures: Metrics, events: Events) -> None:
-        self._figures = figures
+    def __init__(self, metrics: Metrics, events: Events) -> None:
+        self._metrics = metrics
         self._committer: Committer
         self.events = events
         self._numbers = count()
@@ -76,23 +76,23 @@ class Losses:
         snapshots = await asyncio.gather(*reads, return_exceptions=True)
         for lost, snapshot in zip(told, snapshots, strict=True):
             if isinstance(snapshot, Snapshot) and is_untold(snapshot):
-                self.report_reset(lost.client_id, _words(lost, generation))
+                self.report_reset(lost.client_id, _reason_string(lost, generation))
 
     # ------------------------------------------------------------------------ for clients
 
-    def report_reset(self, client_id: bytes, words: ReasonString) -> None:
+    def report_reset(self, client_id: bytes, reason_string: ReasonString) -> None:
         """Have CONNACK say why the session is gone, until the client has surely received one."""
-        self._report(self.resets_to_report, client_id, words)
+        self._report(self.resets_to_report, client_id, reason_string)
 
     def report_doubt(self, client_id: bytes, finding: Finding) -> None:
         """Likewise, that a session is present but may have missed messages."""
-        self._report(self.doubts_to_report, client_id, words_of(finding))
+        self._report(self.doubts_to_report, client_id, reason_string_of(finding))
 
     def _report(
-        self, reports: dict[bytes, ReasonString], client_id: bytes, words: ReasonString
+        self, reports: dict[bytes, ReasonString], client_id: bytes, reason_string: ReasonString
     ) -> None:
         self.reported(client_id)
-        reports[client_id] = words
+        reports[client_id] = reason_string
         if len(reports) > REPORTED_MAX:
             del reports[next(iter(reports))]
 
@@ -115,12 +115,12 @@ class Losses:
         """Count the loss that the store recorded when it deleted a consumer, if there was one."""
         if lost is not None:
             self._remember(lost)
-            self._figures.drop(_DROPS[lost.kind], lost.messages)
+            self._metrics.drop(_DROPS[lost.kind], lost.messages)
 
     def reset(self, client_id: bytes, finding: Finding) -> None:
         """Report a consumer that is deleted because it cannot continue."""
-        self.report_reset(client_id, words_of(finding))
-        resets = self._figures.resets
+        self.report_reset(client_id, reason_string_of(finding))
+        resets = self._metrics.resets
         resets[finding.reason] = resets.get(finding.reason, 0) + 1
         error = finding.error
         self.events.add(
@@ -134,8 +134,8 @@ class Losses:
         self, client_id: bytes, position: int, lost_through: int, reason: str = "history-pruned"
     ) -> None:
         """Report a consumer that continues behind a gap. Its size is unknown, and counts as one."""
-        self._figures.gaps += 1
-        self._figures.drop(DropReason.DAMAGED if reason == "damaged" else DropReason.RETENTION)
+        self._metrics.gaps += 1
+        self._metrics.drop(DropReason.DAMAGED if reason == "damaged" else DropReason.RETENTION)
         why = f"history after {position} is lost through {lost_through}"
         self.events.add("skipped", client_id, why=why)
         now_ms = self._committer.clock.now_ms()
@@ -171,7 +171,7 @@ class Losses:
             del self._by_number[ring.popleft()]
 
 
-def _words(lost: LostBacklog, generation: str) -> ReasonString:
+def _reason_string(lost: LostBacklog, generation: str) -> ReasonString:
     """Return what CONNACK says of a deletion that an earlier process stored."""
     if lost.kind != "reset":
         return EXPIRED if lost.kind == "expired" else DELETED
@@ -180,4 +180,4 @@ def _words(lost: LostBacklog, generation: str) -> ReasonString:
         if lost.code == DatabaseGenerationChanged.code
         else ResumeHistoryUnavailable(lost.after, lost.through)
     )
-    return words_of(Finding(Verdict.RESET, lost.reason, error))
+    return reason_string_of(Finding(Verdict.RESET, lost.reason, error))

@@ -24,7 +24,7 @@ from storage.topics.filters import Filters
 READ_ENTRIES_MAX: Final = 512
 READ_BYTES_MAX: Final = 256 << 10
 """One piece, which a lagging consumer has in memory."""
-STRETCHES_MAX: Final = 512
+RANGES_MAX: Final = 512
 """Parts of the committer's memory that a lagging consumer searches. If it is further behind, the
 store finds the messages at less cost."""
 
@@ -105,7 +105,7 @@ class Reader:
     def count_denied(self) -> None:
         """Count an entry that is passed over because its subscription was denied."""
         if self._router is not None:
-            self._router.figures.drop(DropReason.FORBIDDEN)
+            self._router.metrics.drop(DropReason.FORBIDDEN)
 
     def look(self, entry: Entry) -> tuple[int, Options]:
         """Return the highest QoS and the options of all matching subscriptions; -1 = none match."""
@@ -139,7 +139,7 @@ class Reader:
         committer = self._committer
         if not self._filters:
             return MatchedRange([], committer.last)
-        found = committer.since(after, self.accepts, self._filters, stretches_max=STRETCHES_MAX)
+        found = committer.since(after, self.accepts, self._filters, ranges_max=RANGES_MAX)
         if found is None:
             return None
         entries: list[Entry] = []
@@ -155,7 +155,7 @@ class Reader:
         """Read the next piece behind ``after``. Raises StoreUnavailable."""
         store = self._committer.store
         try:
-            chunk = await store.read(
+            history_range = await store.read(
                 after,
                 self.accepts,
                 filters=self._filters,
@@ -168,14 +168,14 @@ class Reader:
             lost = ResumeHistoryUnavailable(after, error.offset, error.topic)
             lost.__cause__ = error
             return MatchedRange([], error.offset, lost)
-        entries = [entry for entry, _ in chunk.entries]
+        entries = [entry for entry, _ in history_range.entries]
         if self.newest is not None:
             await self.newest.look_up(store, entries, self._filters)
-        loss = chunk.loss
+        loss = history_range.loss
         if loss is None:
-            return MatchedRange(entries, chunk.through)
+            return MatchedRange(entries, history_range.through)
         lost = ResumeHistoryUnavailable(after, loss.pruned_through, loss.topic)
-        return MatchedRange(entries, chunk.through, lost)
+        return MatchedRange(entries, history_range.through, lost)
 
     def _missed(self, topic: bytes, offset: int) -> bool:
         """Whether a deleted entry should have been received. If its topic is not known any more, it

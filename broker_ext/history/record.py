@@ -60,11 +60,11 @@ async def acquire(
 class Recorded(HistoryConsumer, Protocol):
     """The consumer that a record belongs to."""
 
-    def found(self, flights: list[Any]) -> None:
+    def found(self, inflights: list[Any]) -> None:
         """The messages of these deliveries were read."""
         ...
 
-    def drop(self, flight: Any) -> None:
+    def drop(self, inflight: Any) -> None:
         """End a delivery whose message is lost."""
         ...
 
@@ -96,20 +96,20 @@ class Record(Ledger):
         "committer",
         "consumer_id",
         "cursor",
-        "figures",
         "incarnation",
         "is_known",
+        "metrics",
         "retained",
         "saved_at",
         "window",
     )
 
-    def __init__(self, committer: Committer, figures: Metrics, incarnation: bytes) -> None:
+    def __init__(self, committer: Committer, metrics: Metrics, incarnation: bytes) -> None:
         super().__init__()
         self._owner: Recorded | None = None
         self._is_checkpoint = False
         self.committer = committer
-        self.figures = figures
+        self.metrics = metrics
         self.incarnation = incarnation
         self.consumer_id = 0
         self.saved_at = 0
@@ -136,7 +136,7 @@ class Record(Ledger):
         self.consumer_id = consumer.id
         self.saved_at = consumer.cursor
         self.next_claim = consumer.next_claim
-        self.next_held = consumer.next_held
+        self.next_copy = consumer.next_copy
         self.is_known = consumer.next_packet_id > 0
         self.cursor = cursor
         self.retained = retained
@@ -178,7 +178,7 @@ class Record(Ledger):
         changes = self.changes()
         # positional: this runs twice for each delivery of a fleet, and keywords are slow
         op = Advance(consumer_id, self.incarnation, None, changes.claims, changes.settled)
-        op.held, op.unheld, op.dead = changes.held, changes.unheld, changes.dead
+        op.held, op.unheld, op.dead = changes.copies, changes.dropped_copies, changes.dead
         op.checkpoint, self._is_checkpoint = self._is_checkpoint, False
         if self.retained is not None and self.retained.changed:
             op.retained = self.retained.collect()
@@ -197,7 +197,7 @@ class Record(Ledger):
         if isinstance(outcome, BaseException):
             self._refused(consumer_id, outcome)
             return
-        self.figures.settled += changes.ended
+        self.metrics.settled += changes.ended
         self.committed(changes)
         if self._owner is not None and consumer_id == self.consumer_id:
             self._owner.saved(changes)
@@ -216,9 +216,9 @@ class Record(Ledger):
 
     def _refused(self, consumer_id: int, error: BaseException) -> None:
         if isinstance(error, Fenced):
-            self.figures.fenced += 1
+            self.metrics.fenced += 1
         elif isinstance(error, ClaimNotHeld):
-            self.figures.claims_not_held += 1
+            self.metrics.claims_not_held += 1
         if self._owner is not None and consumer_id == self.consumer_id:
             self._owner.fenced(error)
 
@@ -228,8 +228,8 @@ class Record(Ledger):
 
     # ------------------------------------------------- deliveries of earlier connections
 
-    def read(self, flights: Iterable[InFlightMessage]) -> None:
-        self._unread |= dict.fromkeys(flights)
+    def read(self, inflights: Iterable[InFlightMessage]) -> None:
+        self._unread |= dict.fromkeys(inflights)
         if self._reading is None:
             self._reading = asyncio.ensure_future(self._read())
 
@@ -247,27 +247,27 @@ class Record(Ledger):
 
     async def _read_some(self, owner: Recorded) -> bool:
         """Returns whether to continue."""
-        flights = list(islice(self._unread, FETCH_MAX))
-        left = [f for f in flights if f.entry is None and not f.state & PAST]
+        inflights = list(islice(self._unread, FETCH_MAX))
+        left = [f for f in inflights if f.entry is None and not f.state & PAST]
         try:
-            entries = await self.committer.store.fetch([flight.offset for flight in left])
+            entries = await self.committer.store.fetch([inflight.offset for inflight in left])
         except (EntryGone, EntryDamaged) as error:
             topic = error.topic if isinstance(error, EntryDamaged) else b""
             lost = ResumeHistoryUnavailable(error.offset - 1, error.offset, topic)
             lost.__cause__ = error
             if self._owner is None or not owner.lost(lost):
                 return False
-            for flight in left:
-                if flight.offset == error.offset:
-                    owner.drop(flight)
+            for inflight in left:
+                if inflight.offset == error.offset:
+                    owner.drop(inflight)
             return True
-        for flight in flights:
-            self._unread.pop(flight, None)
-        for flight, entry in zip(left, entries, strict=True):
-            if not flight.state & PAST:
-                flight.entry = entry
+        for inflight in inflights:
+            self._unread.pop(inflight, None)
+        for inflight, entry in zip(left, entries, strict=True):
+            if not inflight.state & PAST:
+                inflight.entry = entry
         if self._owner is not None:
-            owner.found(flights)
+            owner.found(inflights)
         return self._owner is not None
 
     # ------------------------------------------------------------------------- its position
@@ -292,7 +292,7 @@ class Record(Ledger):
         expiry_s: int | None = UNCHANGED,
         qos0_after: int | None = None,
     ) -> None:
-        """Write all changes, and that the client is away."""
+        """Write all changes, and that the client is offline."""
         if self.joined:
             self.collect()
         at = None if self.cursor is None else self.cursor.at

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from broker_ext.wire import NO_WORDS, ReasonString
-from storage.api import HELD, Cause, LogState, Snapshot
+from broker_ext.wire import NO_REASON_STRING, ReasonString
+from storage.api import RETAINED_COPY, Cause, LogState, Snapshot
 from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, ResumeRefused
 
 EXPIRED: Final = ReasonString(b"the session has expired", ((b"resume", b"410 expired"),))
@@ -56,12 +56,12 @@ class Finding:
 RESUMES: Final = Finding(Verdict.RESUME)
 
 
-def words_of(finding: Finding) -> ReasonString:
+def reason_string_of(finding: Finding) -> ReasonString:
     """Return the Reason String and User Properties that report a reset to an MQTT 5 client, such as
     ``resume: 410 history-pruned``, with its position."""
     error = finding.error
     if error is None:
-        return NO_WORDS
+        return NO_REASON_STRING
     what = f"{error.code} {finding.reason}"
     pairs = {"resume": what}
     if isinstance(error, ResumeHistoryUnavailable):
@@ -106,7 +106,9 @@ def verdict(
     Source: [MQTT-3.1.2-5], [MQTT-3.2.2-2]; two errors for two causes as in etcd's kvstore.go.
     """
     consumer = snapshot.consumer
-    unsettled = [d.offset for c in snapshot.claims for d in c.deliveries if not d.state & HELD]
+    unsettled = [
+        d.offset for c in snapshot.claims for d in c.deliveries if not d.state & RETAINED_COPY
+    ]
     highest = max([consumer.cursor, *unsettled])
     if consumer.generation == log.generation and snapshot.loss is None and highest <= log.head:
         return RESUMES

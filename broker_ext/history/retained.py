@@ -25,7 +25,7 @@ class RetainedRecipient(Protocol):
     """The session that gets them. client_id: for No Local."""
 
     client_id: bytes
-    out: Window
+    window: Window
 
     def join(self, *, lazy: bool) -> None: ...
     def send_more(self) -> None: ...
@@ -34,12 +34,12 @@ class RetainedRecipient(Protocol):
 class RetainedBacklog:
     """The retained messages for one session, by subscription. changed: since ``collect``."""
 
-    __slots__ = ("_is_searching", "_out", "_queues", "_ref", "_store", "changed")
+    __slots__ = ("_is_searching", "_queues", "_ref", "_store", "_window", "changed")
 
     def __init__(self, session: RetainedRecipient, store: RetainedStore) -> None:
         self._ref = ref(session)  # weak: so a session is freed as soon as it has ended
         self._store = store
-        self._out = session.out
+        self._window = session.window
         self._queues: OrderedDict[bytes, RetainedQueue] = OrderedDict()
         self.changed: dict[bytes, RetainedQueue] = {}
         self._is_searching = False
@@ -106,7 +106,7 @@ class RetainedBacklog:
         of the search, or until the entries before them are sent. (If the connection broke before
         that, those entries would come behind them.)"""
         session = self._ref()
-        if session is None or self._is_searching or self._out.has_unsent:
+        if session is None or self._is_searching or self._window.has_unsent:
             return False
         queue = next(iter(self._queues.values()))
         is_done = self._claim_all(queue, session.client_id)
@@ -123,7 +123,7 @@ class RetainedBacklog:
                 self._is_searching = True
                 asyncio.get_running_loop().call_later(SEARCH_PAUSE_S, self._search_on)
                 return False
-            if not self._out.room:
+            if not self._window.has_quota:
                 return False
             if not (queue.options.no_local and message.origin == client_id):
                 self._claim(queue, message)
@@ -144,9 +144,9 @@ class RetainedBacklog:
             number, topic, payload, published, flags | RETAINED, origin, expires_ms, properties
         )
         if qos := min(queue.qos, published):
-            self._out.hold(copy, qos)
+            self._window.add_copy(copy, qos)
         else:
-            self._out.add_retained_qos0(copy)
+            self._window.add_retained_qos0(copy)
 
     def collect(self) -> Sequence[tuple[bytes, RetainedDue | None]]:
         """Return the changes to write: filter -> what is left."""

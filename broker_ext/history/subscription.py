@@ -8,9 +8,9 @@
 It reads the history with the same checks as MQTT sessions (``broker_ext.history.reader``).
 
 A message is in the history if a durable session wants it, or if it matches one of
-``history_filters`` in the configuration. While you are away, only ``history_filters`` are sure to
-keep it. Therefore ``resume`` takes only filters that they cover. Without ``resume`` any filter will
-do, because matching messages are logged as long as the subscription lasts.
+``history_filters`` in the configuration. While you are offline, only ``history_filters`` are sure
+to keep it. Therefore ``resume`` takes only filters that they cover. Without ``resume`` any filter
+will do, because matching messages are logged as long as the subscription lasts.
 
 A message that is not logged takes no offset, so a position at the head does not show that nothing
 was missed. For the same reason a start that adds to ``history_filters`` uses up one offset: every
@@ -305,12 +305,12 @@ class HistorySubscription:
         reader = self._reader
         near = reader.near(after)
         if near is None:
-            piece = await reader.next(after)
+            matched = await reader.next(after)
         else:
-            piece = MatchedRange(
+            matched = MatchedRange(
                 [e for e in near.entries if e.offset <= head], min(near.through, head)
             )
-        return piece._replace(entries=[e for e in piece.entries if reader.granted(e) > 0])
+        return matched._replace(entries=[e for e in matched.entries if reader.granted(e) > 0])
 
     async def _back(self, count: int) -> int:
         """Return the position before the last ``count`` matching messages. The search begins near

@@ -48,7 +48,7 @@ class Acceptor:
     ``asyncio.Server``."""
 
     refused_s = -QUIET_S
-    """When any entrance has refused a connection last."""
+    """When any acceptor has refused a connection last."""
 
     def __init__(self, sockets: list[socket.socket], welcome: Welcome) -> None:
         self.sockets = sockets
@@ -81,7 +81,7 @@ class Acceptor:
                 self._loop.remove_reader(at)
                 self._loop.call_later(AGAIN_S, self._open, at)
                 return
-            if has_room(client):
+            if has_capacity(client):
                 client.setblocking(False)
                 task = self._loop.create_task(self._let_in(client))
                 self._tasks.add(task)
@@ -92,7 +92,7 @@ class Acceptor:
     async def _let_in(self, client: socket.socket) -> None:
         try:
             await self._welcome(client)
-        except (OSError, asyncio.CancelledError):  # it has left, or this entrance is closed
+        except (OSError, asyncio.CancelledError):  # it has left, or this acceptor is closed
             client.close()
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class Acceptor:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-def has_room(client: socket.socket) -> bool:
+def has_capacity(client: socket.socket) -> bool:
     """Whether enough file descriptors are left. The system gives out the lowest free one."""
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most == resource.RLIM_INFINITY or client.fileno() < most - min(SPARE, most // 4):

@@ -49,7 +49,7 @@ class WebSocket(asyncio.Protocol):
         self._protocol = ServerProtocol(
             subprotocols=SUBPROTOCOLS, max_size=max_size, logger=frames_log
         )
-        self._ping = connection.reception.loop.call_later(PING_S, self._send_ping)
+        self._ping = connection.connection_set.loop.call_later(PING_S, self._send_ping)
 
     # --------------------------------------------------------------------------- from the socket
 
@@ -83,7 +83,7 @@ class WebSocket(asyncio.Protocol):
         answers = protocol.data_to_send()
         payload = b"".join(payloads)
         if connection.session is None:  # the connection counts the payload
-            connection.reception.strangers.received(connection, len(data) - len(payload))
+            connection.connection_set.unauthenticated.received(connection, len(data) - len(payload))
         if payload or not events:  # a part of a large frame counts for the keep alive
             connection.data_received(payload)
         return answers
@@ -116,7 +116,7 @@ class WebSocket(asyncio.Protocol):
         if self._protocol.state is OPEN and not self._connection.congested:
             self._protocol.send_ping(b"")
             self._flush()
-        self._ping = self._connection.reception.loop.call_later(PING_S, self._send_ping)
+        self._ping = self._connection.connection_set.loop.call_later(PING_S, self._send_ping)
 
     def _flush(self) -> None:
         self._socket.write(b"".join(self._protocol.data_to_send()))

@@ -80,7 +80,7 @@ class Metrics:
     through ``drop``.
 
     connects_delayed: CONNECTs of a client id that came too often (max_connects_per_second).
-    queued_qos0: QoS 0 messages delivered that were published while their client was away.
+    queued_qos0: QoS 0 messages delivered that were published while their client was offline.
     refused_topics: messages to a topic that is longer, or has more levels, than is allowed.
     refused_quota: messages of MQTT 5 publishers refused with 0x97.
     feeds, feeds_refused: subscriptions that read the history from the client's own position.
@@ -160,10 +160,10 @@ class HourOfSamples:
     def __init__(self) -> None:
         self.samples: deque[Sample] = deque(maxlen=3600 // SAMPLE_S + 1)
 
-    def add(self, figures: Metrics, at_ms: int, history_bytes: int) -> None:
+    def add(self, metrics: Metrics, at_ms: int, history_bytes: int) -> None:
         """Take a sample."""
-        counts = (figures.published, figures.delivered, figures.resumed, figures.rebound)
-        resets = sum(figures.resets.values())
+        counts = (metrics.published, metrics.delivered, metrics.resumed, metrics.rebound)
+        resets = sum(metrics.resets.values())
         self.samples.append(Sample(at_ms, *counts, resets, history_bytes))
 
     @property

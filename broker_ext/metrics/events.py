@@ -1,9 +1,9 @@
 """Events of clients and of the store. Each is a line in the log, and is kept in memory for
 operators. Messages are no events.
 
-No single client can push out the events of all others, and neither can strangers: of each client,
-and of all refusals together, the newest OF_ONE_MAX are kept. Nor can a client fill the log: of one
-that has more than LINES_MAX events in a minute, one in LINES_MAX is logged.
+No single client can push out the events of all others, and neither can unauthenticated connections:
+of each client, and of all refusals together, the newest OF_ONE_MAX are kept. Nor can a client fill
+the log: of one that has more than LINES_MAX events in a minute, one in LINES_MAX is logged.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ EVENTS_MAX: Final = 10_000
 OF_ONE_MAX: Final = 500
 LINES_MAX: Final = 100
 MINUTE_MS: Final = 60_000
-STRANGER_MAX: Final = 200
+UNAUTHENTICATED_TEXT_MAX: Final = 200
 """Characters that are kept of the names that a refused client gave: they may have 65,535 each."""
 
 LEVELS: Final = {
@@ -55,7 +55,7 @@ UNAUTHENTICATED: Final = frozenset({"refused", "handshake_failed"})
 """Kinds that anybody who reaches a listener can cause. They are limited by kind, not by client."""
 
 log = logging.getLogger("amqtt_durable.events")
-strangers_log = logging.getLogger("amqtt_durable.strangers")
+unauthenticated_log = logging.getLogger("amqtt_durable.strangers")
 
 
 def text_of(name: bytes) -> str:
@@ -117,7 +117,11 @@ class Events:
         number = self._last = self._last + 1
         client, name, logger = text_of(client_id), text_of(user), log
         if kind in UNAUTHENTICATED:
-            client, name, logger = client[:STRANGER_MAX], name[:STRANGER_MAX], strangers_log
+            client, name, logger = (
+                client[:UNAUTHENTICATED_TEXT_MAX],
+                name[:UNAUTHENTICATED_TEXT_MAX],
+                unauthenticated_log,
+            )
         event = Event(number, self._clock.now_ms(), kind, client, name, address, version, about)
         numbers = self._keep(event)
         level = logging.DEBUG if self._floods(event, numbers) else LEVELS[kind]

@@ -69,7 +69,7 @@ def _escaped(text: str) -> str:
 
 
 @contextmanager
-def guarded_logs(plugins: Iterable[logging.Logger], *, owns_process: bool) -> Iterator[None]:
+def limited_logs(plugins: Iterable[logging.Logger], *, owns_process: bool) -> Iterator[None]:
     """Filter our logs, amqtt's, and those of its plugins.
 
     owns_process: the broker is not embedded in another program.

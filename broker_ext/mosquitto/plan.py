@@ -33,7 +33,16 @@ from broker_ext.mosquitto.database import (
     Subscribed,
 )
 from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED
-from storage.api import HELD, RECEIVED, RETAINED, SENT, UNCLAIMED, Delivery, Entry, Subscription
+from storage.api import (
+    RECEIVED,
+    RETAINED,
+    RETAINED_COPY,
+    SENT,
+    UNCLAIMED,
+    Delivery,
+    Entry,
+    Subscription,
+)
 from storage.maintenance.files import Step
 from storage.topics.filters import Filters, is_shared
 
@@ -255,8 +264,8 @@ class Plan:
             used.add(packet_id)
             if retain:
                 entry = self._entry(place)
-                held = entry._replace(flags=RETAINED, properties=identifiers + entry.properties)
-                yield Delivery(number, packet_id, qos, state | HELD), held
+                copy = entry._replace(flags=RETAINED, properties=identifiers + entry.properties)
+                yield Delivery(number, packet_id, qos, state | RETAINED_COPY), copy
             else:
                 yield Delivery(offset, packet_id, qos, state), None
 

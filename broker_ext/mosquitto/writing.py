@@ -136,8 +136,8 @@ class _Writer:
         in_flight, numbers = self._plan.in_flight(session), count(1)
         while some := list(islice(in_flight, CLAIM_DELIVERIES)):
             claim = Claim(next(numbers), tuple(delivery for delivery, _ in some))
-            held = [(delivery.offset, message) for delivery, message in some if message]
-            yield Advance(*owner, claims=[claim], held=held)
+            copies = [(delivery.offset, message) for delivery, message in some if message]
+            yield Advance(*owner, claims=[claim], held=copies)
         yield Detach(*owner, session.detached_ms, qos0_after=session.cursor)
 
     async def _apply(self, ops: Iterable[Op]) -> None:

@@ -33,14 +33,14 @@ contexts. amqtt stays the broker: its YAML, certificates, authentication and top
 What other plugins see (``BrokerContext``):
 
     sessions, get_session   clients that are connected, and durable sessions that came to rest since
-                            the start: those that amqtt would show too, AT_REST_SHOWN_MAX at most
+                            the start: those that amqtt would show too, OFFLINE_SHOWN_MAX at most
     subscriptions           theirs
     retained_messages       all; what is set or deleted in it is retained or removed
     broadcast_message       is durable like a client's PUBLISH before it returns
     retain_message          is durable before it returns
     add_subscription        is saved before it returns; for a client that is not connected, in a
                             durable session that belongs to the first user who connects with its id
-    session.retained_messages   what a plugin queues for a session at rest is delivered, once its
+    session.retained_messages   what a plugin queues for an offline session is delivered, once its
                             client connects; we never queue there, and so never fire
                             ``on_broker_retained_message`` with a client id: what waits for a
                             session is in the history, once for all, and a plugin that keeps what

@@ -34,9 +34,9 @@ class AccessControl:
     options: by the name of each listener. tls: of the listeners that have TLS.
     """
 
-    def __init__(self, broker: Any, settings: AccessSettings, plugins: Plugins) -> None:
-        self._listeners = broker.listeners_config
-        self._create_context = broker._create_ssl_context
+    def __init__(self, amqtt_broker: Any, settings: AccessSettings, plugins: Plugins) -> None:
+        self._listeners = amqtt_broker.listeners_config
+        self._create_context = amqtt_broker._create_ssl_context
         self.options = {name: settings.of(name) for name in self._listeners}
         self._check_listeners(settings)
         self.tls = {name: self._tls(name) for name, one in self._listeners.items() if one.ssl}

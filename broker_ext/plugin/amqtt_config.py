@@ -15,23 +15,23 @@ from broker_ext.config.validation import check_number
 _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
 
 
-def ports(broker: Any) -> dict[str, tuple[str | None, int]]:
+def ports(amqtt_broker: Any) -> dict[str, tuple[str | None, int]]:
     """Return name -> host and port of the listeners that open a port."""
     return {
-        name: broker._split_bindaddr_port(listener.bind, DEFAULT_PORTS[listener.type])
-        for name, listener in broker.listeners_config.items()
+        name: amqtt_broker._split_bindaddr_port(listener.bind, DEFAULT_PORTS[listener.type])
+        for name, listener in amqtt_broker.listeners_config.items()
         if listener.type != ListenerType.EXTERNAL and listener.bind
     }
 
 
-def honour_listeners(broker: Any, stated: Mapping[str, Mapping[str, Any]]) -> None:
+def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]]) -> None:
     """Give each listener the values that its section states.
 
     amqtt takes ``type: tcp``, ``ssl: false`` and every other value that equals a default for unset,
     and overwrites it with that of the listener ``default``.
     """
     for name, section in stated.items():
-        listener = broker.listeners_config[name]
+        listener = amqtt_broker.listeners_config[name]
         for option, value in section.items():
             default = getattr(type(listener), option)
             if value == default:
@@ -40,10 +40,10 @@ def honour_listeners(broker: Any, stated: Mapping[str, Mapping[str, Any]]) -> No
             listener.certfile = listener.keyfile = None
 
 
-def inherited_transports(broker: Any) -> Iterator[str]:
+def inherited_transports(amqtt_broker: Any) -> Iterator[str]:
     """Describe what amqtt may have overwritten, where the sections as written are unknown."""
-    default = broker.listeners_config["default"]
-    for name, listener in broker.listeners_config.items():
+    default = amqtt_broker.listeners_config["default"]
+    for name, listener in amqtt_broker.listeners_config.items():
         if listener is default or not listener.bind:
             continue
         if listener.type == default.type != ListenerType.TCP:
@@ -52,25 +52,25 @@ def inherited_transports(broker: Any) -> Iterator[str]:
             yield f"listener {name!r} has TLS like 'default', even if it says ssl: false"
 
 
-def unused_certificates(broker: Any) -> Iterator[str]:
+def unused_certificates(amqtt_broker: Any) -> Iterator[str]:
     """Describe the listeners that name a certificate and serve plain text."""
-    listeners = broker.listeners_config
-    for name in ports(broker):
+    listeners = amqtt_broker.listeners_config
+    for name in ports(amqtt_broker):
         certfile = listeners[name].certfile
         # listeners that inherit a path share the object
         if certfile and not any(one.ssl and one.certfile is certfile for one in listeners.values()):
             yield f"listener {name!r} has a certfile but serves plain text: add ssl: true"
 
 
-def check_amqtt(broker: Any) -> None:
+def check_amqtt(amqtt_broker: Any) -> None:
     """Raise ValueError for a configuration that cannot work as it is written."""
-    config = broker.config
+    config = amqtt_broker.config
     if config.plugins is not None:
         for section in _restricting_sections(config.auth or {}, config.topic_check or {}):
             raise ValueError(ignored_section(section))
     check_number("session_expiry_interval", config.session_expiry_interval, 0, None)
     check_number("timeout_disconnect_delay", config.timeout_disconnect_delay, 0, None)
-    for (one, (host, port)), (other, there) in combinations(ports(broker).items(), 2):
+    for (one, (host, port)), (other, there) in combinations(ports(amqtt_broker).items(), 2):
         if port and port == there[1] and _overlap(host, there[0]):
             raise ValueError(f"listeners {one!r} and {other!r} both bind port {port}")
 

@@ -44,9 +44,9 @@ class Plugins:
     for topics, or gets packets or messages.
     """
 
-    def __init__(self, broker: Any) -> None:
+    def __init__(self, amqtt_broker: Any) -> None:
         """Raises SeamError if this is not the amqtt we know."""
-        manager = self._manager = broker.plugins_manager
+        manager = self._manager = amqtt_broker.plugins_manager
         self._tasks: set[asyncio.Future[Any]] = set()
         check("PluginManager", manager)
         self.all: list[Any] = manager.plugins

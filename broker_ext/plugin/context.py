@@ -30,35 +30,35 @@ from broker_ext.sessions.peer import REFUSED, Grant
 from broker_ext.wire import MalformedPacket, check_topic
 from storage.api import Entry
 
-AT_REST_SHOWN_MAX: Final = 100
-"""Sessions at rest that ``context.sessions`` goes on showing, about 1 kB each; the stored ones are
+OFFLINE_SHOWN_MAX: Final = 100
+"""Offline sessions that ``context.sessions`` goes on showing, about 1 kB each; the stored ones are
 not limited by it. amqtt shows all of them for ever, which costs memory for each."""
 
 
 class Context:
     """Of one broker. Takes the place of what its contexts call and read."""
 
-    def __init__(self, broker: Any, hub: Broker, plugins: Plugins) -> None:
+    def __init__(self, amqtt_broker: Any, broker: Broker, plugins: Plugins) -> None:
+        self._amqtt_broker = amqtt_broker
         self._broker = broker
-        self._hub = hub
         self._plugins = plugins
-        self._at_rest: OrderedDict[str, SessionView] = OrderedDict()
+        self._offline: OrderedDict[str, SessionView] = OrderedDict()
         self.on_queue_taken: Callable[[str], None] | None = None
         """Called with the id of a client whose session has taken what plugins queued for it."""
         self._serials = count(1)
         self._left: list[SessionView] = []
         """Clients that have disconnected since the last sweep."""
-        broker._session_monitor = self._monitor
-        broker.internal_message_broadcast = self._broadcast
-        broker.retain_message = self._retain
-        broker.add_subscription = self._add_subscription
-        broker.create_offline_session = self._create_offline_session
-        broker._cleanup_session = self._cleanup_session
-        broker._retained_messages = _RetainedMessages(self, hub)
+        amqtt_broker._session_monitor = self._monitor
+        amqtt_broker.internal_message_broadcast = self._broadcast
+        amqtt_broker.retain_message = self._retain
+        amqtt_broker.add_subscription = self._add_subscription
+        amqtt_broker.create_offline_session = self._create_offline_session
+        amqtt_broker._cleanup_session = self._cleanup_session
+        amqtt_broker._retained_messages = _RetainedMessages(self, broker)
         if plugins.listens(BrokerEvents.RETAINED_MESSAGE):
-            hub.retained.on_change = self._fire_retained
-        hub.reception.is_for_plugin = plugins.take_topic
-        supply_sys_plugins(hub, plugins)
+            broker.retained.on_change = self._fire_retained
+        broker.connection_set.is_for_plugin = plugins.take_topic
+        supply_sys_plugins(broker, plugins)
 
     # ---------------------------------------------------------------------- what plugins call
 
@@ -66,12 +66,12 @@ class Context:
         """``context.broadcast_message``. qos None: as each subscriber was granted; $SYS: QoS 0.
         Raises ValueError, and RuntimeError as ``_not_serving``."""
         _check(topic, qos or 0)
-        if self._hub.registry.stopping:
-            _not_serving(self._hub, topic, qos)
+        if self._broker.registry.stopping:
+            _not_serving(self._broker, topic, qos)
             return
         if qos is None:
             qos = 0 if topic.startswith("$SYS/") else 2
-        if self._hub.router.publish(topic.encode(), bytes(data), qos):
+        if self._broker.router.publish(topic.encode(), bytes(data), qos):
             await self._committed()
 
     async def _retain(
@@ -86,14 +86,14 @@ class Context:
         if topic_name is None:
             return
         _check(topic_name, qos or 0)
-        if self._hub.registry.stopping:
-            _not_serving(self._hub, topic_name, qos)
-        elif self._hub.retained.keep(topic_name.encode(), bytes(data or b""), qos or 0):
+        if self._broker.registry.stopping:
+            _not_serving(self._broker, topic_name, qos)
+        elif self._broker.retained.keep(topic_name.encode(), bytes(data or b""), qos or 0):
             await self._committed()
 
     async def _committed(self) -> None:
         done = asyncio.Event()
-        self._hub.committer.after(done.set)
+        self._broker.committer.after(done.set)
         await done.wait()
 
     async def _add_subscription(self, subscription: tuple[str, int], session: SessionView) -> int:
@@ -102,16 +102,16 @@ class Context:
         first. Returns the SUBACK return code."""
         topic_filter, qos = subscription[0].encode(), subscription[1]
         client_id = str(session.client_id).encode()
-        settings, topics = self._hub.settings, self._plugins.topics
+        settings, topics = self._broker.settings, self._plugins.topics
         if (
-            self._hub.registry.stopping
+            self._broker.registry.stopping
             or not could_subscribe(settings, client_id, topic_filter, qos)
             or not topics.acl_of(session).may_subscribe(topic_filter)
             or not await topics.ask(session, topic_filter, Action.SUBSCRIBE)
         ):
             return REFUSED
         grant = Grant(topic_filter, min(qos, settings.max_qos))
-        code = await subscribe(self._hub.registry, client_id, grant)
+        code = await subscribe(self._broker.registry, client_id, grant)
         if code < REFUSED:
             shown = self.session_of(str(session.client_id))
             if isinstance(shown, SessionView):
@@ -126,39 +126,41 @@ class Context:
 
     def session_of(self, client_id: str) -> AmqttSession | None:
         """Return the session that is shown of a client."""
-        shown: tuple[AmqttSession | None, Any] = self._broker._sessions.get(client_id, (None, None))
+        shown: tuple[AmqttSession | None, Any] = self._amqtt_broker._sessions.get(
+            client_id, (None, None)
+        )
         return shown[0]
 
     def show_session(
         self, view: SessionView, handler: HandlerView
     ) -> list[RetainedApplicationMessage]:
         """Show a connected client in ``context.sessions``. Returns what plugins had put into the
-        queue of its session at rest (``retained_messages``, as amqtt's SessionDBPlugin does)."""
+        queue of its offline session (``retained_messages``, as amqtt's SessionDBPlugin does)."""
         client_id = str(view.client_id)
         queued: list[RetainedApplicationMessage] = []
         shown = self.session_of(client_id)
         if isinstance(shown, SessionView):
             self._hide_session(shown)
             queued = shown.take_queued()
-        self._broker._sessions[client_id] = (view, handler)
+        self._amqtt_broker._sessions[client_id] = (view, handler)
         return queued
 
-    def show_at_rest(self, view: SessionView, *, kept: bool) -> None:
+    def show_offline(self, view: SessionView, *, kept: bool) -> None:
         """Show that a client left. kept: its session may be a durable one of a named user, which is
-        shown until AT_REST_SHOWN_MAX others have come to rest after it."""
+        shown until OFFLINE_SHOWN_MAX others have come to rest after it."""
         client_id = str(view.client_id)
         shown = self.session_of(client_id)
         if shown is not None:
             if shown is not view:
                 return  # taken over: the newer connection is shown
-            self._broker._sessions[client_id] = (view, HandlerView(None))
+            self._amqtt_broker._sessions[client_id] = (view, HandlerView(None))
         if not kept:
             self._left.append(view)
             return
-        self._at_rest[client_id] = view
-        self._at_rest.move_to_end(client_id)
-        while len(self._at_rest) > AT_REST_SHOWN_MAX:
-            _, oldest = self._at_rest.popitem(last=False)
+        self._offline[client_id] = view
+        self._offline.move_to_end(client_id)
+        while len(self._offline) > OFFLINE_SHOWN_MAX:
+            _, oldest = self._offline.popitem(last=False)
             if not oldest.retained_messages_count:  # else a plugin has queued messages in it
                 self._hide_session(oldest)
 
@@ -166,7 +168,7 @@ class Context:
         view = SessionView()
         view.client_id = client_id
         view.disconnect()
-        self.show_at_rest(view, kept=True)
+        self.show_offline(view, kept=True)
         return HandlerView(None), view
 
     async def _monitor(self) -> None:
@@ -178,20 +180,20 @@ class Context:
     def _sweep(self) -> None:
         """Hide the sessions that amqtt would have deleted by now."""
         over, self._left = self._left, []
-        expiry_s = self._broker.config.session_expiry_interval
-        before_s = -inf if expiry_s is None else self._hub.clock.wall_ms() // 1000 - expiry_s
-        for view in self._at_rest.values():
+        expiry_s = self._amqtt_broker.config.session_expiry_interval
+        before_s = -inf if expiry_s is None else self._broker.clock.wall_ms() // 1000 - expiry_s
+        for view in self._offline.values():
             has_expired = (view.last_disconnect_time or inf) < before_s
             if view.is_anonymous or view.clean_session or has_expired:
                 over.append(view)
         for view in over:
             self._hide_session(view)
         if over:
-            self._broker.logger.debug("Expired %d sessions", len(over))  # as amqtt logs it
+            self._amqtt_broker.logger.debug("Expired %d sessions", len(over))  # as amqtt logs it
 
     async def _cleanup_session(self, client_id: str) -> None:
         """In place of amqtt's, which looks through all subscriptions for each session."""
-        view, handler = self._broker._sessions.get(client_id, (None, None))
+        view, handler = self._amqtt_broker._sessions.get(client_id, (None, None))
         if view is not None:
             await handler.stop()
             self._hide_session(view)
@@ -200,9 +202,9 @@ class Context:
         """Show a session no longer, nor its subscriptions."""
         client_id = str(view.client_id)
         if self.session_of(client_id) is view:
-            del self._broker._sessions[client_id]
-        if self._at_rest.get(client_id) is view:
-            del self._at_rest[client_id]
+            del self._amqtt_broker._sessions[client_id]
+        if self._offline.get(client_id) is view:
+            del self._offline[client_id]
         for topic_filter in list(view.shown):
             self.hide_subscription(topic_filter, view)
 
@@ -210,7 +212,7 @@ class Context:
 
     def show_subscription(self, topic_filter: str, view: SessionView, qos: int) -> None:
         """Show a subscription in ``context.subscriptions``."""
-        shown = self._broker._subscriptions.setdefault(topic_filter, [])
+        shown = self._amqtt_broker._subscriptions.setdefault(topic_filter, [])
         index = _index(shown, topic_filter, view)
         if index is None:
             view.shown[topic_filter] = next(self._serials)
@@ -220,7 +222,7 @@ class Context:
 
     def hide_subscription(self, topic_filter: str, view: SessionView) -> None:
         """Undo ``show_subscription``."""
-        subscriptions = self._broker._subscriptions
+        subscriptions = self._amqtt_broker._subscriptions
         shown = subscriptions.get(topic_filter, [])
         index = _index(shown, topic_filter, view)
         view.shown.pop(topic_filter, None)
@@ -230,28 +232,28 @@ class Context:
             subscriptions.pop(topic_filter, None)
 
 
-def refuse_messages(broker: Any, hub: Broker) -> None:
+def refuse_messages(amqtt_broker: Any, broker: Broker) -> None:
     """Refuse the messages of plugins until there is a ``Context``, which a standby does not have.
     amqtt would put them into a queue that nobody reads."""
 
     async def broadcast(topic: str, _data: bytes, qos: int | None = None) -> None:
-        _not_serving(hub, topic, qos)
+        _not_serving(broker, topic, qos)
 
     async def retain(_source: object, topic: str, _data: bytes, qos: int | None = None) -> None:
-        _not_serving(hub, topic, qos)
+        _not_serving(broker, topic, qos)
 
-    broker.internal_message_broadcast = broadcast
-    broker.retain_message = retain
+    amqtt_broker.internal_message_broadcast = broadcast
+    amqtt_broker.retain_message = retain
 
 
-def _not_serving(hub: Broker, topic: str, qos: int | None) -> None:
+def _not_serving(broker: Broker, topic: str, qos: int | None) -> None:
     """Raise RuntimeError for a message with QoS 1 or 2, whose caller relies on its being stored.
     Count any other as dropped, except the broker's own statistics."""
     if topic.startswith("$SYS/"):
         return
     if qos:
         raise RuntimeError("the message is not stored: the broker is stopped, or is a standby")
-    hub.figures.drop(DropReason.PUBLISH_DENIED)
+    broker.metrics.drop(DropReason.PUBLISH_DENIED)
 
 
 def _index(
@@ -274,9 +276,9 @@ def _index(
 class _RetainedMessages(MutableMapping[str, RetainedApplicationMessage]):
     """``context.retained_messages``. What a plugin sets or deletes is retained or removed."""
 
-    def __init__(self, context: Context, hub: Broker) -> None:
+    def __init__(self, context: Context, broker: Broker) -> None:
         self._context = context
-        self._retained = hub.retained
+        self._retained = broker.retained
 
     def __getitem__(self, topic: str) -> RetainedApplicationMessage:
         return RetainedView(self._retained.messages[topic.encode()], self._context.session_of)

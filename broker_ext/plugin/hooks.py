@@ -115,7 +115,7 @@ class AmqttHooks:
         connection = self._connection
         if connection is None or connection.ended is not None:
             return False
-        return not connection.reception.failures.are_too_many(connection.address)
+        return not connection.connection_set.failures.are_too_many(connection.address)
 
     def remembers(self, connect: Connect) -> bool:
         """Whether the client is known without checking a password: by its certificate, or because
@@ -244,7 +244,7 @@ class AmqttHooks:
             self.will_view = view.copy()
         view.ours = view.password = view.ssl_object = None
         kept = session.expiry_s != 0 and end.name != REFUSED_RESUME.name
-        self._context.show_at_rest(view, kept=kept)
+        self._context.show_offline(view, kept=kept)
         self._plugins.fire(
             BrokerEvents.CLIENT_DISCONNECTED, client_id=view.client_id, client_session=view
         )
@@ -286,10 +286,10 @@ def _view_of(client_id: bytes, user: bytes) -> SessionView:
 
 async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool | None:
     """Whether a will may be published. session: None after a delay or a restart."""
-    guard = getattr(session.peer, "guard", None) if session is not None else None
+    hooks = getattr(session.peer, "hooks", None) if session is not None else None
     is_authorized = will.message.flags & AUTHORIZED != 0
-    if isinstance(guard, AmqttHooks):
-        view = guard.will_view
+    if isinstance(hooks, AmqttHooks):
+        view = hooks.will_view
     elif is_authorized and not will.user:
         return True  # the ACLs cannot be asked again without the name that it claimed
     else:
@@ -300,15 +300,15 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
     return is_authorized or await plugins.topics.ask(view, topic, Action.PUBLISH)
 
 
-def recheck(reception: ConnectionSet, keeps: Callable[[SessionView], bool]) -> None:
+def recheck(connection_set: ConnectionSet, keeps: Callable[[SessionView], bool]) -> None:
     """Apply reloaded users and ACLs to all connections. keeps: whether one may stay."""
-    for connection in list(reception.connections):
+    for connection in list(connection_set.connections):
         assert isinstance(connection, Connection)
-        guard = connection.guard
-        assert isinstance(guard, AmqttHooks)
-        if keeps(guard.view):
-            if guard.is_authenticated:
-                guard.load_rights()
+        hooks = connection.hooks
+        assert isinstance(hooks, AmqttHooks)
+        if keeps(hooks.view):
+            if hooks.is_authenticated:
+                hooks.load_rights()
             if connection.state is ConnectionState.CONNECTED and connection.session is not None:
                 connection.session.recheck()
         elif connection.state is ConnectionState.CONNECTING:

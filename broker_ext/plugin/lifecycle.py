@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from broker_ext.plugin.process import owns_process, start_anew
+from broker_ext.plugin.process import owns_process, restart_process
 from storage.log.tasks import abandon
 
 
@@ -24,15 +24,15 @@ class Lifecycle:
     node has found an owner.
     """
 
-    def __init__(self, broker: Any) -> None:
+    def __init__(self, amqtt_broker: Any) -> None:
         self.waiting: asyncio.Task[Any] | None = None
         self.has_joined = asyncio.Event()
-        self._broker = broker
-        self._amqtt_start, self._amqtt_shutdown = broker.start, broker.shutdown
+        self._amqtt_broker = amqtt_broker
+        self._amqtt_start, self._amqtt_shutdown = amqtt_broker.start, amqtt_broker.shutdown
         self._starting: asyncio.Task[None] | None = None
         self._restarting: asyncio.Task[None] | None = None
         self._is_wanted = False
-        broker.start, broker.shutdown = self._start, self._shutdown
+        amqtt_broker.start, amqtt_broker.shutdown = self._start, self._shutdown
 
     async def _start(self) -> None:
         if self._is_wanted:
@@ -74,7 +74,7 @@ class Lifecycle:
                 starting.cancel()
                 await asyncio.wait([self.waiting])
             await asyncio.wait([starting], timeout=0.05)
-        self._broker.transitions.set_state("started")  # amqtt shuts down from no other state
+        self._amqtt_broker.transitions.set_state("started")  # amqtt shuts down from no other state
         await self._amqtt_shutdown()
 
     def restart(self, *, gracefully: bool) -> None:
@@ -82,7 +82,7 @@ class Lifecycle:
         if not self._is_wanted:
             return
         if owns_process() and not gracefully:
-            start_anew()
+            restart_process()
         if self._restarting is None or self._restarting.done():
             self._restarting = asyncio.ensure_future(self._restart())
 
@@ -91,5 +91,5 @@ class Lifecycle:
         if not self._is_wanted:
             return
         if owns_process():
-            start_anew()
+            restart_process()
         self._begin()

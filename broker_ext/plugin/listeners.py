@@ -60,10 +60,15 @@ class Listeners:
     """Takes the connections of one broker."""
 
     def __init__(
-        self, broker: Any, hub: Broker, plugins: Plugins, context: Context, access: AccessControl
+        self,
+        amqtt_broker: Any,
+        broker: Broker,
+        plugins: Plugins,
+        context: Context,
+        access: AccessControl,
     ) -> None:
+        self._amqtt_broker = amqtt_broker
         self._broker = broker
-        self._hub = hub
         self._plugins = plugins
         self._context = context
         self._access = access
@@ -77,14 +82,14 @@ class Listeners:
         self._ports: dict[str, int] = {}
         self.reference = ""
         """HOST or HOST:PORT. The broker sends MQTT 5 clients here that other nodes pass on."""
-        self._create_context = broker._create_ssl_context
-        broker._create_ssl_context = lambda _: None  # ``access`` has read the certificates
-        broker._create_server_instance = self._listen
-        broker.external_connected = self._external_connected
+        self._create_context = amqtt_broker._create_ssl_context
+        amqtt_broker._create_ssl_context = lambda _: None  # ``access`` has read the certificates
+        amqtt_broker._create_server_instance = self._listen
+        amqtt_broker.external_connected = self._external_connected
 
     def release(self) -> None:
         """Give amqtt back its way to read certificates, which the next start needs."""
-        self._broker._create_ssl_context = self._create_context
+        self._amqtt_broker._create_ssl_context = self._create_context
 
     async def _listen(
         self, name: str, kind: ListenerType, address: str | None, port: int, _context: None
@@ -106,7 +111,7 @@ class Listeners:
 
         came_from: its address, if another node passes it on. on_connection: gets its connection.
         """
-        if name not in self._broker._servers:
+        if name not in self._amqtt_broker._servers:
             # amqtt fills its table after it has bound the listener; the client may try again
             raise ConnectionError("its listener is not bound yet")
         view = self._view(name, came_from or client.getpeername()[:2])
@@ -131,14 +136,16 @@ class Listeners:
                 transport.set_protocol(admit(below, transport))
 
         if tls is None:
-            await self._broker._loop.connect_accepted_socket(partial(_Arrival, arrived), client)
+            await self._amqtt_broker._loop.connect_accepted_socket(
+                partial(_Arrival, arrived), client
+            )
         else:
             await self._shake_hands(client, view, tls, arrived)
 
     async def _external_connected(
         self, reader: ReaderAdapter, writer: WriterAdapter, listener_name: str
     ) -> None:
-        if listener_name not in self._broker._servers:
+        if listener_name not in self._amqtt_broker._servers:
             raise BrokerError(f"Invalid listener name '{listener_name}'")
         if self._access.options[listener_name].require_certificate:
             raise BrokerError(f"listener '{listener_name}' has to verify certificates itself")
@@ -159,7 +166,7 @@ class Listeners:
         """Take the client's address from the header, and its user if the proxy has terminated TLS.
         Raises OSError."""
         try:
-            async with asyncio.timeout(self._hub.settings.connect_timeout_s):
+            async with asyncio.timeout(self._broker.settings.connect_timeout_s):
                 await self._apply_proxy_header(client, view)
         except (ValueError, TimeoutError) as error:
             reason = str(error) or "no PROXY header within connect_timeout"
@@ -197,11 +204,11 @@ class Listeners:
             else:
                 arrived(transport)
 
-        timeout_s = self._hub.settings.connect_timeout_s
+        timeout_s = self._broker.settings.connect_timeout_s
         try:
-            begun_s = self._broker._loop.time()
+            begun_s = self._amqtt_broker._loop.time()
             await self._handshakes.wait(client, timeout_s)
-            timeout_s -= self._broker._loop.time() - begun_s
+            timeout_s -= self._amqtt_broker._loop.time() - begun_s
             await accept_tls(partial(_Arrival, verified), client, tls.context, timeout_s)
         except OSError as error:
             self._handshake_failed(view, handshake_problem(error))
@@ -217,7 +224,7 @@ class Listeners:
             view.identity = _user_name(user_of(peer, field), field)
 
     def _handshake_failed(self, view: SessionView, reason: str) -> None:
-        self._hub.events.add(
+        self._broker.events.add(
             "handshake_failed", address=_peername(view), listener=view.listener, reason=reason
         )
 
@@ -225,7 +232,7 @@ class Listeners:
 
     def _admit(self, view: SessionView, transport: Transport, below: Any = None) -> Connection:
         """Make the connection of a client. below: the event loop's transport of its socket."""
-        server: Server = self._broker._servers[view.listener]
+        server: Server = self._amqtt_broker._servers[view.listener]
         has_place = server.semaphore is None or not server.semaphore.locked()
 
         def on_left() -> None:
@@ -235,9 +242,11 @@ class Listeners:
                 server.release_connection()
             _break_cycle(below)
 
-        guard = AmqttHooks(self._plugins, self._context, view, on_left)
-        connection = Connection(self._hub.reception, transport, guard, peername=_peername(view))
-        guard.attach(connection)
+        hooks = AmqttHooks(self._plugins, self._context, view, on_left)
+        connection = Connection(
+            self._broker.connection_set, transport, hooks, peername=_peername(view)
+        )
+        hooks.attach(connection)
         if has_place:
             run_now(server.acquire_connection())
         else:

@@ -20,7 +20,7 @@ from yaml import FullLoader
 
 from broker_ext.admin.control import Control
 from broker_ext.admin.health import Health
-from broker_ext.admin.listener import AdminListener, check_site
+from broker_ext.admin.listener import AdminListener, check_admin_listener
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.admin.rekey import Rekeying, rekeying_operations
 from broker_ext.broker import Broker
@@ -29,7 +29,7 @@ from broker_ext.config.settings import Settings, read_settings
 from broker_ext.config.yaml_file import read_config
 from broker_ext.history.subscription import History
 from broker_ext.metrics.events import Events
-from broker_ext.metrics.log_limits import guarded_logs
+from broker_ext.metrics.log_limits import limited_logs
 from broker_ext.plugin.access import AccessControl
 from broker_ext.plugin.amqtt_config import (
     check_amqtt,
@@ -87,15 +87,15 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     def __init__(self, context: BrokerContext) -> None:
         super().__init__(context)
-        self.hub: Broker | None = None
-        self.site: AdminListener | None = None
+        self.broker: Broker | None = None
+        self.admin_listener: AdminListener | None = None
         """Page, metrics and health, if the options ask for them."""
         self._control: Control | None = None
         self._is_listening = False
         self._member: ClusterNode | None = None
         """None outside a cluster, where its module is not imported."""
         self._rekeying: Rekeying | None = None
-        """Only if the store is sealed."""
+        """Only if the store is encrypted."""
         self._access: AccessControl | None = None
         self._senders: dict[str, Destination] = {}
         """Of the sinks. A standby holds them too, with the last good content of their files."""
@@ -107,14 +107,14 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """What a start has changed, and a stop takes back."""
         self._data = Path(self.config.data).expanduser()
         try:
-            self._broker = broker_of(context)
+            self._amqtt_broker = broker_of(context)
         except SeamError as error:  # amqtt logs that a plugin failed, but not why
             log.critical("the broker does not start: %s", error)
             raise
         if self.config.cluster is not None:
             from broker_ext.plugin.lifecycle import Lifecycle  # noqa: PLC0415 - see above
 
-            self._lifecycle = Lifecycle(self._broker)
+            self._lifecycle = Lifecycle(self._amqtt_broker)
 
     @classmethod
     def of(cls, context: BaseContext | AmqttBroker) -> DurableSessionPlugin:
@@ -123,8 +123,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
         Raises LookupError where the broker has none.
         """
-        broker: Any = context if isinstance(context, AmqttBroker) else broker_of(context)
-        manager = broker.plugins_manager
+        amqtt_broker: Any = context if isinstance(context, AmqttBroker) else broker_of(context)
+        manager = amqtt_broker.plugins_manager
         found: DurableSessionPlugin | None = manager.get_plugin(cls.__name__)
         if found is None:
             raise LookupError("the broker has no DurableSessionPlugin")
@@ -139,7 +139,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """Return the port of a listener while the broker runs; useful after binding port 0.
         Raises KeyError for an unknown listener."""
         self._running()
-        port: int = self._broker._servers[listener].instance.sockets[0].getsockname()[1]
+        port: int = self._amqtt_broker._servers[listener].instance.sockets[0].getsockname()[1]
         return port
 
     def producer(self, queue: str) -> Producer:
@@ -164,9 +164,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
         )
 
     def _running(self) -> Broker:
-        if self.hub is None:
+        if self.broker is None:
             raise RuntimeError("the broker is not running")
-        return self.hub
+        return self.broker
 
     def _own_queue(self, queue: str) -> bytes:
         name = queue.encode()
@@ -189,16 +189,18 @@ class DurableSessionPlugin(BasePlugin[Any]):
         if self.config.cluster is not None:
             self._check_cluster()
         if self.config.admin is not None:
-            check_site(self.config.admin)
+            check_admin_listener(self.config.admin)
 
     def _load(self) -> tuple[Plugins, AccessControl]:
         """Check amqtt's configuration, and read the files of access control."""
-        check_amqtt(self._broker)
-        plugins = Plugins(self._broker)
-        return plugins, AccessControl(self._broker, self.config.access or AccessSettings(), plugins)
+        check_amqtt(self._amqtt_broker)
+        plugins = Plugins(self._amqtt_broker)
+        return plugins, AccessControl(
+            self._amqtt_broker, self.config.access or AccessSettings(), plugins
+        )
 
     def _mistakes(self, access: AccessControl) -> list[str]:
-        return [*unused_certificates(self._broker), *access.mistakes()]
+        return [*unused_certificates(self._amqtt_broker), *access.mistakes()]
 
     def _load_senders(self, clock: Clock) -> dict[str, Destination]:
         return {sink.name: sender_of(sink, clock) for sink in self.config.sinks}
@@ -210,12 +212,12 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     def _prepare(self, clock: Clock) -> AccessControl:
         """Do all that needs no store. Raises OSError, SeamError, ValueError."""
-        broker = self._broker
-        reload_on_hangup(broker, self.reload)
+        amqtt_broker = self._amqtt_broker
+        reload_on_hangup(amqtt_broker, self.reload)
         if (file := script_config_file()) is not None:
-            honour_listeners(broker, read_config(file, FullLoader).get("listeners") or {})
+            honour_listeners(amqtt_broker, read_config(file, FullLoader).get("listeners") or {})
         elif not owns_process():
-            for doubt in inherited_transports(broker):
+            for doubt in inherited_transports(amqtt_broker):
                 log.warning("%s", doubt)
         self._plugins, access = self._load()
         self._undo.callback(access.close)
@@ -224,16 +226,16 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._senders = self._load_senders(clock)
         if self.config.cluster is not None:
             self._check_cluster()
-            own_process(broker)  # a standby has to stop gracefully, too
+            own_process(amqtt_broker)  # a standby has to stop gracefully, too
         others = (one for one in self._plugins.all if isinstance(one, BasePlugin))
         loggers = (one.context.logger for one in others)
-        self._undo.enter_context(guarded_logs(loggers, owns_process=owns_process()))
+        self._undo.enter_context(limited_logs(loggers, owns_process=owns_process()))
         return access
 
     async def on_broker_pre_start(self) -> None:
         """Open the store and take over the connections."""
         config = self.config
-        hub: Broker | None = None
+        broker: Broker | None = None
         clock = SystemClock()
         try:
             access = self._access = self._prepare(clock)
@@ -252,71 +254,71 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
                 must_sync = config.durability == "fsync"
                 self._member = ClusterNode(config.cluster, self._lifecycle, must_sync=must_sync)
-                store = await self._member.join(disk, clock, ports(self._broker))
+                store = await self._member.join(disk, clock, ports(self._amqtt_broker))
             starting = Broker(store, self._settings(), clock, self._member)
             self._events = starting.events
             if keyring is not None:
                 self._rekeying = Rekeying(disk, self._some_keys)
             if self._member is not None:
-                refuse_messages(self._broker, starting)  # until this node is the owner
+                refuse_messages(self._amqtt_broker, starting)  # until this node is the owner
                 self._member.attach(starting)
                 self._answer_operators(starting)  # a standby does, too
             await starting.start()
-            hub = starting
+            broker = starting
             if self._member is not None:
                 await self._reload_files(access)  # the files may have changed during standby
-            self._take_over(hub, access)
-            await hub.load()
+            self._take_over(broker, access)
+            await broker.load()
             if self._member is not None:
                 await self._member.own()
         except Exception as error:
             # amqtt would ignore the error, and serve without durable sessions
             if not isinstance(error, (StoreError, OSError, ValueError)):
                 log.exception("the plugin cannot start")
-            if hub is not None:
-                await hub.stop()
+            if broker is not None:
+                await broker.stop()
             await self.on_broker_pre_shutdown()
-            refuse_to_start(self._broker, error)
+            refuse_to_start(self._amqtt_broker, error)
             return
         except asyncio.CancelledError:  # a standby is stopped
             await self.on_broker_pre_shutdown()
             raise
-        self.hub = hub
+        self.broker = broker
         if self._member is None:
-            self._answer_operators(hub)
-        watch_listeners(self._broker, self.on_broker_pre_shutdown)
+            self._answer_operators(broker)
+        watch_listeners(self._amqtt_broker, self.on_broker_pre_shutdown)
 
-    def _take_over(self, hub: Broker, access: AccessControl) -> None:
+    def _take_over(self, broker: Broker, access: AccessControl) -> None:
         """Put our parts in place of amqtt's connections and contexts. Raises SeamError."""
         plugins = self._plugins
-        hub.sinks.prepared = self._senders
-        hub.losses.on_reset = plugins.tell_reset
-        hub.router.guarded = plugins.filter_topics
+        broker.sinks.prepared = self._senders
+        broker.losses.on_reset = plugins.tell_reset
+        broker.router.checks_acl = plugins.filter_topics
         if plugins.filter_topics:
-            hub.wills.permits = partial(permits_will, plugins)
-        context = Context(self._broker, hub, plugins)
+            broker.wills.permits = partial(permits_will, plugins)
+        context = Context(self._amqtt_broker, broker, plugins)
         context.on_queue_taken = lambda client_id: self._spawn(
-            clear_queue(plugins.all, hub.committer, client_id)
+            clear_queue(plugins.all, broker.committer, client_id)
         )
-        self._listeners = Listeners(self._broker, hub, plugins, context, access)
+        self._listeners = Listeners(self._amqtt_broker, broker, plugins, context, access)
         self._undo.callback(self._listeners.release)
 
-    def _answer_operators(self, hub: Broker) -> None:
+    def _answer_operators(self, broker: Broker) -> None:
         """Open the control socket and, if the options ask for it, the site."""
-        calls = Operations(hub, OPERATIONS | rekeying_operations(self._rekeying))
-        health = Health(hub, self._data, lambda: self._is_listening)
+        calls = Operations(broker, OPERATIONS | rekeying_operations(self._rekeying))
+        health = Health(broker, self._data, lambda: self._is_listening)
         self._control = Control(calls, health, self._data)
         self._control.start()
         if self.config.admin is not None:
-            reserved = [port for _, port in ports(self._broker).values()]
-            self.site = AdminListener(
+            reserved = [port for _, port in ports(self._amqtt_broker).values()]
+            self.admin_listener = AdminListener(
                 calls, health, self.config.admin, self._data, reserved=reserved
             )
-            self.site.start()
+            self.admin_listener.start()
 
     async def on_broker_post_start(self) -> None:
         """Go on when the listeners are bound."""
-        own_process(self._broker)
+        own_process(self._amqtt_broker)
         self._is_listening = True
         if self._member is not None:
             self._member.serve(self._listeners)
@@ -340,9 +342,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
             failures = await access.reload()
         if self._member is not None:
             failures += self._member.reload()
-        if self.hub is not None:
-            recheck(self.hub.reception, access.keeps)
-            failures += self.hub.sinks.reload().values()
+        if self.broker is not None:
+            recheck(self.broker.connection_set, access.keeps)
+            failures += self.broker.sinks.reload().values()
         else:
             failures += reload_senders(self._senders).values()
         for failure in failures:
@@ -352,8 +354,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     async def _reload(self, access: AccessControl) -> None:
         await self._reload_files(access)
-        if self.site is not None:
-            self.site.reload()
+        if self.admin_listener is not None:
+            self.admin_listener.reload()
         if self._rekeying is None:
             return
         try:
@@ -365,20 +367,20 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     async def on_broker_pre_shutdown(self) -> None:
         """End every session, write everything, close the store."""
-        hub, self.hub = self.hub, None
+        broker, self.broker = self.broker, None
         control, self._control = self._control, None
-        site, self.site = self.site, None
+        admin_listener, self.admin_listener = self.admin_listener, None
         self._is_listening = False
         self._access = None
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*self._tasks, return_exceptions=True), FINISH_S)
-        for one in (site, control):
+        for one in (admin_listener, control):
             if one is not None:
                 await one.stop()
         if self._rekeying is not None:
             await self._rekeying.stop()
-        if hub is not None:
-            await hub.stop()
+        if broker is not None:
+            await broker.stop()
         if self._member is not None:
             await self._member.close()
         self._undo.close()
@@ -388,7 +390,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         await self.on_broker_pre_shutdown()
 
     def _keys(self) -> Keyring | None:
-        """Read the keys; None = nothing is sealed. Raises KeysUnusable."""
+        """Read the keys; None = nothing is encrypted. Raises KeysUnusable."""
         name = self.config.seal_key_file
         file = Path(name).expanduser() if name else None
         return read_keys(file=file, variable=self.config.seal_key_env)
@@ -400,7 +402,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     def _settings(self) -> Settings:
         """Return the options, and those about sessions in amqtt's own configuration."""
-        amqtt = self._broker.config
+        amqtt = self._amqtt_broker.config
         return replace(
             self.config,
             session_expiry_interval_s=amqtt.session_expiry_interval,

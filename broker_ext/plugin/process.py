@@ -54,34 +54,34 @@ def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None
         setattr(manager, "from_dict", from_dict)  # noqa: B010 - it does not export it
 
 
-def refuse_to_start(broker: Any, reason: BaseException) -> None:
+def refuse_to_start(amqtt_broker: Any, reason: BaseException) -> None:
     """Let this ``Broker.start`` fail: the store cannot be used, so the broker must not serve."""
-    start = broker._start_listeners
+    start = amqtt_broker._start_listeners
 
     async def refuse() -> None:
-        broker._start_listeners = start
+        amqtt_broker._start_listeners = start
         log.critical("the broker does not start: %s", reason)
-        _leave_script(broker)
+        _leave_script(amqtt_broker)
         raise BrokerError(str(reason)) from reason
 
-    broker._start_listeners = refuse
+    amqtt_broker._start_listeners = refuse
 
 
-def watch_listeners(broker: Any, failed: Callable[[], Awaitable[None]]) -> None:
+def watch_listeners(amqtt_broker: Any, failed: Callable[[], Awaitable[None]]) -> None:
     """Call ``failed`` if the listeners cannot be started; amqtt has no event for it."""
-    start = broker._start_listeners
+    start = amqtt_broker._start_listeners
 
     async def start_or_tell() -> None:
-        broker._start_listeners = start
+        amqtt_broker._start_listeners = start
         try:
             await start()
         except Exception as error:
             log.critical("the broker does not start: %s", error)
             await failed()
-            _leave_script(broker)
+            _leave_script(amqtt_broker)
             raise
 
-    broker._start_listeners = start_or_tell
+    amqtt_broker._start_listeners = start_or_tell
 
 
 def calm_collector() -> None:
@@ -119,13 +119,13 @@ def script_config_file() -> Path | None:
     return file if file is not None and file.is_file() else None
 
 
-def reload_on_hangup(broker: Any, reload: Callable[[], None]) -> None:
+def reload_on_hangup(amqtt_broker: Any, reload: Callable[[], None]) -> None:
     """In a process of `amqtt -c`: let SIGHUP reload."""
     if _run_by_script():
-        _handle(broker, signal.SIGHUP, reload)
+        _handle(amqtt_broker, signal.SIGHUP, reload)
 
 
-def own_process(broker: Any) -> None:
+def own_process(amqtt_broker: Any) -> None:
     """In a process of `amqtt -c`: let SIGTERM and SIGINT stop the broker, and calm the garbage
     collector.
 
@@ -140,31 +140,31 @@ def own_process(broker: Any) -> None:
         raise KeyboardInterrupt
 
     for number in (signal.SIGTERM, signal.SIGINT):
-        _handle(broker, number, interrupt)
+        _handle(amqtt_broker, number, interrupt)
 
 
-def _handle(broker: Any, number: int, call: Callable[[], None]) -> None:
+def _handle(amqtt_broker: Any, number: int, call: Callable[[], None]) -> None:
     """Handle a signal, unless another plugin does. `nohup` has SIGHUP ignored, which must not turn
     a reload into nothing."""
     unhandled = signal.SIG_IGN if number == signal.SIGHUP else signal.default_int_handler
     if signal.getsignal(number) in (signal.SIG_DFL, unhandled):
         with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
-            broker._loop.add_signal_handler(number, call)
+            amqtt_broker._loop.add_signal_handler(number, call)
 
 
-def start_anew() -> NoReturn:
+def restart_process() -> NoReturn:
     """Run this program again from its beginning, in the same process. The system closes all sockets
     and files."""
     logging.shutdown()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - it is this program
 
 
-def _leave_script(broker: Any) -> None:
+def _leave_script(amqtt_broker: Any) -> None:
     """End `amqtt -c`, which ignores errors of ``start`` and would idle for ever. It ends without
     tracebacks: what there is to say was said. Raises CancelledError there, of the task of ``start``
     that nobody awaits."""
     if _run_by_script():
-        broker._loop.call_soon(partial(sys.exit, 1))
+        amqtt_broker._loop.call_soon(partial(sys.exit, 1))
         raise asyncio.CancelledError
 
 

@@ -116,8 +116,8 @@ def broker_of(context: object) -> Any:
     Its plugin manager and its password file are checked once they are there.
     """
     check("BrokerContext", context)
-    broker = context._broker_instance  # type: ignore[attr-defined]
-    check("Broker", broker)
+    amqtt_broker = context._broker_instance  # type: ignore[attr-defined]
+    check("Broker", amqtt_broker)
     check("Server", Server("", None))  # type: ignore[arg-type]
     check("Session", AmqttSession)
-    return broker
+    return amqtt_broker

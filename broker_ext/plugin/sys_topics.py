@@ -1,7 +1,7 @@
-"""Supplies amqtt's ``$SYS`` plugin with its figures.
+"""Supplies amqtt's ``$SYS`` plugin with its metrics.
 
 The plugin counts by events, and an event for each packet costs several times as much as the
-message. So it gets none: the broker counts, and sets the plugin's figures before each broadcast.
+message. So it gets none: the broker counts, and sets the plugin's metrics before each broadcast.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _COUNTED: Final = (
 )
 
 
-def supply_sys_plugins(hub: Broker, plugins: Plugins) -> None:
+def supply_sys_plugins(broker: Broker, plugins: Plugins) -> None:
     """Take over the counting of each ``$SYS`` plugin, unless it is a subclass that counts in a way
     of its own."""
     stock = amqtt_sys.BrokerSysPlugin
@@ -39,17 +39,17 @@ def supply_sys_plugins(hub: Broker, plugins: Plugins) -> None:
         if all(getattr(type(plugin), name, None) is getattr(stock, name) for name in handlers):
             check("BrokerSysPlugin", plugin)
             plugins.mute(plugin, _COUNTED)
-            plugin.broadcast_dollar_sys_topics = _Supplier(hub, plugins, plugin).broadcast
+            plugin.broadcast_dollar_sys_topics = _Supplier(broker, plugins, plugin).broadcast
 
 
 class _Supplier:
-    """The figures of one plugin."""
+    """The metrics of one plugin."""
 
-    def __init__(self, hub: Broker, plugins: Plugins, plugin: Any) -> None:
-        self._hub = hub
+    def __init__(self, broker: Broker, plugins: Plugins, plugin: Any) -> None:
+        self._broker = broker
         self._plugins = plugins
         self._plugin = plugin
-        self._traffic = hub.reception.traffic = hub.reception.traffic or Traffic()
+        self._traffic = broker.connection_set.traffic = broker.connection_set.traffic or Traffic()
         self._stored = 0
         self._recount_s = 0.0
 
@@ -57,14 +57,14 @@ class _Supplier:
         self._plugins.spawn(self._broadcast())
 
     async def _broadcast(self) -> None:
-        hub, traffic = self._hub, self._traffic
-        if hub.clock.monotonic() >= self._recount_s:
+        broker, traffic = self._broker, self._traffic
+        if broker.clock.monotonic() >= self._recount_s:
             with contextlib.suppress(StoreError):  # the last count is better than no $SYS
                 self._stored = await self._count_stored()
-            self._recount_s = hub.clock.monotonic() + self._stored * RECOUNT_S_PER_SESSION
-        if hub.registry.stopping:
+            self._recount_s = broker.clock.monotonic() + self._stored * RECOUNT_S_PER_SESSION
+        if broker.registry.stopping:
             return
-        connected = hub.registry.owners.values()
+        connected = broker.registry.owners.values()
         offline = self._stored - sum(session.durable for session in connected)
         self._plugin._stats |= {
             amqtt_sys.STAT_BYTES_RECEIVED: traffic.bytes_received,
@@ -81,7 +81,7 @@ class _Supplier:
     async def _count_stored(self) -> int:
         """Count the persistent sessions: no groups and sinks, and no records of a reset."""
         count, after = 0, None
-        while page := await self._hub.store.consumers(after):
-            count += sum([await is_session(self._hub, one) for one in page])
+        while page := await self._broker.store.consumers(after):
+            count += sum([await is_session(self._broker, one) for one in page])
             after = page[-1].client_id
         return count

@@ -65,8 +65,8 @@ class _StreamTransport:
 
     def _sent(self, size: int) -> None:
         self._unsent_bytes -= size
-        has_room = self._unsent_bytes <= HIGH_BYTES // 4 and not self._is_closing
-        if self.connection.congested and has_room:
+        has_capacity = self._unsent_bytes <= HIGH_BYTES // 4 and not self._is_closing
+        if self.connection.congested and has_capacity:
             self.connection.resume_writing()
 
     def write(self, data: bytes) -> None:

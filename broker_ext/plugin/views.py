@@ -119,8 +119,8 @@ class SessionView(AmqttSession):
     @property
     def inflight_out_count(self) -> int:
         """Number of deliveries in flight."""
-        out = getattr(self.ours, "out", None)
-        return len(out.flights) if out is not None else 0
+        window = getattr(self.ours, "window", None)
+        return len(window.inflights) if window is not None else 0
 
     @property
     def inflight_in_count(self) -> int:

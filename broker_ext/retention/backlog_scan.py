@@ -1,7 +1,7 @@
 """Which consumers need which part of the history, and how much of it. Pure.
 
-A *census* counts what the store's index knows of consumers and filters (``Store.holders``,
-``Store.sizes``). It reads no message.
+A *backlog scan* counts what the store's index knows of consumers and filters
+(``Store.backlog_owners``, ``Store.sizes``). It reads no message.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class BacklogSize(NamedTuple):
 
     messages: int
     bytes: int
-    holder: BacklogOwner
+    owner: BacklogOwner
     oldest: int
     loses_ms: int = 0
 
@@ -59,22 +59,22 @@ class BacklogScan:
 
     def __init__(self, head: int) -> None:
         self.head = self.unneeded_after = head
-        self.holders: list[BacklogOwner] = []
+        self.backlog_owners: list[BacklogOwner] = []
         self.passed: set[bytes] = set()
-        self._under_way: set[int] = set()
+        self._in_flight: set[int] = set()
         self._waiting: Filters[_FilterBacklog] = Filters()
 
-    def add_holder(self, holder: BacklogOwner, skipped: int = 0) -> None:
+    def add_owner(self, owner: BacklogOwner, skipped: int = 0) -> None:
         """Add a consumer that needs history. skipped: it will not get the messages up to here."""
-        if skipped > holder.after:
-            holder = holder._replace(after=skipped)
-        self.holders.append(holder)
-        self._under_way.update(holder.under_way)
-        for topic_filter, from_offset in holder.filters:
+        if skipped > owner.after:
+            owner = owner._replace(after=skipped)
+        self.backlog_owners.append(owner)
+        self._in_flight.update(owner.in_flight)
+        for topic_filter, from_offset in owner.filters:
             waiting = self._waiting.get(topic_filter)
             if waiting is None:
                 waiting = self._waiting[topic_filter] = _FilterBacklog()
-            insort(waiting.after, max(holder.after, from_offset))
+            insort(waiting.after, max(owner.after, from_offset))
             waiting.sizes.append(0)
             waiting.oldest.append(OFFSET_MAX)
 
@@ -96,23 +96,23 @@ class BacklogScan:
             self.passed.add(topic)
             self.unneeded_after = min(self.unneeded_after, first - 1)
 
-    def weigh(self, holder: BacklogOwner) -> BacklogSize:
+    def weigh(self, owner: BacklogOwner) -> BacklogSize:
         """Return how much history waits for a consumer."""
         total, oldest = 0, OFFSET_MAX
-        for topic_filter, from_offset in holder.filters:
+        for topic_filter, from_offset in owner.filters:
             waiting = self._waiting[topic_filter]
             if not waiting.sums:
                 waiting.sums = list(accumulate(reversed(waiting.sizes)))
                 waiting.firsts = list(accumulate(reversed(waiting.oldest), min))
-            place = bisect_left(waiting.after, max(holder.after, from_offset))
+            place = bisect_left(waiting.after, max(owner.after, from_offset))
             from_end = len(waiting.after) - place - 1
             total += waiting.sums[from_end]
             oldest = min(oldest, waiting.firsts[from_end])
-        return BacklogSize(*divmod(total, ONE_MESSAGE), holder, oldest)
+        return BacklogSize(*divmod(total, ONE_MESSAGE), owner, oldest)
 
     def needed_after(self, topic: bytes) -> int:
-        """No consumer needs messages of a topic up to this offset, unless they are under way."""
+        """No consumer needs messages of a topic up to this offset, unless they are in flight."""
         return min([self.head, *(waiting.after[0] for waiting in self._waiting.match(topic))])
 
-    def is_under_way(self, offset: int) -> bool:
-        return offset in self._under_way
+    def is_in_flight(self, offset: int) -> bool:
+        return offset in self._in_flight

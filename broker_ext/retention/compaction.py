@@ -40,13 +40,13 @@ class Compaction:
         self,
         committer: Committer,
         settings: Settings,
-        figures: Metrics,
+        metrics: Metrics,
         bytes_max: int,
         wake: Callable[[], None],
     ) -> None:
         self._committer = committer
         self._settings = settings
-        self._figures = figures
+        self._metrics = metrics
         self._wake = wake
         self.bytes_max = bytes_max
         self.messages_max = settings.max_messages or 0
@@ -62,12 +62,12 @@ class Compaction:
         )
 
     async def run(
-        self, *, older_than_ms: int = 0, forces: bool = False, holds: bool = False
+        self, *, older_than_ms: int = 0, forces: bool = False, pauses: bool = False
     ) -> LogState:
         """Compact what is committed, and return the state of the history afterwards.
 
         older_than_ms: delete needed messages from before then, too. forces: and the oldest ones,
-        until the history is within its limits. holds: admit no publishers meanwhile.
+        until the history is within its limits. pauses: admit no publishers meanwhile.
         """
         committer = self._committer
         now_ms, head = committer.clock.now_ms(), committer.head
@@ -92,11 +92,11 @@ class Compaction:
                 replace(prune, upto=min(head, committer.prunable), topics_max=topics_max)
             )
             assert isinstance(outcome, Pruned)
-            self._figures.pruned_blocks += outcome.blocks
+            self._metrics.pruned_blocks += outcome.blocks
             self.floor = outcome.floor
             self._ahead_at += STEP_BYTES_MAX
             state = await committer.store.log()
-            if not holds:
+            if not pauses:
                 self.admit(state)
             if not outcome.more:
                 return state
@@ -111,16 +111,16 @@ class Compaction:
     def admit(self, state: LogState, *, beyond: bool = False) -> None:
         """Let publishers fill the history up to its limits. beyond: and one part in SPARE more."""
         factor = 1 + 1 / SPARE if beyond else 1
-        room = min(
+        capacity = min(
             (self.bytes_max or math.inf) * factor - state.bytes,
             ((self.messages_max or math.inf) * factor - state.messages) * ENTRY_OVERHEAD_BYTES,
         )
         at = self._committer.appended_bytes
-        room = 0 if room < 0 else max(min(room, self._ahead_at - at), STEP_BYTES_MIN)
-        step = max(min(room / 2, STEP_BYTES_MAX), STEP_BYTES_MIN)
-        self._committer.pace(Pace(self._wake, at + step, at + room))
+        capacity = 0 if capacity < 0 else max(min(capacity, self._ahead_at - at), STEP_BYTES_MIN)
+        step = max(min(capacity / 2, STEP_BYTES_MAX), STEP_BYTES_MIN)
+        self._committer.pace(Pace(self._wake, at + step, at + capacity))
 
-    def hold(self, *, hears_subscribers: bool = False) -> None:
+    def pause_publishers(self, *, hears_subscribers: bool = False) -> None:
         """Make publishers wait, until ``admit`` or ``give_up``. The argument: see ``Pace``."""
         self._committer.pace(Pace(pause_at=0, hears_subscribers=hears_subscribers))
 

@@ -11,8 +11,9 @@ Rule 3. If the history exceeds ``max_messages`` or ``max_bytes``, messages that 
 Rule 4. A session that loses a message to a limit is reset at once. The log names the option, and
         the next CONNACK informs the client.
 Rule 5. Messages that have expired, or have QoS 0, are deleted before a session is reset for them.
-Rule 6. A session is reset only for what it holds at that moment. A census only names candidates.
-        Publishers wait while the history is compacted and a candidate's backlog is counted again.
+Rule 6. A session is reset only for what it holds at that moment. A backlog scan only names
+        candidates. Publishers wait while the history is compacted and a candidate's backlog is
+        counted again.
 """
 
 from __future__ import annotations
@@ -47,24 +48,24 @@ ERASE_BYTES_MAX: Final = 1 << 20
 PAGE: Final = 200
 """Consumers, and rows of the index, that are read without a pause: a few ms."""
 REST: Final = 20
-"""After a census there is a pause, so many times as long as the census took."""
+"""After a backlog scan there is a pause, so many times as long as the backlog scan took."""
 URGENT_MAX: Final = 1000
 URGENT_REST: Final = 50
-"""An operator's census lists so many sessions, and has longer pauses: it delays the commits beside
-it, and a page may be open all day."""
+"""An operator's backlog scan lists so many sessions, and has longer pauses: it delays the commits
+beside it, and a page may be open all day."""
 NEAR: Final = 0.8
 """A session that holds this much of its limit is the most urgent."""
 DAY_MS: Final = 86_400_000
 
 
-def _is_session(holder: BacklogOwner) -> bool:
-    return holder.client_id[:1] != b"\0"
+def _is_session(owner: BacklogOwner) -> bool:
+    return owner.client_id[:1] != b"\0"
 
 
-async def _in_turns(holdings: Sequence[BacklogSize]) -> AsyncIterator[Sequence[BacklogSize]]:
+async def _in_turns(backlogs: Sequence[BacklogSize]) -> AsyncIterator[Sequence[BacklogSize]]:
     """Some at a time; others have their turn in between."""
-    for begin in range(0, len(holdings), URGENT_MAX):
-        yield holdings[begin : begin + URGENT_MAX]
+    for begin in range(0, len(backlogs), URGENT_MAX):
+        yield backlogs[begin : begin + URGENT_MAX]
         await asyncio.sleep(0)
 
 
@@ -73,12 +74,12 @@ def _surplus(amount: int, limit: int) -> int:
     return amount - limit + limit // SPARE if limit else 0
 
 
-def _largest(holdings: Iterable[BacklogSize], option: str, count: int) -> list[BacklogSize]:
+def _largest(backlogs: Iterable[BacklogSize], option: str, count: int) -> list[BacklogSize]:
     """Return the consumers that need most, but none that needs half as much as the first or
     less."""
     amount = attrgetter(option.removeprefix("max_"))
-    largest = nlargest(count, holdings, key=amount)
-    return [holding for holding in largest if 2 * amount(holding) > amount(largest[0])]
+    largest = nlargest(count, backlogs, key=amount)
+    return [backlog for backlog in largest if 2 * amount(backlog) > amount(largest[0])]
 
 
 class Sessions(Protocol):
@@ -112,7 +113,7 @@ class Retention:
     ) -> None:
         self._sessions = sessions
         self._losses = losses
-        self._figures = router.figures
+        self._metrics = router.metrics
         self._history = history
         self._settings = settings
         self._committer = router.committer
@@ -120,7 +121,7 @@ class Retention:
         self._skips = settings.on_history_pruned == "skip"
         self._is_skipping = False
         self._compaction = Compaction(
-            self._committer, self._settings, router.figures, bytes_max, self._wake
+            self._committer, self._settings, router.metrics, bytes_max, self._wake
         )
         self._pruning = asyncio.Lock()
         self._woken: asyncio.Task[None] | None = None
@@ -198,21 +199,21 @@ class Retention:
             return
         begun_s = self._committer.clock.monotonic()
         was_skipping, self._is_skipping = self._is_skipping, False
-        async for holder in self._holders():
+        async for owner in self._backlog_owners():
             if self._is_skipping:
                 break
             if (
-                holder.position < floor
-                and _is_session(holder)
-                and holder.client_id not in self._sessions.owners
+                owner.position < floor
+                and _is_session(owner)
+                and owner.client_id not in self._sessions.owners
             ):
-                snapshot = await self._store.snapshot(holder.client_id)
+                snapshot = await self._store.snapshot(owner.client_id)
                 if snapshot is None or snapshot.loss is None:
                     continue
                 if self._skips:
                     self._is_skipping = True
                 else:
-                    await self._reset(holder, snapshot.loss.pruned_through, option)
+                    await self._reset(owner, snapshot.loss.pruned_through, option)
         self._searched_floor = floor
         if self._is_skipping and not was_skipping:
             why = f"{option} deletes messages that sessions need: they will skip a gap"
@@ -224,9 +225,9 @@ class Retention:
     async def _exceeded(self) -> str:
         """Stop publishers, delete what no consumer needs, and return the option whose limit the
         history still exceeds, "" = none."""
-        self._compaction.hold()
+        self._compaction.pause_publishers()
         await self._save_positions()
-        return self._compaction.exceeded(await self._compaction.run(holds=True))
+        return self._compaction.exceeded(await self._compaction.run(pauses=True))
 
     async def _reset_largest(self) -> bool:
         """Erase messages that no consumer needs, and reset sessions that need most, until the
@@ -235,75 +236,77 @@ class Retention:
         cut_through: dict[int, int] = {}
         count = 1
         while option := await self._exceeded():
-            self._compaction.admit(await self._store.log(), beyond=True)  # a census may take long
-            census, holdings = await self._take_census(skipped)
-            largest = _largest(holdings, option, count)
-            await self._erase(census, largest, makes_room=True)
-            await self._record_cuts(census, skipped, option, cut_through)
+            self._compaction.admit(
+                await self._store.log(), beyond=True
+            )  # a backlog scan may take long
+            scan, backlogs = await self._scan_backlogs(skipped)
+            largest = _largest(backlogs, option, count)
+            await self._erase(scan, largest, frees_space=True)
+            await self._record_cuts(scan, skipped, option, cut_through)
             if not await self._exceeded():
                 break
             if not largest:
                 return False
             if self._committer.full and any(
-                holding.holder.client_id in self._sessions.owners for holding in largest
+                backlog.owner.client_id in self._sessions.owners for backlog in largest
             ):
                 return True  # their end would have to be written, and there is no room
-            if any(self._may_catch_up(holding.holder) for holding in largest):
-                self._compaction.hold(hears_subscribers=True)
+            if any(self._may_catch_up(backlog.owner) for backlog in largest):
+                self._compaction.pause_publishers(hears_subscribers=True)
                 await asyncio.sleep(GRACE_S)
                 if not await self._exceeded():
                     break
-            for holding in largest:
-                await self._take_from(holding, option, census.head, skipped)
+            for backlog in largest:
+                await self._take_from(backlog, option, scan.head, skipped)
             count *= 2  # thousands may need the same messages
         return True
 
     async def _record_cuts(
-        self, census: BacklogScan, skipped: Mapping[int, int], option: str, recorded: dict[int, int]
+        self, scan: BacklogScan, skipped: Mapping[int, int], option: str, recorded: dict[int, int]
     ) -> None:
         """Record what groups and sinks have lost. A stalled one finds its gap, and counts it, much
         later. recorded: consumer -> the end of the loss that is recorded already."""
-        for holder in census.holders:
-            if holder.consumer_id not in skipped:
+        for owner in scan.backlog_owners:
+            if owner.consumer_id not in skipped:
                 continue
-            snapshot = await self._store.snapshot(holder.client_id)
+            snapshot = await self._store.snapshot(owner.client_id)
             through = snapshot.loss.pruned_through if snapshot and snapshot.loss else 0
-            after = recorded.get(holder.consumer_id, holder.position)
+            after = recorded.get(owner.consumer_id, owner.position)
             if through > after:
-                recorded[holder.consumer_id] = through
-                about = holder.client_id, self._committer.clock.now_ms(), "skipped", 410, option
-                self._losses.record(LostBacklog(*about, after, through, 0, holder.filters))
+                recorded[owner.consumer_id] = through
+                about = owner.client_id, self._committer.clock.now_ms(), "skipped", 410, option
+                self._losses.record(LostBacklog(*about, after, through, 0, owner.filters))
 
-    def _may_catch_up(self, holder: BacklogOwner) -> bool:
-        return not _is_session(holder) or holder.client_id in self._sessions.owners
+    def _may_catch_up(self, owner: BacklogOwner) -> bool:
+        return not _is_session(owner) or owner.client_id in self._sessions.owners
 
-    async def _recount(self, holding: BacklogSize) -> ConsumerBacklog:
-        """Return what a consumer holds now. The census stands if it has not moved."""
-        was = holding.holder
-        for now in await self._store.holders((0, was.consumer_id - 1), 1):
+    async def _recount(self, backlog: BacklogSize) -> ConsumerBacklog:
+        """Return what a consumer holds now. The backlog scan stands if it has not moved."""
+        was = backlog.owner
+        for now in await self._store.backlog_owners((0, was.consumer_id - 1), 1):
             if (now.consumer_id, now.after, now.filters) == (
                 was.consumer_id,
                 was.after,
                 was.filters,
             ):
-                return ConsumerBacklog(holding.messages, holding.bytes)
+                return ConsumerBacklog(backlog.messages, backlog.bytes)
         return await self._store.backlog(was.client_id)
 
     async def _take_from(
-        self, holding: BacklogSize, option: str, head: int, skipped: dict[int, int]
+        self, backlog: BacklogSize, option: str, head: int, skipped: dict[int, int]
     ) -> None:
-        """Reset a session, or have a group or sink skip, unless it has moved since the census and
-        holds less than half by now."""
-        holder, amount = holding.holder, attrgetter(option.removeprefix("max_"))
-        if holder.consumer_id not in skipped and 2 * amount(await self._recount(holding)) < amount(
-            holding
+        """Reset a session, or have a group or sink skip, unless it has moved since the backlog scan
+        and holds less than half by now."""
+        owner, amount = backlog.owner, attrgetter(option.removeprefix("max_"))
+        if owner.consumer_id not in skipped and 2 * amount(await self._recount(backlog)) < amount(
+            backlog
         ):
             return
-        if _is_session(holder):
-            await self._reset(holder, head, option)
+        if _is_session(owner):
+            await self._reset(owner, head, option)
             return
-        skipped[holder.consumer_id] = (holder.after + head + 1) // 2
-        filters = [topic_filter for topic_filter, _ in holder.filters]
+        skipped[owner.consumer_id] = (owner.after + head + 1) // 2
+        filters = [topic_filter for topic_filter, _ in owner.filters]
         why = f"{option} takes the older half of what waits for {filters}"
         self._losses.events.add("capped", why=why)
 
@@ -314,59 +317,59 @@ class Retention:
             return
         for erases in (True, False):
             begun_s = self._committer.clock.monotonic()
-            census, holdings = await self._take_census({})
+            scan, backlogs = await self._scan_backlogs({})
             self._rest(begun_s)
             beyond = [
-                holding
-                for holding in holdings
-                if (holding.messages > messages_max or holding.bytes > bytes_max)
-                and _is_session(holding.holder)
+                backlog
+                for backlog in backlogs
+                if (backlog.messages > messages_max or backlog.bytes > bytes_max)
+                and _is_session(backlog.owner)
             ]
             if not beyond:
                 return
             if erases:
-                await self._erase(census, beyond, makes_room=False)
-        for holding in beyond:
-            queued = await self._recount(holding)
+                await self._erase(scan, beyond, frees_space=False)
+        for backlog in beyond:
+            queued = await self._recount(backlog)
             if queued.messages > messages_max:
-                await self._reset(holding.holder, census.head, "max_held_messages")
+                await self._reset(backlog.owner, scan.head, "max_held_messages")
             elif queued.bytes > bytes_max:
-                await self._reset(holding.holder, census.head, "max_held_bytes")
+                await self._reset(backlog.owner, scan.head, "max_held_bytes")
 
-    async def _reset(self, holder: BacklogOwner, lost_through: int, option: str) -> None:
-        error = ResumeHistoryUnavailable(holder.after, lost_through)
+    async def _reset(self, owner: BacklogOwner, lost_through: int, option: str) -> None:
+        error = ResumeHistoryUnavailable(owner.after, lost_through)
         finding = Finding(Verdict.RESET, option, error)
-        await self._sessions.reset(holder.client_id, finding)
+        await self._sessions.reset(owner.client_id, finding)
 
     # --------------------------------------------------------------------------- the middle
 
     async def _erase(
-        self, census: BacklogScan, holdings: Sequence[BacklogSize], *, makes_room: bool
+        self, scan: BacklogScan, backlogs: Sequence[BacklogSize], *, frees_space: bool
     ) -> None:
         """Erase the messages that these consumers need, if they have expired or have QoS 0.
 
-        makes_room: erase messages that no consumer needs, too, but only until the history fits.
+        frees_space: erase messages that no consumer needs, too, but only until the history fits.
         """
         now_ms = self._committer.clock.now_ms()
-        after = min([census.unneeded_after, *(holding.holder.after for holding in holdings)])
+        after = min([scan.unneeded_after, *(backlog.owner.after for backlog in backlogs)])
         held: Filters[bool] = Filters()
-        for holding in holdings:
-            for topic_filter, _ in holding.holder.filters:
+        for backlog in backlogs:
+            for topic_filter, _ in backlog.owner.filters:
                 held[topic_filter] = True
 
         def accept(topic: bytes) -> int:
-            return any(held.match(topic)) or (makes_room and census.needed_after(topic) > after)
+            return any(held.match(topic)) or (frees_space and scan.needed_after(topic) > after)
 
         filters = list(held)
         messages = size = math.inf
-        if makes_room:
-            filters += census.passed
+        if frees_space:
+            filters += scan.passed
             state, limits = await self._store.log(), self._compaction
             messages = _surplus(state.messages, limits.messages_max)
             size = _surplus(state.bytes, limits.bytes_max)
-        while after < census.head and (messages > 0 or size > 0):
+        while after < scan.head and (messages > 0 or size > 0):
             try:
-                chunk = await self._store.read(
+                history_range = await self._store.read(
                     after,
                     accept,
                     filters=filters,
@@ -377,23 +380,19 @@ class Retention:
             except EntryDamaged as error:
                 after = error.offset
                 continue
-            after = chunk.through
+            after = history_range.through
             going: dict[bool, list[int]] = {False: [], True: []}
-            for entry, _ in chunk.entries:
+            for entry, _ in history_range.entries:
                 topic, offset = entry.topic, entry.offset
-                if (
-                    offset > census.head
-                    or census.is_under_way(offset)
-                    or (messages <= 0 and size <= 0)
-                ):
+                if offset > scan.head or scan.is_in_flight(offset) or (messages <= 0 and size <= 0):
                     continue
                 if (not entry.qos or 0 < entry.expires_ms <= now_ms) and held.match(topic):
                     going[False].append(offset)
-                    if offset > census.needed_after(topic):
-                        self._figures.drop(
+                    if offset > scan.needed_after(topic):
+                        self._metrics.drop(
                             DropReason.EXPIRED if entry.qos else DropReason.RETENTION
                         )
-                elif makes_room and offset <= census.needed_after(topic):
+                elif frees_space and offset <= scan.needed_after(topic):
                     going[True].append(offset)
                 else:
                     continue
@@ -409,7 +408,7 @@ class Retention:
                 await self._committer.delete(Erase(offsets, is_marked))
         await asyncio.sleep(self._committer.clock.monotonic() - begun_s)
 
-    # ---------------------------------------------------------------------------- the census
+    # ---------------------------------------------------------------------------- the backlog scan
 
     async def _save_positions(self) -> None:
         """Store the cursors that have passed messages without a delivery (No Local, QoS 0)."""
@@ -418,7 +417,7 @@ class Retention:
             await self._history.checkpoint()
         await self._committer.delete(Erase(()))  # they are written last in their batch
 
-    async def _take_census(
+    async def _scan_backlogs(
         self, skipped: Mapping[int, int]
     ) -> tuple[BacklogScan, list[BacklogSize]]:
         """Count how much history each consumer needs. skipped: consumer -> offset up to which it
@@ -430,30 +429,30 @@ class Retention:
     async def _ask_store(
         self, head: int, skipped: Mapping[int, int]
     ) -> tuple[BacklogScan, list[BacklogSize]]:
-        """Take a census that may miss subscriptions that are being saved."""
-        census, store = BacklogScan(head), self._store
-        async for holder in self._holders():
-            census.add_holder(holder, skipped.get(holder.consumer_id, 0))
+        """Take a backlog scan that may miss subscriptions that are being saved."""
+        scan, store = BacklogScan(head), self._store
+        async for owner in self._backlog_owners():
+            scan.add_owner(owner, skipped.get(owner.consumer_id, 0))
         after = b""
         while True:
             page, after = await store.sizes(after, 10 * PAGE)
             for sizes in page:
-                census.add_sizes(sizes)
+                scan.add_sizes(sizes)
             if not after:
                 break
-        holdings: list[BacklogSize] = []
-        for holder in census.holders:
-            if not len(holdings) % PAGE:
+        backlogs: list[BacklogSize] = []
+        for owner in scan.backlog_owners:
+            if not len(backlogs) % PAGE:
                 await asyncio.sleep(0)
-            holding = census.weigh(holder)
+            backlog = scan.weigh(owner)
             # Deliveries outlive their subscription. Skipping frees none of them, so a group that
             # has skipped must not be chosen for them again and again.
-            if len(holder.under_way) > holding.messages and holder.consumer_id not in skipped:
-                queued = await store.backlog(holder.client_id)
-                oldest = min(holding.oldest, *holder.under_way)
-                holding = BacklogSize(queued.messages, queued.bytes, holder, oldest)
-            holdings.append(holding)
-        return census, holdings
+            if len(owner.in_flight) > backlog.messages and owner.consumer_id not in skipped:
+                queued = await store.backlog(owner.client_id)
+                oldest = min(backlog.oldest, *owner.in_flight)
+                backlog = BacklogSize(queued.messages, queued.bytes, owner, oldest)
+            backlogs.append(backlog)
+        return scan, backlogs
 
     async def urgent(self) -> dict[bytes, BacklogSize]:
         """The most urgent of the sessions that hold history, and what each holds: first those near
@@ -471,35 +470,35 @@ class Retention:
         return self._urgent
 
     async def _find_urgent(self) -> dict[bytes, BacklogSize]:
-        _, holdings = await self._ask_store(self._committer.head, {})
+        _, backlogs = await self._ask_store(self._committer.head, {})
         soon_ms = self._committer.clock.now_ms() + DAY_MS
-        too_old_ms = await self._too_old_ms(holdings, soon_ms)
+        too_old_ms = await self._too_old_ms(backlogs, soon_ms)
 
-        def urgency(holding: BacklogSize) -> tuple[int, float]:
-            of_messages = holding.messages / self._settings.max_held_messages
-            of_bytes = holding.bytes / self._settings.max_held_bytes
+        def urgency(backlog: BacklogSize) -> tuple[int, float]:
+            of_messages = backlog.messages / self._settings.max_held_messages
+            of_bytes = backlog.bytes / self._settings.max_held_bytes
             share = max(of_messages, of_bytes)
-            return 0 if share >= NEAR else holding.loses_ms or soon_ms, -share
+            return 0 if share >= NEAR else backlog.loses_ms or soon_ms, -share
 
-        def with_loss(holding: BacklogSize) -> BacklogSize:
-            expires_ms = holding.holder.deadline_ms or soon_ms
-            loses_ms = min(expires_ms, too_old_ms.get(holding.oldest, soon_ms))
-            return holding._replace(loses_ms=loses_ms) if loses_ms < soon_ms else holding
+        def with_loss(backlog: BacklogSize) -> BacklogSize:
+            expires_ms = backlog.owner.deadline_ms or soon_ms
+            loses_ms = min(expires_ms, too_old_ms.get(backlog.oldest, soon_ms))
+            return backlog._replace(loses_ms=loses_ms) if loses_ms < soon_ms else backlog
 
         most: list[BacklogSize] = []
-        async for some in _in_turns(holdings):
-            most += [with_loss(one) for one in some if one.messages and _is_session(one.holder)]
+        async for some in _in_turns(backlogs):
+            most += [with_loss(one) for one in some if one.messages and _is_session(one.owner)]
             most = nsmallest(URGENT_MAX, most, key=urgency)
-        return {one.holder.client_id: one for one in most}
+        return {one.owner.client_id: one for one in most}
 
-    async def _too_old_ms(self, holdings: Sequence[BacklogSize], soon_ms: int) -> dict[int, int]:
+    async def _too_old_ms(self, backlogs: Sequence[BacklogSize], soon_ms: int) -> dict[int, int]:
         """When ``max_age`` deletes the oldest messages that somebody waits for, if that is soon:
         offset -> time."""
         if self._settings.max_age_s is None:
             return {}
         oldest: set[int] = set()
-        async for some in _in_turns(holdings):
-            oldest.update(one.oldest for one in some if one.messages and _is_session(one.holder))
+        async for some in _in_turns(backlogs):
+            oldest.update(one.oldest for one in some if one.messages and _is_session(one.owner))
         found: dict[int, int] = {}
         for offset in nsmallest(URGENT_MAX, oldest):
             stored_ms = await self._store.stored_ms(offset)
@@ -508,12 +507,12 @@ class Retention:
                 break
         return found
 
-    async def _holders(self) -> AsyncIterator[BacklogOwner]:
+    async def _backlog_owners(self) -> AsyncIterator[BacklogOwner]:
         """Iterate over the consumers that need history."""
         after = (0, -1)
-        while page := await self._store.holders(after, PAGE):
-            for holder in page:
-                yield holder
+        while page := await self._store.backlog_owners(after, PAGE):
+            for owner in page:
+                yield owner
             after = page[-1][:2]
 
     def _rest(self, begun_s: float) -> None:

@@ -20,7 +20,7 @@ class Receiver(Protocol):
 
     @property
     def keeps_qos0(self) -> bool:
-        """Whether messages with QoS 0 are logged for it while it is away."""
+        """Whether messages with QoS 0 are logged for it while it is offline."""
         ...
 
     @property
@@ -63,15 +63,15 @@ class Audience:
     """The receivers of some filters, each once, with its highest QoS and its options joined (P10).
 
     origin: the publisher, whose No Local subscriptions are left out.
-    log: a durable consumer needs the message. away: one of them is an offline session.
+    log: a durable consumer needs the message. has_offline: one of them is an offline session.
     durable: connected receivers that follow the history and have QoS >= 1. direct: connected
     receivers that get the message from memory. local: client ids of receivers with No Local.
     """
 
-    __slots__ = ("away", "direct", "durable", "local", "log")
+    __slots__ = ("direct", "durable", "has_offline", "local", "log")
 
     def __init__(self, places: Iterable[FilterSubscribers], origin: bytes | None = None) -> None:
-        self.log = self.away = False
+        self.log = self.has_offline = False
         self.local: dict[bytes, None] = {}
         receivers: dict[Receiver, tuple[int, Options]] = {}
         for place in places:
@@ -88,7 +88,7 @@ class Audience:
                 else:
                     receivers[receiver] = max(qos, other[0]), joined((other[1], options))
             self.log |= place.durable > 0
-            self.away |= offline > 0
+            self.has_offline |= offline > 0
         self.durable: list[tuple[Receiver, int, Options]] = []
         self.direct: list[tuple[Receiver, int, Options]] = []
         for receiver, (qos, options) in receivers.items():

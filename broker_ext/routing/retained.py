@@ -71,14 +71,14 @@ class RetainedStore:
     def __init__(
         self,
         committer: Committer,
-        figures: Metrics,
+        metrics: Metrics,
         *,
         boot: int,
         messages_max: int,
         bytes_max: int,
     ) -> None:
         self.committer = committer
-        self.figures = figures
+        self.metrics = metrics
         self.messages_max = messages_max
         self.bytes_max = bytes_max
         self.bytes = 0
@@ -157,7 +157,7 @@ class RetainedStore:
 
     def _delete(self, message: Entry) -> None:
         """Delete an expired message from the store and the mirror."""
-        self.figures.drop(DropReason.EXPIRED)
+        self.metrics.drop(DropReason.EXPIRED)
         removed = Entry(0, message.topic, b"", 0)
         self.committer.submit(Retain(removed))
         if self.on_change is not None:
@@ -192,7 +192,7 @@ class RetainedStore:
             if old is None:
                 return False
             self._drop(topic, old)
-        elif self._has_room(growth, old):
+        elif self._has_capacity(growth, old):
             self._set(message, growth)
         else:
             self._refuse()
@@ -206,9 +206,9 @@ class RetainedStore:
         """Whether there is room for a message."""
         old = self._topics.values.get(topic)
         size = len(topic) + len(payload) + len(properties)
-        return not payload or self._has_room(size if old is None else size - old.size, old)
+        return not payload or self._has_capacity(size if old is None else size - old.size, old)
 
-    def _has_room(self, growth: int, old: Entry | None) -> bool:
+    def _has_capacity(self, growth: int, old: Entry | None) -> bool:
         has_place = old is not None or len(self) < self.messages_max
         if has_place and self.bytes + growth <= self.bytes_max:
             self._full_logged = False
@@ -216,7 +216,7 @@ class RetainedStore:
         return old is not None and growth <= 0  # above a limit that was lowered
 
     def _refuse(self) -> None:
-        self.figures.drop(DropReason.RETAINED_FULL)
+        self.metrics.drop(DropReason.RETAINED_FULL)
         if not self._full_logged:
             self._full_logged = True
             log.warning(

@@ -1,9 +1,9 @@
 """Which receivers get a message, and whether the history gets it.
 
 A message with QoS 1 or 2 is logged if it matches a filter of a durable consumer, connected or not.
-A message with QoS 0 is logged if such a session is away (``queue_qos0``). The router counts the
-durable filters and knows nothing of the sessions, so a session that is away costs no memory and no
-work here.
+A message with QoS 0 is logged if such a session is offline (``queue_qos0``). The router counts the
+durable filters and knows nothing of the sessions, so a session that is offline costs no memory and
+no work here.
 
 A topic's ``Route`` names the filters that match it, and each filter has its own receivers. So a
 client that connects or leaves changes its own filters and no route. After a filter is added that
@@ -50,7 +50,7 @@ class Sharing(Protocol):
     def returned(self, session: Any) -> None: ...
     def ended(self, consumer_id: int) -> None: ...
     async def prepare(self, filters: Iterable[bytes]) -> None: ...
-    def taker(self, client_id: bytes, message: Entry) -> tuple[Any, int]: ...
+    def recipient(self, client_id: bytes, message: Entry) -> tuple[Any, int]: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -74,7 +74,7 @@ class Router:
         self,
         committer: Committer,
         retained: RetainedStore,
-        figures: Metrics,
+        metrics: Metrics,
         rules: Rules,
         *,
         allows_name: Callable[[bytes], bool] = bool,
@@ -84,11 +84,11 @@ class Router:
         self.groups: Sharing
         """Set once, before anything is loaded."""
         self.retained = retained
-        self.figures = figures
+        self.metrics = metrics
         self.rules = rules
         self.queues_qos0 = queues_qos0
         self._allows_name = allows_name
-        self.guarded = False
+        self.checks_acl = False
         """Whether topic plugins must be asked about each delivery."""
         self._unsaved: Entry | None = None
         """The message that is being routed, if the open batch stores its packet id."""
@@ -240,7 +240,7 @@ class Router:
         route = self.route(topic)
         if route is None:
             self.refuse(topic)
-            self.figures.drop(DropReason.PUBLISH_DENIED)
+            self.metrics.drop(DropReason.PUBLISH_DENIED)
             return False
         audience = self._audience(route.places, origin)
         stored, flags = False, 0
@@ -285,7 +285,7 @@ class Router:
     def has_expired(self, message: Entry) -> bool:
         """Whether the message has expired [MQTT5-3.3.2-5]. Counts it then."""
         if 0 < message.expires_ms <= self.committer.clock.now_ms():
-            self.figures.drop(DropReason.EXPIRED)
+            self.metrics.drop(DropReason.EXPIRED)
             return True
         return False
 
@@ -293,7 +293,7 @@ class Router:
         """Whether the topic has ``keep: latest`` and a newer message. Counts it then."""
         newest = self.rules.newest
         if newest is not None and newest.supersedes(entry):
-            self.figures.drop(DropReason.SUPERSEDED)
+            self.metrics.drop(DropReason.SUPERSEDED)
             return True
         return False
 
@@ -303,8 +303,8 @@ class Router:
 
     def refuse(self, topic: bytes) -> None:
         """Count a message to a topic that is not allowed, and log the first."""
-        self.figures.refused_topics += 1
-        if self.figures.refused_topics == 1:
+        self.metrics.refused_topics += 1
+        if self.metrics.refused_topics == 1:
             log.warning(
                 "a message to a topic of %d bytes in %d levels is not taken, like all that come; "
                 "raise max_topic_bytes or max_topic_levels",
@@ -318,16 +318,20 @@ class Router:
         return min(expires_ms or over_ms, over_ms)
 
     def _publish_qos0(self, route: Route, audience: Audience, message: Entry) -> None:
-        """Deliver a message with QoS 0 to durable sessions. It is logged for those that are away,
-        and for those that still read what they missed.
+        """Deliver a message with QoS 0 to durable sessions. It is logged for those that are
+        offline, and for those that still read what they missed.
 
         It is not logged while the store is busy with messages that were promised (P11)."""
-        away = audience.away and message.topic[:1] != b"$"  # statistics are of the moment
-        logged = self.queues_qos0 and (away or any(r.catches_up for r, _, _ in audience.durable))
-        if logged and not self.committer.has_spare_room:
+        is_for_offline = (
+            audience.has_offline and message.topic[:1] != b"$"
+        )  # statistics are of the moment
+        logged = self.queues_qos0 and (
+            is_for_offline or any(r.catches_up for r, _, _ in audience.durable)
+        )
+        if logged and not self.committer.has_spare_capacity:
             logged = False
-            if away:
-                self.figures.drop(DropReason.SLOW_CLIENT)
+            if is_for_offline:
+                self.metrics.drop(DropReason.SLOW_CLIENT)
         if logged:
             kept = message
             if route.expire_after_ms:

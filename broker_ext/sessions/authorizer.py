@@ -5,10 +5,10 @@ groups. One question is open at a time, so messages keep their order. A delivery
 answer is still first in its queue, so it counts as unsent if the connection ends.
 
 A "no" may be an outage of the server behind a plugin. So before a stored message is dropped, the
-gate asks about the subscriptions that it matches. If one is denied, that subscription is paused
-(``sessions.denials``). If all are allowed, and the topic is denied again and again, the message is
-skipped and counted, or goes to another member of its group. A topic that the plugins leave
-undecided (None) pauses its subscriptions, too, for ``denial_grace`` at most.
+authorizer asks about the subscriptions that it matches. If one is denied, that subscription is
+paused (``sessions.denials``). If all are allowed, and the topic is denied again and again, the
+message is skipped and counted, or goes to another member of its group. A topic that the plugins
+leave undecided (None) pauses its subscriptions, too, for ``denial_grace`` at most.
 """
 
 from __future__ import annotations
@@ -45,14 +45,16 @@ class _Question(NamedTuple):
     """A delivery that was not permitted at once."""
 
     queue: deque[InFlightMessage]
-    flight: InFlightMessage
+    inflight: InFlightMessage
     entry: Entry
     answer: bool | Awaitable[bool | None]
 
     @property
     def is_open(self) -> bool:
         """Whether the delivery still waits: it may have been acknowledged or given back."""
-        return bool(self.queue) and self.queue[0] is self.flight and not self.flight.state & PAST
+        return (
+            bool(self.queue) and self.queue[0] is self.inflight and not self.inflight.state & PAST
+        )
 
 
 async def _resolved(answer: bool | Awaitable[bool | None]) -> bool | None:
@@ -64,7 +66,7 @@ async def _raising(error: Exception) -> bool:
 
 
 class Authorizer:
-    """The gate of one session."""
+    """The authorizer of one session."""
 
     __slots__ = (
         "_denials",
@@ -94,15 +96,15 @@ class Authorizer:
         return self._question is not None
 
     def permits(self, queue: deque[InFlightMessage], entry: Entry) -> bool:
-        """Whether the first delivery of a queue may be sent now. If not, the gate ``is_asking`` and
-        will call ``send_more``, or it has taken the delivery out of the queue."""
-        flight = queue[0]
-        if flight is self._permitted:
+        """Whether the first delivery of a queue may be sent now. If not, the authorizer
+        ``is_asking`` and will call ``send_more``, or it has taken the delivery out of the queue."""
+        inflight = queue[0]
+        if inflight is self._permitted:
             self._permitted = None
             return True
         if self._question is not None:
             return False
-        if self._denials.filters and self._denials.covers(flight, entry):
+        if self._denials.filters and self._denials.covers(inflight, entry):
             self._denials.set_aside(queue.popleft())
             return False
         try:
@@ -111,17 +113,17 @@ class Authorizer:
             answer = _raising(error)
         if answer is True:
             return True
-        if answer is False and not self._is_stored(flight):
+        if answer is False and not self._is_stored(inflight):
             self._skip(queue.popleft(), entry)
             return False
-        self._question = _Question(queue, flight, entry, answer)
+        self._question = _Question(queue, inflight, entry, answer)
         if self._task is None:
             self._task = asyncio.ensure_future(self._ask())
         return False
 
-    def _is_stored(self, flight: InFlightMessage) -> bool:
+    def _is_stored(self, inflight: InFlightMessage) -> bool:
         """Whether the client could get a delivery later."""
-        return flight.owner is not None or bool(self._subscriber.feeds)
+        return inflight.owner is not None or bool(self._subscriber.feeds)
 
     async def _ask(self) -> None:
         """Decide one question after the other, until sending raises no new one."""
@@ -141,10 +143,10 @@ class Authorizer:
             self._task = None
 
     async def _decide(self, question: _Question) -> None:
-        queue, flight, entry, answer = question
+        queue, inflight, entry, answer = question
         is_permitted = await _resolved(answer)
-        if not is_permitted and self._is_stored(flight):
-            behind = self._denials.subscriptions_of(flight, entry)
+        if not is_permitted and self._is_stored(inflight):
+            behind = self._denials.subscriptions_of(inflight, entry)
             flowing = [s.filter for s in behind if not s.denied_ms]
             timeout_s = self._subscriber.client.parts.settings.takeover_timeout_s / 2
             denied = await denied_of(self._peer, flowing, timeout_s=timeout_s)
@@ -153,7 +155,7 @@ class Authorizer:
                 is_permitted = await self._ask_again(entry.topic)
                 if is_permitted is None and self._may_wait(entry.topic):
                     denied = {s.filter for s in behind}
-            if denied and flight.owner is None:  # of a feed: the client keeps the position
+            if denied and inflight.owner is None:  # of a feed: the client keeps the position
                 self._subscriber.client.close(FEED_DENIED)
                 return
             if denied:
@@ -164,7 +166,7 @@ class Authorizer:
         if not question.is_open:
             return
         if is_permitted:
-            self._permitted = flight
+            self._permitted = inflight
         else:
             self._skip(queue.popleft(), entry)
 
@@ -188,11 +190,11 @@ class Authorizer:
             self._undecided_ms, topic, now_ms, grace_s=grace_s, topics_max=UNDECIDED_MAX
         )
 
-    def _skip(self, flight: InFlightMessage, entry: Entry) -> None:
+    def _skip(self, inflight: InFlightMessage, entry: Entry) -> None:
         if len(self._logged) < TOPICS_LOGGED_MAX and entry.topic not in self._logged:
             self._logged += (entry.topic,)
             log.info("%r is not allowed to receive %r", self._subscriber.client_id, entry.topic)
-        self._denials.forbid(flight, entry)
+        self._denials.forbid(inflight, entry)
 
     def end(self) -> None:
         """Cancel the open question."""

@@ -23,13 +23,13 @@ class SessionState(Enum):
 
     CONNECTING = "connecting"
     """Its record is acquired and CONNACK is not sent yet, so nothing else is sent either."""
-    ACTIVE = "active"
+    ONLINE = "online"
     ENDED = "ended"
     """It has made its last write: nothing is delivered or saved any more (P7)."""
 
 
 # for each delivery: in Python 3.11 a global is several times faster than an enum's attribute
-ACTIVE: Final = SessionState.ACTIVE
+ONLINE: Final = SessionState.ONLINE
 ENDED: Final = SessionState.ENDED
 
 
@@ -45,17 +45,17 @@ class BrokerParts(NamedTuple):
 class Client:
     """One client on one connection. record: of a persistent session, None = it is transient."""
 
-    __slots__ = ("committer", "figures", "id", "parts", "peer", "record", "router", "state")
+    __slots__ = ("committer", "id", "metrics", "parts", "peer", "record", "router", "state")
 
     def __init__(self, parts: BrokerParts, request: ConnectRequest, *, durable: bool) -> None:
         self.parts = parts
         self.router = parts.router
         self.committer = parts.router.committer
-        self.figures = parts.router.figures
+        self.metrics = parts.router.metrics
         self.peer = request.connection
         self.id = request.packet.client_id
         self.state = SessionState.CONNECTING
-        self.record = Record(self.committer, self.figures, request.incarnation) if durable else None
+        self.record = Record(self.committer, self.metrics, request.incarnation) if durable else None
 
     def close(self, end: End) -> None:
         """Close the connection, which ends the session."""

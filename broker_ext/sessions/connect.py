@@ -44,7 +44,7 @@ from broker_ext.sessions.denials import denied_of
 from broker_ext.sessions.peer import DISCONNECTED, ConnectRequest, End, Peer, reset_by
 from broker_ext.sessions.session import TRANSIENT, Session
 from broker_ext.sessions.wills import Wills
-from broker_ext.wire import NO_WORDS, Connect, ConnectWill, Property, Reason, ReasonString
+from broker_ext.wire import NO_REASON_STRING, Connect, ConnectWill, Property, Reason, ReasonString
 from storage.api import (
     INCARNATION_BYTES,
     RETAINED,
@@ -67,11 +67,13 @@ from storage.commit.committer import Committer
 log = logging.getLogger("amqtt_durable.registry")
 
 TAKEN_OVER: Final = End("taken over", reason=Reason.SESSION_TAKEN_OVER)
-FORGOTTEN: Final = End("forgotten", reason=Reason.ADMINISTRATIVE_ACTION, words=DELETED, resets=True)
+FORGOTTEN: Final = End(
+    "forgotten", reason=Reason.ADMINISTRATIVE_ACTION, reason_string=DELETED, resets=True
+)
 ASSIGNED: Final = End(
     "assigned",
     reason=Reason.ADMINISTRATIVE_ACTION,
-    words=ReasonString(b"an operator has given the session to another user"),
+    reason_string=ReasonString(b"an operator has given the session to another user"),
 )
 
 
@@ -84,7 +86,7 @@ class _PendingSession(NamedTuple):
     session: Session
     denied: set[bytes]
     present: bool = False
-    words: ReasonString = NO_WORDS
+    reason_string: ReasonString = NO_REASON_STRING
     is_fresh: bool = False
 
 
@@ -99,7 +101,7 @@ class Registry:
         self.parts = parts
         self.router = parts.router
         self.committer = parts.router.committer
-        self.figures = parts.router.figures
+        self.metrics = parts.router.metrics
         self.settings = parts.settings
         self.losses = parts.losses
         self.wills = wills
@@ -110,9 +112,9 @@ class Registry:
         self._arrivals = count()
         self._lines: dict[bytes, asyncio.Future[None]] = {}
 
-    def clean_up(self, gone: Expired, words: ReasonString) -> None:
-        """Clean up after the stored session of a client that is away was deleted."""
-        self.losses.report_reset(gone.client_id, words)
+    def clean_up(self, gone: Expired, reason_string: ReasonString) -> None:
+        """Clean up after the stored session of a client that is offline was deleted."""
+        self.losses.report_reset(gone.client_id, reason_string)
         self.losses.deleted(gone.lost)
         self.wills.session_ended(gone.client_id)
         self.router.deleted(gone.consumer_id, gone.filters)
@@ -123,12 +125,12 @@ class Registry:
         async with self.turn(client_id):
             session = self.owners.get(client_id)
             if session is None:
-                gone = await delete_at_rest(self.committer, client_id, end)
+                gone = await delete_offline(self.committer, client_id, end)
                 if gone is not None:
-                    self.clean_up(gone, end.words)
+                    self.clean_up(gone, end.reason_string)
                 return gone is not None
             session.peer.finish(end)
-            self.losses.report_reset(client_id, end.words)
+            self.losses.report_reset(client_id, end.reason_string)
             await self.committer.apply(Erase(()))  # committed after the deletion
             return True
 
@@ -151,7 +153,7 @@ class Registry:
             session = self.owners.get(client_id)
             if session is not None and session.durable and session.user != user:
                 session.peer.finish(ASSIGNED)
-            return await assign_at_rest(self.committer, client_id, user)
+            return await assign_offline(self.committer, client_id, user)
 
     def recheck_denied(self) -> None:
         """Ask again about subscriptions that the ACL has denied (by the clock)."""
@@ -261,7 +263,7 @@ class Registry:
         wait_s = self.allowance.take((client_id, user), self.committer.clock.monotonic())
         if wait_s:
             await self._check_owner(client_id, user)
-            self.figures.connects_delayed += 1
+            self.metrics.connects_delayed += 1
             await asyncio.sleep(wait_s)
 
     async def _take(self, connection: Peer, packet: Connect, user: bytes, arrival: int) -> None:
@@ -281,11 +283,11 @@ class Registry:
         incarnation = os.urandom(INCARNATION_BYTES)
         request = ConnectRequest(connection, packet, user, incarnation, expiry_s, arrival)
         will = _will(request, packet.will)
-        if not self.wills.has_room(will, older):
+        if not self.wills.has_capacity(will, older):
             connection.refuse(Reason.QUOTA_EXCEEDED, b"too many wills with a delay")
             return
         if older is not None:
-            self.figures.takeovers += 1
+            self.metrics.takeovers += 1
             older.peer.finish(TAKEN_OVER)
         if will is not None:
             self.wills.store(will)
@@ -315,13 +317,15 @@ class Registry:
     def _accept(self, request: ConnectRequest, opened: _PendingSession) -> None:
         """Answer, and start the session."""
         connection, packet = request.connection, request.packet
-        if opened.words == NO_WORDS:
+        if opened.reason_string == NO_REASON_STRING:
             self.losses.reported(packet.client_id)
         else:
             opened.session.await_receipt(packet.keep_alive_s)
         connection.session = self.owners[packet.client_id] = opened.session
-        self.figures.connects += 1
-        connection.accept(packet, session_present=opened.present, words=opened.words)
+        self.metrics.connects += 1
+        connection.accept(
+            packet, session_present=opened.present, reason_string=opened.reason_string
+        )
         opened.session.start(opened.denied)
 
     async def _open(self, request: ConnectRequest, *, is_stored: bool) -> _PendingSession:
@@ -357,7 +361,7 @@ class Registry:
                     empty = await self._acquire(request, finding, clean=True, reset=True)
                     assert empty.snapshot is not None
                     snapshot = empty.snapshot
-                elif self.router.guarded:
+                elif self.router.checks_acl:
                     filters = [s.filter for s in snapshot.subscriptions]
                     timeout_s = self.settings.takeover_timeout_s / 2
                     denied = await denied_of(connection, filters, timeout_s=timeout_s)
@@ -369,14 +373,18 @@ class Registry:
         was_reset = is_untold(snapshot)
         present = outcome.existed and not was_reset
         self._note(packet.client_id, finding, present=present)
-        words = NO_WORDS
+        reason_string = NO_REASON_STRING
         if present:
-            words = self.losses.doubts_to_report.get(packet.client_id, NO_WORDS)
+            reason_string = self.losses.doubts_to_report.get(packet.client_id, NO_REASON_STRING)
         elif not packet.clean_start:
-            words = self.losses.resets_to_report.get(packet.client_id, GONE if was_reset else words)
+            reason_string = self.losses.resets_to_report.get(
+                packet.client_id, GONE if was_reset else reason_string
+            )
         needs_bind = finding.verdict is Verdict.REBIND
         session = Session(self.parts, request, snapshot, needs_bind=needs_bind)
-        return _PendingSession(session, denied, present, words, not (outcome.existed or was_reset))
+        return _PendingSession(
+            session, denied, present, reason_string, not (outcome.existed or was_reset)
+        )
 
     def _note(self, client_id: bytes, finding: Finding, *, present: bool) -> None:
         """Count the finding of a CONNECT, and have it reported."""
@@ -386,10 +394,10 @@ class Registry:
         if finding.error is not None and present:  # else the report of its reset stands
             self.losses.report_doubt(client_id, finding)
         if finding.verdict is Verdict.REBIND:
-            self.figures.rebound += 1
+            self.metrics.rebound += 1
             self.losses.events.add("unchecked", client_id, why=str(finding.error))
         elif present:
-            self.figures.resumed += 1
+            self.metrics.resumed += 1
 
     async def _acquire(
         self, request: ConnectRequest, finding: Finding | None = None, **how: bool
@@ -414,7 +422,7 @@ class Registry:
 
     def leave(self, session: Session, end: End) -> None:
         """End the session of a connection, and publish or delete its will."""
-        if session.sealed:
+        if session.has_ended:
             return
         if self.owners.get(session.client_id) is session:
             del self.owners[session.client_id]
@@ -423,18 +431,18 @@ class Registry:
         self.wills.ended(session, end)
 
 
-async def assign_at_rest(committer: Committer, client_id: bytes, user: bytes) -> bool:
+async def assign_offline(committer: Committer, client_id: bytes, user: bytes) -> bool:
     """Give a stored session to a user. Returns whether there is one. Raises StoreError."""
     if client_id.startswith(b"\0"):  # a sink or a group
         return False
     return bool(await committer.apply(Assign(client_id, user)))
 
 
-async def delete_at_rest(
+async def delete_offline(
     committer: Committer, client_id: bytes, end: End = FORGOTTEN
 ) -> Expired | None:
-    """Delete the stored session of a client that is away. A record stays that reports this to the
-    client. Returns None if there is no session, or the client has just returned. Raises
+    """Delete the stored session of a client that is offline. A record stays that reports this to
+    the client. Returns None if there is no session, or the client has just returned. Raises
     StoreError."""
     snapshot = await committer.store.snapshot(client_id)
     if snapshot is None or is_blank(snapshot):

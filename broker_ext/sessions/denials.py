@@ -29,10 +29,10 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import Options
 from broker_ext.routing.topics import plain_filter
-from broker_ext.sessions.client import ACTIVE, ENDED
+from broker_ext.sessions.client import ENDED, ONLINE
 from broker_ext.sessions.peer import Peer
 from broker_ext.sessions.subscriber import Subscriber
-from storage.api import HELD, Entry, Subscribe, Subscription
+from storage.api import RETAINED_COPY, Entry, Subscribe, Subscription
 from storage.topics.filters import is_shared
 
 log = logging.getLogger("amqtt_durable.session")
@@ -111,7 +111,7 @@ class _DropCounter:
         can_queue = entry.qos or client.router.queues_qos0
         matching = self.subscriber.subscriptions.match(entry.topic)
         if all(s.denied_ms and not (s.qos and can_queue) for s in matching):
-            client.figures.drop(DropReason.FORBIDDEN)
+            client.metrics.drop(DropReason.FORBIDDEN)
 
     offer = deliver
 
@@ -211,20 +211,21 @@ class Denials:
         self.forget(names)
         self._note("allowed", names)
         self._save([*resumed, *ahead])
-        if client.state is ACTIVE:
+        if client.state is ONLINE:
             for subscription in resumed:
                 client.router.attach(subscriber, subscription)
             subscriber.send_more()
 
     def forget(self, filters: Collection[bytes]) -> None:
-        """These subscriptions are resumed or removed: the gate decides on parked ones again."""
+        """These subscriptions are resumed or removed: the authorizer decides on parked ones
+        again."""
         if not self.filters:
             return
         for name in filters:
             self.filters.pop(name, None)
         _DropCounter(self._subscriber).detach(filters)
         self._register()
-        self._subscriber.out.unpark()
+        self._subscriber.window.unpark()
 
     def _at_cursor(self, name: bytes) -> Subscription:
         """Return a flowing subscription with the session's progress as its own."""
@@ -239,7 +240,7 @@ class Denials:
     def _save(self, changed: Sequence[Subscription]) -> None:
         """Put changed subscriptions into force, and write them in one commit with the cursor."""
         subscriber, record = self._subscriber, self._client.record
-        subscriber.cursor.hold()
+        subscriber.cursor.pause()
         for subscription in changed:
             subscriber.subscriptions[subscription.filter] = subscription
         if record is not None:
@@ -247,7 +248,7 @@ class Denials:
             record.saved_at = at = subscriber.cursor.at
             owner = record.consumer_id, record.incarnation
             record.submit(Subscribe(*owner, tuple(changed), exact=True, cursor=at))
-        subscriber.cursor.release()
+        subscriber.cursor.unpause()
 
     def _note(self, kind: str, names: Sequence[bytes]) -> None:
         why = f"subscription {text_of(names[0])}"
@@ -257,47 +258,51 @@ class Denials:
 
     # ------------------------------------------------------------------------- deliveries
 
-    def _group_of(self, flight: InFlightMessage) -> bytes | None:
+    def _group_of(self, inflight: InFlightMessage) -> bytes | None:
         member = self._subscriber.member
-        return None if member is None else member.group_of(flight)
+        return None if member is None else member.group_of(inflight)
 
-    def subscriptions_of(self, flight: InFlightMessage, entry: Entry) -> list[Subscription]:
+    def subscriptions_of(self, inflight: InFlightMessage, entry: Entry) -> list[Subscription]:
         """Return the subscriptions that a delivery is for."""
-        subscriptions, group = self._subscriber.subscriptions, self._group_of(flight)
+        subscriptions, group = self._subscriber.subscriptions, self._group_of(inflight)
         if group is not None:
             return [subscriptions[group]] if group in subscriptions else []
-        return [s for s in subscriptions.match(entry.topic) if s.qos or not flight.qos]
+        return [s for s in subscriptions.match(entry.topic) if s.qos or not inflight.qos]
 
-    def covers(self, flight: InFlightMessage, entry: Entry) -> bool:
+    def covers(self, inflight: InFlightMessage, entry: Entry) -> bool:
         """Whether a delivery is for paused subscriptions only."""
-        behind = self.subscriptions_of(flight, entry)
+        behind = self.subscriptions_of(inflight, entry)
         return bool(behind) and all(s.denied_ms for s in behind)
 
-    def set_aside(self, flight: InFlightMessage) -> None:
+    def set_aside(self, inflight: InFlightMessage) -> None:
         """Take a delivery that ``covers`` has found, and that has left its queue."""
-        out, member = self._subscriber.out, self._subscriber.member
-        assert flight.entry is not None
-        if not flight.qos:
-            self.forbid(flight, flight.entry)
-        elif member is not None and self._group_of(flight) and not (flight.dup and flight.qos == 2):
-            member.hand_back(flight)
-        elif flight.dup or flight.state & HELD:
-            out.park(flight)
+        window, member = self._subscriber.window, self._subscriber.member
+        assert inflight.entry is not None
+        if not inflight.qos:
+            self.forbid(inflight, inflight.entry)
+        elif (
+            member is not None
+            and self._group_of(inflight)
+            and not (inflight.dup and inflight.qos == 2)
+        ):
+            member.hand_back(inflight)
+        elif inflight.dup or inflight.state & RETAINED_COPY:
+            window.park(inflight)
         else:
-            out.discard(flight)  # it lies above the position of the paused subscription
+            window.discard(inflight)  # it lies above the position of the paused subscription
 
-    def forbid(self, flight: InFlightMessage, entry: Entry) -> None:
+    def forbid(self, inflight: InFlightMessage, entry: Entry) -> None:
         """End a delivery that the client may not have. One of a group may go to another member."""
         subscriber = self._subscriber
-        if flight.dup and flight.qos == 2:
+        if inflight.dup and inflight.qos == 2:
             # complete the handshake, or the next message with this id would look like a duplicate
-            subscriber.sender.pubrec(flight.packet_id)
-        elif subscriber.member is not None and self._group_of(flight):
-            subscriber.member.forbidden(flight, entry)
+            subscriber.sender.pubrec(inflight.packet_id)
+        elif subscriber.member is not None and self._group_of(inflight):
+            subscriber.member.forbidden(inflight, entry)
             return
         else:
-            subscriber.out.discard(flight)
-        self._client.figures.drop(DropReason.FORBIDDEN)
+            subscriber.window.discard(inflight)
+        self._client.metrics.drop(DropReason.FORBIDDEN)
 
     # ----------------------------------------------------------------------- asking again
 
@@ -358,16 +363,16 @@ class Denials:
         subscriber, client = self._subscriber, self._client
         head = client.committer.head
         messages = await self._count_backlog([s for s in overdue if _has_backlog(s)], head)
-        client.figures.drop(DropReason.FORBIDDEN, messages)
-        parked = subscriber.out.parked.copy()
-        subscriber.out.unpark()
-        for flight in parked:
-            entry = flight.entry
-            if entry is None or flight.state & PAST:
+        client.metrics.drop(DropReason.FORBIDDEN, messages)
+        parked = subscriber.window.parked.copy()
+        subscriber.window.unpark()
+        for inflight in parked:
+            entry = inflight.entry
+            if entry is None or inflight.state & PAST:
                 continue
-            if all(s in overdue for s in self.subscriptions_of(flight, entry)):
+            if all(s in overdue for s in self.subscriptions_of(inflight, entry)):
                 messages += 1
-                self.forbid(flight, entry)
+                self.forbid(inflight, entry)
         now_ms = client.committer.clock.now_ms()
         emptied = [
             s._replace(from_offset=max(s.from_offset, head), subscribed_at=None, denied_ms=now_ms)

@@ -25,13 +25,13 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from broker_ext.history.reader import Reader
-from broker_ext.history.resume import Finding, Verdict, words_of
+from broker_ext.history.resume import Finding, Verdict, reason_string_of
 from broker_ext.history.subscription import HistorySubscription
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.peer import End, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
-from broker_ext.wire import NO_WORDS, Properties, Property, Reason, ReasonString
+from broker_ext.wire import NO_REASON_STRING, Properties, Property, Reason, ReasonString
 from storage.api import Entry, Position, Subscription
 from storage.api.errors import DatabaseGenerationChanged, ResumeRefused, StoreError
 
@@ -57,12 +57,12 @@ NOT_RESUMABLE: Final = b"history_filters does not cover every filter: a resume w
 
 
 class BadAskError(Exception):
-    """The User Properties of a SUBSCRIBE are wrong. words: for the client."""
+    """The User Properties of a SUBSCRIBE are wrong. reason_string: for the client."""
 
     def __init__(self, what: str) -> None:
         super().__init__(what)
         told = f"400 {what}".encode()
-        self.words = ReasonString(b"resume: " + told, ((b"resume", told),))
+        self.reason_string = ReasonString(b"resume: " + told, ((b"resume", told),))
 
 
 class Ask(NamedTuple):
@@ -98,12 +98,12 @@ def _number(digits: bytes) -> int:
     return int(digits)
 
 
-def words_for(error: ResumeRefused) -> ReasonString:
+def reason_string_for(error: ResumeRefused) -> ReasonString:
     """Return the words for a refused position, as for sessions (``resume: 410 history-pruned``)."""
     reason = "history-pruned"
     if isinstance(error, DatabaseGenerationChanged):
         reason = "generation-changed" if error.held != error.current else "position-ahead"
-    return words_of(Finding(Verdict.RESET, reason, error))
+    return reason_string_of(Finding(Verdict.RESET, reason, error))
 
 
 class Feed:
@@ -126,7 +126,7 @@ class Feed:
         self._reader = self._reader_of_these()
         self._generation = _user_property(b"generation", messages.generation.encode())
         self._task: asyncio.Task[None] | None = None
-        self._room: asyncio.Future[None] | None = None
+        self._quota_freed: asyncio.Future[None] | None = None
 
     def __repr__(self) -> str:
         return f"<feed of {self.client_id!r}>"
@@ -155,14 +155,14 @@ class Feed:
             self.session.client.router.detach(self, topic_filter)
         self._subscriptions.clear()
         self._messages.close()
-        self.use_room()
+        self.use_quota()
         if self._task is not None:
             self._task.cancel()
 
-    def use_room(self) -> None:
+    def use_quota(self) -> None:
         """Continue, if there is room again."""
-        if self._room is not None and not self._room.done():
-            self._room.set_result(None)
+        if self._quota_freed is not None and not self._quota_freed.done():
+            self._quota_freed.set_result(None)
 
     # ------------------------------------------------------------------- from the router
 
@@ -183,9 +183,9 @@ class Feed:
                 qos, options = self._reader.look(entry)
                 if qos < 0:
                     continue
-                while not session.has_room and self._subscriptions:
-                    self._room = asyncio.get_running_loop().create_future()
-                    await self._room
+                while not session.has_quota and self._subscriptions:
+                    self._quota_freed = asyncio.get_running_loop().create_future()
+                    await self._quota_freed
                 if not self._subscriptions:
                     return
                 position = _user_property(b"position", str(entry.offset).encode())
@@ -196,19 +196,19 @@ class Feed:
                 )
         except ResumeRefused as error:
             log.warning("%r cannot go on: %s", self, error)
-            self._disconnect(Reason.IMPLEMENTATION_SPECIFIC_ERROR, words_for(error))
+            self._disconnect(Reason.IMPLEMENTATION_SPECIFIC_ERROR, reason_string_for(error))
         except StoreError as error:
             log.warning("%r: cannot read (%s); closing", self, error)
             self._disconnect(Reason.UNSPECIFIED_ERROR, ReasonString(b"the store does not answer"))
 
-    def _disconnect(self, reason: Reason, words: ReasonString) -> None:
-        self.session.client.close(End("resume refused", reason=reason, words=words))
+    def _disconnect(self, reason: Reason, reason_string: ReasonString) -> None:
+        self.session.client.close(End("resume refused", reason=reason, reason_string=reason_string))
 
     def _done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             # a bug of ours: the client returns with its position
             log.error("%r failed", self, exc_info=error)
-            self._disconnect(Reason.UNSPECIFIED_ERROR, NO_WORDS)
+            self._disconnect(Reason.UNSPECIFIED_ERROR, NO_REASON_STRING)
 
 
 async def open_feed(
@@ -216,26 +216,26 @@ async def open_feed(
 ) -> tuple[Feed | None, list[int], ReasonString]:
     """Make a feed for subscriptions from a position, None = they are refused. Also returns the
     SUBACK reason codes and words for that."""
-    figures, history = session.client.figures, session.client.parts.history
+    metrics, history = session.client.metrics, session.client.parts.history
     wanted = [Subscription(g.filter, g.qos, 0, *g[3:5]) for g in grants if not g.code]
     if not wanted:
-        return None, refused(grants), NO_WORDS
+        return None, refused(grants), NO_REASON_STRING
     names = [subscription.filter.decode() for subscription in wanted]
     try:
         messages = history.subscribe(names, resume=ask.resume, previous=ask.previous)
         await messages.begin()
     except ResumeRefused as error:
-        figures.feeds_refused += 1
+        metrics.feeds_refused += 1
         log.info("%r may not read on from its position: %s", session, error)
-        return None, refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), words_for(error)
+        return None, refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), reason_string_for(error)
     except StoreError as error:
         log.warning("%r: the history cannot be read: %s", session, error)
-        return None, refused(grants), NO_WORDS
+        return None, refused(grants), NO_REASON_STRING
     if session.client.state is ENDED:
         messages.close()
-        return None, refused(grants), NO_WORDS
+        return None, refused(grants), NO_REASON_STRING
     feed = Feed(session, messages, wanted)
-    figures.feeds += 1
+    metrics.feeds += 1
     start = messages.progress()
     told = (b"position", b"%d" % start.offset), (b"generation", start.generation.encode())
     return feed, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, told)

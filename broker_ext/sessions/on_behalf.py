@@ -49,7 +49,7 @@ async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
         try:
             async with registry.turn(client_id):
                 if client_id not in registry.owners:
-                    return await _subscribe_at_rest(registry, client_id, grant)
+                    return await _subscribe_offline(registry, client_id, grant)
         except GaveUpError:
             return REFUSED
         if client_id not in registry.owners:
@@ -57,7 +57,7 @@ async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
     return (await registry.owners[client_id].subscribe([grant]))[0]
 
 
-async def _subscribe_at_rest(registry: Registry, client_id: bytes, grant: Grant) -> int:
+async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant) -> int:
     """Subscribe a client that is not connected: own its record for a moment, as a CONNECT does."""
     stored = await registry.committer.store.snapshot(client_id)
     user = stored.consumer.user if stored is not None else UNCLAIMED

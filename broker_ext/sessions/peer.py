@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, Protocol
 
-from broker_ext.history.resume import Finding, words_of
-from broker_ext.wire import NO_WORDS, Connect, Reason, ReasonString
+from broker_ext.history.resume import Finding, reason_string_of
+from broker_ext.wire import NO_REASON_STRING, Connect, Reason, ReasonString
 from storage.api import Cause, Entry
 
 REFUSED: Final = 0x80
@@ -16,7 +16,7 @@ REFUSED: Final = 0x80
 class End(NamedTuple):
     """Why a session's connection ends.
 
-    name: for logs. publish_will: the will is published [MQTT-3.1.2-8]. reason, words: for
+    name: for logs. publish_will: the will is published [MQTT-3.1.2-8]. reason, reason_string: for
     DISCONNECT to an MQTT 5 client, 0 = none is sent. resets: the session is deleted although its
     client did not ask for that, and CONNACK will say so. finding: why, None = an operator did it.
     """
@@ -24,7 +24,7 @@ class End(NamedTuple):
     name: str
     publish_will: bool = True
     reason: int = 0
-    words: ReasonString = NO_WORDS
+    reason_string: ReasonString = NO_REASON_STRING
     resets: bool = False
     finding: Finding | None = None
 
@@ -50,7 +50,7 @@ REFUSED_RESUME: Final = End(
 
 def reset_by(finding: Finding) -> End:
     """Return the end of a session that cannot continue."""
-    return REFUSED_RESUME._replace(words=words_of(finding), finding=finding)
+    return REFUSED_RESUME._replace(reason_string=reason_string_of(finding), finding=finding)
 
 
 class Grant(NamedTuple):
@@ -101,7 +101,9 @@ class Peer(Protocol):
     def may_subscribe(self, topic_filter: bytes) -> bool | Awaitable[bool | None]: ...
     def may_receive(self, topic: bytes) -> bool | Awaitable[bool | None]: ...
     def refuse(self, reason: Reason, text: bytes = b"") -> None: ...
-    def accept(self, connect: Connect, *, session_present: bool, words: ReasonString) -> None: ...
+    def accept(
+        self, connect: Connect, *, session_present: bool, reason_string: ReasonString
+    ) -> None: ...
 
     @property
     def awaiting(self) -> bool: ...

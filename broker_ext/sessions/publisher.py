@@ -95,7 +95,7 @@ class Publisher:
         if (retain and not self.router.retained.takes(topic, payload, properties)) or (
             is_written and self.router.committer.full and not self.peer.awaiting
         ):
-            self.router.figures.refused_quota += 1
+            self.router.metrics.refused_quota += 1
             return Reason.QUOTA_EXCEEDED
         return Reason.NO_MATCHING_SUBSCRIBERS if audience.is_empty else 0
 

@@ -36,12 +36,12 @@ class Receipt:
     """
 
     def __init__(
-        self, client: Client, publisher: Publisher, out: Window, keep_alive_s: int
+        self, client: Client, publisher: Publisher, window: Window, keep_alive_s: int
     ) -> None:
         self.is_read = False
         self._client = client
         self._inbound = publisher.inbound
-        self._out = out
+        self._window = window
         is_reset = client.record is not None and not client.record.is_known
         self._earlier_ids = set(publisher.inbound) if is_reset else set()
         self._has_published = False
@@ -71,8 +71,8 @@ class Receipt:
     def _shows_reading(self, packet: Packet) -> bool:
         match packet:
             case Puback() | Pubrec() | Pubcomp():
-                flight = self._out.flights.get(packet.packet_id)
-                return flight is not None and (flight.sent or flight.dup)
+                inflight = self._window.inflights.get(packet.packet_id)
+                return inflight is not None and (inflight.sent or inflight.dup)
             case Pubrel() if packet.packet_id in self._earlier_ids:
                 self._earlier_ids.discard(packet.packet_id)
                 return False  # repetitions of its other messages may follow

@@ -25,7 +25,7 @@ from storage.commit.queues import Worker
 from storage.topics.filters import matches, unshared
 
 AGAIN_MS: Final = (5_000, 15_000, 60_000)
-"""Pauses between attempts while the client is away."""
+"""Pauses between attempts while the client is offline."""
 LOOK_MAX: Final = 64
 """Letters that are delivered at a time."""
 
@@ -66,7 +66,7 @@ class ReissuedLetters:
         body = message.message
         assert body is not None, "a live message has its body"
         if message.destination.startswith(GROUP):
-            session, granted = self.groups.taker(message.destination, body)
+            session, granted = self.groups.recipient(message.destination, body)
         else:
             owner = self.owners.get(message.destination)
             session = owner.subscriber if owner is not None else None

@@ -30,9 +30,9 @@ from broker_ext.delivery.window import Window, qos0_bytes
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
-from broker_ext.sessions.client import ACTIVE, Client
+from broker_ext.sessions.client import ONLINE, Client
 from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
-from storage.api import HELD, RETAINED, Entry
+from storage.api import RETAINED, RETAINED_COPY, Entry
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.api.outbox import DeadLetter, Failure
 
@@ -53,10 +53,10 @@ def publish_bytes(entry: Entry, qos: int, identifiers: bytes) -> int:
     return 1 + len(variable_length(rest)) + rest
 
 
-def _is_kept(flight: InFlightMessage) -> bool:
+def _is_kept(inflight: InFlightMessage) -> bool:
     """Whether a QoS 0 delivery is still stored as unsent: a retained message, or one of a group's
     backlog. Both wait for the commit that calls them sent."""
-    return not flight.is_due and flight.state & (HELD | COPY) != 0
+    return not inflight.is_due and inflight.state & (RETAINED_COPY | COPY) != 0
 
 
 class Permission(Protocol):
@@ -70,8 +70,8 @@ class Permission(Protocol):
 class Sender:
     """Sends to one client.
 
-    gate: None = there is no ACL. shared: the queue of its groups. deferred: QoS 0 deliveries, each
-    with the last offset before it. Queues that most sessions never need are None until then.
+    authorizer: None = there is no ACL. shared: the queue of its groups. deferred: QoS 0 deliveries,
+    each with the last offset before it. Queues that most sessions never need are None until then.
     """
 
     __slots__ = (
@@ -80,21 +80,21 @@ class Sender:
         "_dead_bytes",
         "_has_moved",
         "_is_behind",
-        "_out",
         "_overtaking",
         "_stall_timer",
         "_watches_after_answer",
+        "_window",
+        "authorizer",
         "deferred",
-        "gate",
         "packet_bytes_max",
         "shared",
     )
 
-    def __init__(self, client: Client, out: Window) -> None:
+    def __init__(self, client: Client, window: Window) -> None:
         self._client = client
-        self._out = out
+        self._window = window
         self.packet_bytes_max = client.peer.packet_bytes_max
-        self.gate: Permission | None = None
+        self.authorizer: Permission | None = None
         self.shared: deque[InFlightMessage] | None = None
         self.deferred: deque[tuple[int, InFlightMessage]] | None = None
         self._overtaking: deque[InFlightMessage] | None = None
@@ -111,14 +111,14 @@ class Sender:
 
     def send_at_once(self, entry: Entry, qos: int, options: Options) -> bool:
         """Send a message that is not stored, if nothing is ahead of it. False: it has to queue."""
-        client, out = self._client, self._out
+        client, window = self._client, self._window
         if (
-            out.ready
-            or out.qos0_bytes
-            or self.gate is not None
+            window.ready
+            or window.qos0_bytes
+            or self.authorizer is not None
             or client.peer.congested
-            or client.state is not ACTIVE
-            or (qos and (out.sent >= out.size or self.shared is not None))
+            or client.state is not ONLINE
+            or (qos and (window.sent >= window.size or self.shared is not None))
             or (self.shared and self.shared[0].dup)
         ):
             return False
@@ -126,11 +126,11 @@ class Sender:
             return True
         if self.packet_bytes_max and self._is_too_large(entry, qos, options):
             return True
-        client.figures.delivered += 1
+        client.metrics.delivered += 1
         client.peer.publish(
             entry,
             qos,
-            out.begin(qos) if qos else 0,
+            window.begin(qos) if qos else 0,
             dup=False,
             retain=options.retain and entry.flags & RETAINED != 0,
             identifiers=options.identifiers,
@@ -139,11 +139,11 @@ class Sender:
 
     def send(self) -> None:
         """Send from the queues, as far as possible."""
-        if self._client.state is not ACTIVE:
+        if self._client.state is not ONLINE:
             return
         if self._overtaking:
             self._send(self._overtaking)
-        shared, ready = self.shared, self._out.ready
+        shared, ready = self.shared, self._window.ready
         if shared:
             if self._retransmit(shared) and self._retransmit(ready):
                 self._send(shared)
@@ -153,15 +153,15 @@ class Sender:
         if self._checks_each and self._client.record is not None:
             self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
 
-    def send_after_commit(self, flight: InFlightMessage) -> None:
+    def send_after_commit(self, inflight: InFlightMessage) -> None:
         """Keep a delivery that has no claim in its queue until the open batch is committed."""
-        flight.is_due = False
-        self._client.committer.after(partial(self._committed, flight))
+        inflight.is_due = False
+        self._client.committer.after(partial(self._committed, inflight))
 
-    def _committed(self, flight: InFlightMessage) -> None:
-        flight.is_due = True
+    def _committed(self, inflight: InFlightMessage) -> None:
+        inflight.is_due = True
         self.send()
-        if self._out.qos0_bytes and self._stall_timer is None and self._client.state is ACTIVE:
+        if self._window.qos0_bytes and self._stall_timer is None and self._client.state is ONLINE:
             self._watch_for_stall()
 
     def _retransmit(self, queue: deque[InFlightMessage]) -> bool:
@@ -170,40 +170,50 @@ class Sender:
         return not (queue and queue[0].dup)
 
     def _send(self, queue: deque[InFlightMessage], *, only_dup: bool = False) -> None:
-        out, gate, peer, figures = self._out, self.gate, self._client.peer, self._client.figures
+        window, authorizer, peer, metrics = (
+            self._window,
+            self.authorizer,
+            self._client.peer,
+            self._client.metrics,
+        )
         while queue and not peer.congested:
-            flight = queue[0]
-            if flight.state & PAST:  # acknowledged or withdrawn meanwhile
+            inflight = queue[0]
+            if inflight.state & PAST:  # acknowledged or withdrawn meanwhile
                 queue.popleft()
                 continue
-            qos, entry = flight.qos, flight.entry
-            if not flight.is_due or (qos and out.sent >= out.size) or (only_dup and not flight.dup):
+            qos, entry = inflight.qos, inflight.entry
+            if (
+                not inflight.is_due
+                or (qos and window.sent >= window.size)
+                or (only_dup and not inflight.dup)
+            ):
                 return
             if entry is None:
                 self._fetch(queue)
                 return
-            if gate is not None and not gate.permits(queue, entry):
-                if gate.is_asking:
+            if authorizer is not None and not authorizer.permits(queue, entry):
+                if authorizer.is_asking:
                     return
                 continue
             queue.popleft()
-            if (entry.expires_ms or self._checks_each) and not self._may_send(flight, entry):
+            if (entry.expires_ms or self._checks_each) and not self._may_send(inflight, entry):
                 continue
             if qos:
                 self._has_moved = True
-                out.note_sent(flight)
-                if flight.offset >= 0:  # else it is in memory only, and may go to another member
-                    flight.entry = None
+                window.note_sent(inflight)
+                if inflight.offset >= 0:  # else it is in memory only, and may go to another member
+                    inflight.entry = None
             else:
-                out.discard(flight)
-            figures.delivered += 1
-            options = flight.options
+                window.discard(inflight)
+            metrics.delivered += 1
+            options = inflight.options
             peer.publish(
                 entry,
                 qos,
-                flight.packet_id,
-                dup=flight.dup,
-                retain=entry.flags & RETAINED != 0 and (options.retain or flight.state & HELD != 0),
+                inflight.packet_id,
+                dup=inflight.dup,
+                retain=entry.flags & RETAINED != 0
+                and (options.retain or inflight.state & RETAINED_COPY != 0),
                 identifiers=options.identifiers,
             )
 
@@ -212,22 +222,22 @@ class Sender:
         owner = queue[0].owner
         some = (f for f in islice(queue, FETCH_MAX) if f.owner is owner)
         left = [f for f in some if f.entry is None and not f.state & PAST]
-        held = next((f for f in left if f.state & HELD), None)
+        copy = next((f for f in left if f.state & RETAINED_COPY), None)
         record = self._client.record
-        if held is not None and record is not None:  # the snapshot had them all, so it is lost
-            self._client.reset(ResumeHistoryUnavailable(record.saved_at, held.offset))
+        if copy is not None and record is not None:  # the snapshot had them all, so it is lost
+            self._client.reset(ResumeHistoryUnavailable(record.saved_at, copy.offset))
         elif owner is not None:
             owner.read(left)
 
     @property
     def _is_asking(self) -> bool:
-        return self.gate is not None and self.gate.is_asking
+        return self.authorizer is not None and self.authorizer.is_asking
 
     # ------------------------------------------------------------------------------ QoS 2
 
     def pubrec(self, packet_id: int) -> None:
         """Handle a PUBREC. Raises MalformedPacket if it does not fit its packet id."""
-        due = self._out.pubrec(packet_id)
+        due = self._window.pubrec(packet_id)
         if due is None:
             self.pubrel(packet_id)
         elif due:
@@ -242,29 +252,31 @@ class Sender:
     def takes_qos0(self) -> bool:
         """Whether there is room for another QoS 0 message."""
         client = self._client
-        is_full = self._out.qos0_bytes >= client.parts.settings.max_queued_bytes
+        is_full = self._window.qos0_bytes >= client.parts.settings.max_queued_bytes
         return not (is_full or client.peer.congested)
 
-    def add_live_qos0(self, flight: InFlightMessage, queue: deque[InFlightMessage] | None) -> None:
+    def add_live_qos0(
+        self, inflight: InFlightMessage, queue: deque[InFlightMessage] | None
+    ) -> None:
         """Add a QoS 0 message that was just published. If it is not due, it will be with the commit
         of the open batch. queue: None = defer it."""
-        client, out = self._client, self._out
+        client, window = self._client, self._window
         if not self.takes_qos0:
-            client.figures.drop(DropReason.SLOW_CLIENT)
+            client.metrics.drop(DropReason.SLOW_CLIENT)
             return
-        if not flight.is_due:
-            self.send_after_commit(flight)
+        if not inflight.is_due:
+            self.send_after_commit(inflight)
         if queue is None:
             if self.deferred is None:
                 self.deferred = deque()
-            self.deferred.append((client.committer.last, flight))
-            out.qos0_bytes += qos0_bytes(flight)
+            self.deferred.append((client.committer.last, inflight))
+            window.qos0_bytes += qos0_bytes(inflight)
         else:
-            out.add_qos0(flight, queue)
+            window.add_qos0(inflight, queue)
             self.send()
-        if not out.qos0_bytes:
+        if not window.qos0_bytes:
             return
-        is_full = out.qos0_bytes >= client.parts.settings.max_queued_bytes
+        is_full = window.qos0_bytes >= client.parts.settings.max_queued_bytes
         if (is_full and not self._is_asking) or client.committer.failing_since is not None:
             self._overtake()
         elif self._stall_timer is None:
@@ -272,26 +284,26 @@ class Sender:
 
     def release_deferred(self, through: int) -> None:
         """Queue the deferred messages that wait only for entries up to this offset."""
-        deferred, out = self.deferred, self._out
+        deferred, window = self.deferred, self._window
         while deferred and deferred[0][0] <= through:
-            _, flight = deferred.popleft()
-            out.qos0_bytes -= qos0_bytes(flight)
-            out.add_qos0(flight, out.ready)
+            _, inflight = deferred.popleft()
+            window.qos0_bytes -= qos0_bytes(inflight)
+            window.add_qos0(inflight, window.ready)
 
     def defer_behind_unsent(self) -> None:
         """Defer the QoS 0 messages behind deliveries that are about to be given back."""
-        out, after = self._out, 0
+        window, after = self._window, 0
         behind: deque[tuple[int, InFlightMessage]] = deque()
-        for _ in range(len(out.ready)):
-            flight = out.ready.popleft()
-            if not (flight.dup or flight.state & (HELD | PAST)):
-                if flight.qos and flight.owner is not None:
-                    after = flight.offset
+        for _ in range(len(window.ready)):
+            inflight = window.ready.popleft()
+            if not (inflight.dup or inflight.state & (RETAINED_COPY | PAST)):
+                if inflight.qos and inflight.owner is not None:
+                    after = inflight.offset
                 elif after:
-                    out.unsent_bytes -= qos0_bytes(flight)
-                    behind.append((after, flight))
+                    window.unsent_bytes -= qos0_bytes(inflight)
+                    behind.append((after, inflight))
                     continue
-            out.ready.append(flight)
+            window.ready.append(inflight)
         if behind:
             behind.extend(self.deferred or ())
             self.deferred = behind
@@ -299,8 +311,9 @@ class Sender:
                 self._watch_for_stall()
 
     def answered(self) -> None:
-        """The gate has its answer: watch for a stall again, if the question interrupted that."""
-        if self._watches_after_answer and self._client.state is ACTIVE:
+        """The authorizer has its answer: watch for a stall again, if the question interrupted
+        that."""
+        if self._watches_after_answer and self._client.state is ONLINE:
             self._watch_for_stall()
 
     def _watch_for_stall(self) -> None:
@@ -309,7 +322,7 @@ class Sender:
 
     def _check_stall(self) -> None:
         self._stall_timer = None
-        if not self._out.qos0_bytes:
+        if not self._window.qos0_bytes:
             return
         if self._is_asking:  # behind a slow plugin, overtaking starves QoS 1
             self._watches_after_answer = True
@@ -321,7 +334,7 @@ class Sender:
     def _overtake(self) -> None:
         """Move all QoS 0 messages ahead of the other deliveries."""
         self.release_deferred(self._client.committer.last)
-        for queue in (self.shared, self._out.ready):
+        for queue in (self.shared, self._window.ready):
             if queue:
                 self._move_ahead(queue, {f for f in queue if f.is_due and not f.qos})
         self.send()
@@ -330,36 +343,38 @@ class Sender:
         """Let retained QoS 0 messages pass those of other topics. The store has them as sent, so
         they would be lost if the connection ended while they waited for the window."""
         first: dict[bytes, InFlightMessage] = {}
-        for flight in self._out.ready:
-            if flight.entry is not None:
-                first.setdefault(flight.entry.topic, flight)
-            elif not flight.state & PAST:
+        for inflight in self._window.ready:
+            if inflight.entry is not None:
+                first.setdefault(inflight.entry.topic, inflight)
+            elif not inflight.state & PAST:
                 break  # its topic is not read yet
-        self._move_ahead(self._out.ready, set(retained).intersection(first.values()))
+        self._move_ahead(self._window.ready, set(retained).intersection(first.values()))
 
-    def _move_ahead(self, queue: deque[InFlightMessage], flights: set[InFlightMessage]) -> None:
+    def _move_ahead(self, queue: deque[InFlightMessage], inflights: set[InFlightMessage]) -> None:
         if self._overtaking is None:
             self._overtaking = deque()
         for _ in range(len(queue)):
-            flight = queue.popleft()
-            (self._overtaking if flight in flights else queue).append(flight)
+            inflight = queue.popleft()
+            (self._overtaking if inflight in inflights else queue).append(inflight)
 
     # ----------------------------------------------------------- messages that are not sent
 
-    def _may_send(self, flight: InFlightMessage, entry: Entry) -> bool:
+    def _may_send(self, inflight: InFlightMessage, entry: Entry) -> bool:
         """Whether to send a delivery. If not, it is settled, and may become a dead letter."""
-        failure = self._failure(flight, entry)
+        failure = self._failure(inflight, entry)
         if failure is None:
             return True
-        if failure and flight.qos and flight.owner is not None:
+        if failure and inflight.qos and inflight.owner is not None:
             now_ms = self._client.committer.clock.now_ms()
             self._dead_bytes += len(entry.payload)
             erase = self._dead_bytes > DEAD_BYTES_MAX
-            flight.owner.add_dead_letter(DeadLetter(entry, failure, now_ms, flight.attempts, erase))
-        self._out.discard(flight)
+            inflight.owner.add_dead_letter(
+                DeadLetter(entry, failure, now_ms, inflight.attempts, erase)
+            )
+        self._window.discard(inflight)
         return False
 
-    def _failure(self, flight: InFlightMessage, entry: Entry) -> Failure | None:
+    def _failure(self, inflight: InFlightMessage, entry: Entry) -> Failure | None:
         """Return why a delivery is not sent, None = it is. Failure.NONE: and there is no dead
         letter.
 
@@ -367,23 +382,23 @@ class Sender:
         completed [MQTT5-3.3.2-5, MQTT5-4.4.0-1].
         """
         client = self._client
-        if 0 < client.parts.settings.max_delivery_attempts <= flight.attempts:
-            client.figures.drop(DropReason.NEVER_ACKNOWLEDGED)
+        if 0 < client.parts.settings.max_delivery_attempts <= inflight.attempts:
+            client.metrics.drop(DropReason.NEVER_ACKNOWLEDGED)
             log.warning(
                 "session %r: %s %d was not acknowledged in %d attempts: a dead letter",
                 client.id,
-                "held message" if flight.state & HELD else "entry",
-                max(flight.offset, 0),
-                flight.attempts,
+                "held message" if inflight.state & RETAINED_COPY else "entry",
+                max(inflight.offset, 0),
+                inflight.attempts,
             )
             return Failure.UNDELIVERABLE
-        if not flight.dup:
+        if not inflight.dup:
             if entry.expires_ms and client.router.has_expired(entry):
                 return Failure.NONE
-            is_backlog = self._is_behind and flight.offset > 0 and not flight.state
+            is_backlog = self._is_behind and inflight.offset > 0 and not inflight.state
             if is_backlog and client.router.is_superseded(entry):
                 return Failure.NONE  # only a client that keeps up gets every message
-        if self.packet_bytes_max and self._is_too_large(entry, flight.qos, flight.options):
+        if self.packet_bytes_max and self._is_too_large(entry, inflight.qos, inflight.options):
             return Failure.TOO_LARGE
         return None
 
@@ -391,20 +406,20 @@ class Sender:
         """Whether a message is too large for the client [MQTT5-3.1.2-24]. Counts it then."""
         if publish_bytes(entry, qos, options.identifiers) <= self.packet_bytes_max:
             return False
-        self._client.figures.drop(DropReason.TOO_LARGE)
+        self._client.metrics.drop(DropReason.TOO_LARGE)
         return True
 
     def end(self) -> int | None:
         """Drop the QoS 0 messages that wait. If some came from the history, returns the offset
         before the first: the next connection can read them again."""
-        self.gate = None
+        self.authorizer = None
         if self._stall_timer is not None:
             self._stall_timer.cancel()
             self._stall_timer = None
-        if not self._out.qos0_bytes:
+        if not self._window.qos0_bytes:
             return None
         self.release_deferred(self._client.committer.last)
-        queued = (*(self._overtaking or ()), *(self.shared or ()), *self._out.ready)
+        queued = (*(self._overtaking or ()), *(self.shared or ()), *self._window.ready)
         offsets = [f.offset for f in queued if not f.qos and not _is_kept(f)]
-        self._client.figures.drop(DropReason.SLOW_CLIENT, sum(offset <= 0 for offset in offsets))
+        self._client.metrics.drop(DropReason.SLOW_CLIENT, sum(offset <= 0 for offset in offsets))
         return min((offset - 1 for offset in offsets if offset > 0), default=None)

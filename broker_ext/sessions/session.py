@@ -19,7 +19,7 @@ from typing import Final
 from broker_ext.history.record import Record
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.authorizer import Authorizer
-from broker_ext.sessions.client import ACTIVE, ENDED, BrokerParts, Client
+from broker_ext.sessions.client import ENDED, ONLINE, BrokerParts, Client
 from broker_ext.sessions.feed import Ask
 from broker_ext.sessions.peer import ConnectRequest, End, Grant
 from broker_ext.sessions.publisher import Publisher
@@ -42,8 +42,8 @@ class Session:
 
     __slots__ = (
         "__weakref__",
+        "_authorizer",
         "_changes",
-        "_gate",
         "arrival",
         "client",
         "client_id",
@@ -54,7 +54,6 @@ class Session:
         "expiry_s",
         "incarnation",
         "login",
-        "out",
         "peer",
         "publisher",
         "receipt",
@@ -63,6 +62,7 @@ class Session:
         "subscriber",
         "subscriptions",
         "user",
+        "window",
     )
 
     def __init__(
@@ -88,12 +88,12 @@ class Session:
         subscriber = self.subscriber = Subscriber(client, snapshot, needs_bind=needs_bind)
         self._changes = Subscriptions(subscriber)
         self.denials = self._changes.denials
-        self._gate = Authorizer(subscriber, self.denials) if parts.router.guarded else None
-        subscriber.sender.gate = self._gate
+        self._authorizer = Authorizer(subscriber, self.denials) if parts.router.checks_acl else None
+        subscriber.sender.authorizer = self._authorizer
 
         self.receipt: Receipt | None = None
         self.record = client.record
-        self.out = subscriber.out
+        self.window = subscriber.window
         self.cursor = subscriber.cursor
         self.subscriptions = subscriber.subscriptions
         self.send_more = subscriber.send_more
@@ -103,16 +103,16 @@ class Session:
         return f"<{kind} session {self.client_id!r}>"
 
     @property
-    def sealed(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether it has ended."""
         return self.client.state is ENDED
 
     def start(self, denied: set[bytes]) -> None:
         """Begin to deliver: CONNACK is sent. denied: stored filters that the ACL denies now."""
-        if self.sealed:
+        if self.has_ended:
             return
         self.denials.start(denied)
-        self.client.state = ACTIVE
+        self.client.state = ONLINE
         if self.durable:
             self.subscriber.resume()
         else:
@@ -120,7 +120,7 @@ class Session:
 
     def await_receipt(self, keep_alive_s: int) -> None:
         """Watch whether the client reads its CONNACK, which has something to report."""
-        self.receipt = Receipt(self.client, self.publisher, self.out, keep_alive_s)
+        self.receipt = Receipt(self.client, self.publisher, self.window, keep_alive_s)
 
     def deliver(self, entry: Entry, qos: int) -> None:
         """Deliver a message to this client alone, whatever it has subscribed to."""
@@ -162,16 +162,16 @@ class Session:
         client.state = ENDED
         if self.receipt is not None:
             self.receipt.connection_ended(has_subscriptions=bool(self.subscriptions))
-        if self._gate is not None:
-            self._gate.end()
+        if self._authorizer is not None:
+            self._authorizer.end()
         unsent_qos0_after = subscriber.sender.end()
         if client.parts.settings.max_delivery_attempts:
-            self.out.count_attempt()
+            self.window.count_attempt()
         if subscriber.member is not None:
             subscriber.member.end(for_good=record is None or not keeps)
         if record is None:
-            unacknowledged = sum(not f.state & RECEIVED for f in self.out.flights.values())
-            client.figures.drop(DropReason.SESSION_ENDED, unacknowledged)
+            unacknowledged = sum(not f.state & RECEIVED for f in self.window.inflights.values())
+            client.metrics.drop(DropReason.SESSION_ENDED, unacknowledged)
         elif keeps:
             self._save(record, unsent_qos0_after)
         else:
@@ -186,9 +186,9 @@ class Session:
     def _save(self, record: Record, unsent_qos0_after: int | None) -> None:
         """Make the last write: the next connection reads again what this one did not send."""
         committer = self.client.committer
-        if self.out.flights:
+        if self.window.inflights:
             self.subscriber.rewind()
-            self.out.mark_unsent()
+            self.window.mark_unsent()
         qos0_after = self.cursor.qos0_through
         if self.subscriber.saving:
             qos0_after = committer.last

@@ -16,7 +16,7 @@ from broker_ext.history.reader import Reader
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
-from broker_ext.sessions.client import ACTIVE, ENDED, Client
+from broker_ext.sessions.client import ENDED, ONLINE, Client
 from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.sender import Sender
 from storage.api import RETAINED, SENT, Entry, Snapshot, Subscription
@@ -32,22 +32,22 @@ AHEAD_MIN: Final = 1024
 class Source(Protocol):
     """Something that waits for room in the session's window."""
 
-    def use_room(self) -> None: ...
+    def use_quota(self) -> None: ...
 
 
 class Membership(Source, Protocol):
     """A session as a member of groups (``broker_ext.groups.member``)."""
 
-    def group_of(self, flight: InFlightMessage) -> bytes | None: ...
-    def forbidden(self, flight: InFlightMessage, entry: Entry) -> None: ...
-    def hand_back(self, flight: InFlightMessage) -> None: ...
+    def group_of(self, inflight: InFlightMessage) -> bytes | None: ...
+    def forbidden(self, inflight: InFlightMessage, entry: Entry) -> None: ...
+    def hand_back(self, inflight: InFlightMessage) -> None: ...
     def end(self, *, for_good: bool) -> None: ...
 
 
 class Subscriber:
     """One client as a ``Receiver`` of the router and a ``HistoryConsumer`` of the history.
 
-    needs_bind: its position is of another generation. out: its deliveries. member: None = it has
+    needs_bind: its position is of another generation. window: its deliveries. member: None = it has
     never been in a group. subscriptions: by filter, as stored. saving: filters that are being saved
     with QoS >= 1 while the session also has subscriptions with QoS 0.
     """
@@ -65,11 +65,11 @@ class Subscriber:
         "feeds",
         "keeps_qos0",
         "member",
-        "out",
         "retained",
         "saving",
         "sender",
         "subscriptions",
+        "window",
     )
 
     def __init__(self, client: Client, snapshot: Snapshot, *, needs_bind: bool) -> None:
@@ -88,8 +88,8 @@ class Subscriber:
         self._is_verified = False
         self._last_missed = 0
         size = min(client.parts.settings.max_inflight, client.peer.receive_maximum)
-        self.out = Window(size, max(size, AHEAD_MIN) if self.durable else 0, record)
-        self.sender = Sender(client, self.out)
+        self.window = Window(size, max(size, AHEAD_MIN) if self.durable else 0, record)
+        self.sender = Sender(client, self.window)
         self.retained = RetainedBacklog(self, router.retained)
         self.retained.restore(snapshot.subscriptions, client.committer.last)
         self.cursor = Cursor(
@@ -100,10 +100,10 @@ class Subscriber:
             qos0_after=consumer.qos0_after if router.queues_qos0 else None,
         )
         if record is not None:
-            record.own(self, consumer, self.cursor, self.retained, self.out)
-            self.out.restore(snapshot)
+            record.own(self, consumer, self.cursor, self.retained, self.window)
+            self.window.restore(snapshot)
             if needs_bind:
-                self.out.avoid_packet_ids()
+                self.window.avoid_packet_ids()
 
     def __repr__(self) -> str:
         return f"<subscriber {self.client_id!r}>"
@@ -111,11 +111,11 @@ class Subscriber:
     def resume(self) -> None:
         """Begin to deliver to a persistent session: first what was in flight, in order (P6)."""
         client, router = self.client, self.client.router
-        for flight in self.out.flights.values():
-            if flight.sent:  # as far as its PUBREC
-                self.sender.pubrel(flight.packet_id)
-            elif flight.dup:
-                client.figures.redelivered += 1
+        for inflight in self.window.inflights.values():
+            if inflight.sent:  # as far as its PUBREC
+                self.sender.pubrel(inflight.packet_id)
+            elif inflight.dup:
+                client.metrics.redelivered += 1
         router.groups.returned(self)
         for subscription in self.subscriptions.values():
             if not subscription.denied_ms:
@@ -131,7 +131,7 @@ class Subscriber:
         """Claim an entry that is being logged, if the session has all earlier ones."""
         if not self.cursor.live:
             self._last_missed = entry.offset
-        elif not self.out.claim(entry, qos, options):
+        elif not self.window.claim(entry, qos, options):
             self.cursor.fall_behind(entry)
 
     def deliver(self, entry: Entry, qos: int, options: Options = PLAIN) -> None:
@@ -142,7 +142,7 @@ class Subscriber:
         waits = entry.qos == 2 and self.client.router.awaits_commit(entry)
         if qos:
             if self.durable:
-                self._hold(entry, qos, options)
+                self._add_copy(entry, qos, options)
             elif waits or not sender.send_at_once(entry, qos, options):
                 self._queue(entry, qos, options, waits=waits)
             return
@@ -150,45 +150,47 @@ class Subscriber:
             return  # the subscription that is being saved will read it
         is_lagging = self.durable and not self.cursor.live
         if waits or is_lagging or not sender.send_at_once(entry, 0, options):
-            flight = InFlightMessage(None, 0, entry, 0, SENT, options, is_due=not waits)
-            sender.add_live_qos0(flight, None if is_lagging else self.out.ready)
+            inflight = InFlightMessage(None, 0, entry, 0, SENT, options, is_due=not waits)
+            sender.add_live_qos0(inflight, None if is_lagging else self.window.ready)
 
-    def _hold(self, entry: Entry, qos: int, options: Options) -> None:
+    def _add_copy(self, entry: Entry, qos: int, options: Options) -> None:
         """Store a copy of a message until the client has it."""
         flags = entry.flags if options.retain else entry.flags & ~RETAINED
         properties = options.identifiers + entry.properties
-        self.out.hold(entry._replace(flags=flags, properties=properties), qos)
+        self.window.add_copy(entry._replace(flags=flags, properties=properties), qos)
 
     def _queue(self, entry: Entry, qos: int, options: Options, *, waits: bool) -> None:
         """Queue a message of a transient session in memory, within the limits. waits: for the
         commit of the open batch."""
-        out, settings = self.out, self.client.parts.settings
+        window, settings = self.window, self.client.parts.settings
         # those that only a commit keeps out of the window do not count as queued
-        in_window = out.size if waits or (out.ready and not out.ready[0].is_due) else out.sent
+        in_window = (
+            window.size if waits or (window.ready and not window.ready[0].is_due) else window.sent
+        )
         if (
-            len(out.flights) - in_window >= settings.max_queued_messages
-            or out.unsent_bytes - out.qos0_bytes >= settings.max_queued_bytes
-            or len(out.flights) >= PACKET_IDS
+            len(window.inflights) - in_window >= settings.max_queued_messages
+            or window.unsent_bytes - window.qos0_bytes >= settings.max_queued_bytes
+            or len(window.inflights) >= PACKET_IDS
         ):
-            self.client.figures.drop(DropReason.QUEUE_FULL)
+            self.client.metrics.drop(DropReason.QUEUE_FULL)
         elif waits:
-            self.sender.send_after_commit(out.queue(entry, qos, options))
+            self.sender.send_after_commit(window.queue(entry, qos, options))
         else:
-            out.queue(entry, qos, options)
+            window.queue(entry, qos, options)
             self.sender.send()
 
     def send_more(self) -> None:
         """Continue to send: packets were handled, or the socket has room again."""
-        if self.client.state is not ACTIVE:
+        if self.client.state is not ONLINE:
             return
-        if self.out.ready or self.out.qos0_bytes or self.member is not None:
+        if self.window.ready or self.window.qos0_bytes or self.member is not None:
             self.sender.send()
-        if not self.cursor.live and self.out.low:
+        if not self.cursor.live and self.window.low:
             self.cursor.pump()
         if self.member is not None:
-            self.member.use_room()
+            self.member.use_quota()
         for feed in self.feeds:
-            feed.use_room()
+            feed.use_quota()
 
     # ------------------------------------------------------------------- from its record
 
@@ -203,22 +205,22 @@ class Subscriber:
 
     def saved(self, changes: Changes) -> None:
         """Send what is committed: deliveries (P2), and PUBREL for those that were received (P5)."""
-        for flight in changes.received:
-            self.sender.pubrel(flight.packet_id)
+        for inflight in changes.received:
+            self.sender.pubrel(inflight.packet_id)
         if changes.qos0:
             self.sender.expedite(changes.qos0)
         if changes.rows or changes.qos0 or not self.cursor.live:
             self.send_more()
 
-    def found(self, flights: list[InFlightMessage]) -> None:
+    def found(self, inflights: list[InFlightMessage]) -> None:
         """Send deliveries whose messages were read."""
-        for flight in flights:
-            if flight.entry is not None:
-                flight.options = self.cursor.reader.options(flight.entry)
+        for inflight in inflights:
+            if inflight.entry is not None:
+                inflight.options = self.cursor.reader.options(inflight.entry)
         self.send_more()
 
-    def drop(self, flight: InFlightMessage) -> None:
-        self.out.discard(flight)
+    def drop(self, inflight: InFlightMessage) -> None:
+        self.window.discard(inflight)
 
     def fenced(self, error: BaseException) -> None:
         self.client.fenced(error)
@@ -231,32 +233,32 @@ class Subscriber:
         return self.cursor.catches_up
 
     @property
-    def has_room(self) -> bool:
+    def has_quota(self) -> bool:
         """Whether the next message can be claimed, or sent."""
-        if self.client.state is not ACTIVE or not self.out.room:
+        if self.client.state is not ONLINE or not self.window.has_quota:
             return False
         may_get_qos0 = not self.durable or self.cursor.catches_up or self.retained
         return not may_get_qos0 or self.sender.takes_qos0
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
         """Take the next message of the history. False: there is no room."""
-        out, sender = self.out, self.sender
+        window, sender = self.window, self.sender
         if sender.deferred:
             sender.release_deferred(entry.offset - 1)
             sender.send()
         if qos:
-            return out.claim(entry, qos, options)
+            return window.claim(entry, qos, options)
         waits = self.client.router.awaits_commit(entry)
         if waits or not sender.send_at_once(entry, 0, options):
-            if not (out.room and sender.takes_qos0):
+            if not (window.has_quota and sender.takes_qos0):
                 return False
-            flight = InFlightMessage(None, entry.offset, entry, 0, SENT, options)
-            out.add_qos0(flight, out.ready)
+            inflight = InFlightMessage(None, entry.offset, entry, 0, SENT, options)
+            window.add_qos0(inflight, window.ready)
             if waits:
-                sender.send_after_commit(flight)
+                sender.send_after_commit(inflight)
             sender.send()
         self.cursor.qos0_after = entry.offset
-        self.client.figures.queued_qos0 += 1
+        self.client.metrics.queued_qos0 += 1
         return True
 
     def reader(self) -> Reader:
@@ -273,7 +275,7 @@ class Subscriber:
             self.sender.send()
         if client.record is not None and not self._is_verified:
             self._is_verified = True
-            client.figures.verified += 1
+            client.metrics.verified += 1
             if self._needs_bind:  # only now is it a position of this generation
                 client.record.bind()
 
@@ -295,18 +297,18 @@ class Subscriber:
         return True
 
     @contextmanager
-    def held(self, added: Iterable[bytes] = ()) -> Iterator[None]:
+    def paused(self, added: Iterable[bytes] = ()) -> Iterator[None]:
         """Take nothing while subscriptions change, and afterwards read what was missed, if any."""
         cursor = self.cursor
         was_live = cursor.live
-        cursor.hold()
+        cursor.pause()
         try:
             yield
         finally:
             missed = max(self._last_missed, self.client.router.last_logged(added))
             if was_live and missed <= cursor.at:
                 cursor.skip_to_end()
-            cursor.release()
+            cursor.unpause()
 
     def checkpoint(self) -> None:
         """Save the position if it has passed matching messages without a claim (QoS 0, No Local,
@@ -317,6 +319,6 @@ class Subscriber:
 
     def rewind(self) -> None:
         """Give back the claimed entries that were never sent, and move the cursor before them."""
-        offset = self.out.release_unsent()
+        offset = self.window.release_unsent()
         if offset is not None:
             self.cursor.go_back(offset)

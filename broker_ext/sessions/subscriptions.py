@@ -19,7 +19,7 @@ from broker_ext.sessions.denials import Denials
 from broker_ext.sessions.feed import FEEDS_MAX, STORED_SESSION, Ask, Feed, open_feed
 from broker_ext.sessions.peer import REFUSED, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
-from broker_ext.wire import NO_WORDS, Reason, ReasonString
+from broker_ext.wire import NO_REASON_STRING, Reason, ReasonString
 from storage.api import (
     RetainedDue,
     Subscribe,
@@ -134,7 +134,7 @@ class Subscriptions:
         for topic_filter in gained:
             self._counted.add(topic_filter)
             self._client.router.count(topic_filter, 1)  # from now on what matches is logged
-        with subscriber.held(gained):
+        with subscriber.paused(gained):
             record.collect()  # what was claimed of retained messages that are replaced
             subscriber.saving = _filters(map(unshared, gained)) if overlaps_qos0 else None
             unprotect = committer.protect(due.behind)
@@ -161,7 +161,7 @@ class Subscriptions:
                 return False
             await self._client.committer.apply(op)
         except Fenced as error:
-            self._client.figures.fenced += 1
+            self._client.metrics.fenced += 1
             self._client.fenced(error)
             return False
         except StoreError as error:
@@ -236,14 +236,14 @@ class Subscriptions:
             self._forget(filters)
             return codes
         backlogs = sum(map(self._has_backlog, self._counted.intersection(filters)))
-        with self._subscriber.held():
+        with self._subscriber.paused():
             op = Unsubscribe(record.consumer_id, record.incarnation, tuple(filters))
             if not await self._save(op):
                 return [REFUSED] * len(filters)
             self._forget(filters)
             self._uncount(filters)
         # one for each: to know their sizes, the UNSUBACK would have to wait for a scan
-        self._client.figures.drop(DropReason.SESSION_ENDED, backlogs)
+        self._client.metrics.drop(DropReason.SESSION_ENDED, backlogs)
         return codes
 
     def _has_backlog(self, topic_filter: bytes) -> bool:
@@ -269,12 +269,12 @@ class Subscriptions:
         if self._client.record is not None:
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), STORED_SESSION
         if len(self._feeds) >= FEEDS_MAX:
-            return refused(grants, Reason.QUOTA_EXCEEDED), NO_WORDS
-        feed, codes, words = await open_feed(self._subscriber, grants, ask)
+            return refused(grants, Reason.QUOTA_EXCEEDED), NO_REASON_STRING
+        feed, codes, reason_string = await open_feed(self._subscriber, grants, ask)
         if feed is not None:
             codes = self.subscribe_now(grants, feed)
             self._feeds.append(feed)
-        return codes, words
+        return codes, reason_string
 
     # -------------------------------------------------------------------------------- end
 

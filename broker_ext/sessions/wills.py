@@ -97,7 +97,7 @@ class Wills:
     def __init__(self, router: Router, settings: Settings, events: Events) -> None:
         self.router = router
         self.committer = router.committer
-        self.figures = router.figures
+        self.metrics = router.metrics
         self.events = events
         self.settings = settings
         self.permits: Callable[[Will, Session | None], Awaitable[bool | None]] | None = None
@@ -117,7 +117,7 @@ class Wills:
 
     # ------------------------------------------------------------------- with a CONNECT
 
-    def has_room(self, will: Will | None, older: Session | None) -> bool:
+    def has_capacity(self, will: Will | None, older: Session | None) -> bool:
         """Whether the user of a will may have one more with a delay. The older wills of the same
         client do not count, because they will go. older: the session that the client takes over."""
         if will is None or not will.delay_s:
@@ -239,7 +239,7 @@ class Wills:
         if before is not None:
             await asyncio.wait([before])
         for earlier in self._take_undecided(header.client_id):  # it must not follow this one
-            self.figures.drop(DropReason.PUBLISH_DENIED)
+            self.metrics.drop(DropReason.PUBLISH_DENIED)
             self._delete(earlier.will)
             if earlier.outage is not None:
                 self._report(earlier.will, "denied")
@@ -254,15 +254,15 @@ class Wills:
             self._is_unreadable = False
             if will is None:
                 log.error("the will of %r is damaged: it is not published", header.client_id)
-                self.figures.drop(DropReason.DAMAGED)
+                self.metrics.drop(DropReason.DAMAGED)
                 outcome = "damaged"
             elif answer := await self._is_permitted(will, session):
-                await self._has_room_to_write()
+                await self._has_capacity_to_write()
                 outcome = self._send_unless_outdated(will, outage)
             elif answer is None and self._ask_later(header, session, outage):
                 return
             else:
-                self.figures.drop(DropReason.PUBLISH_DENIED)
+                self.metrics.drop(DropReason.PUBLISH_DENIED)
                 outcome = "denied"
             self._delete(header)
             if outage is not None:
@@ -320,13 +320,13 @@ class Wills:
         self._wait(PendingWill(now_ms + pause_ms, will, outage=outage))
         return True
 
-    async def _has_room_to_write(self) -> None:
+    async def _has_capacity_to_write(self) -> None:
         """Wait, as a publisher does, while the store has too much to write (P12)."""
         committer = self.committer
         while committer.must_wait():
-            room = asyncio.Event()
-            committer.when_room(room.set)
-            await room.wait()
+            capacity = asyncio.Event()
+            committer.when_has_capacity(capacity.set)
+            await capacity.wait()
 
     def _send_unless_outdated(self, will: Will, outage: int | None) -> str:
         """Publish a will, unless it is recovered and would replace a newer retained message.
@@ -338,7 +338,7 @@ class Wills:
         current = retained.get(topic)
         # recovered wills that share a topic are all published
         if current and current.offset > outage and current.offset != self._retained.get(topic):
-            self.figures.drop(DropReason.SUPERSEDED)
+            self.metrics.drop(DropReason.SUPERSEDED)
             return "superseded"
         self._send(will)
         if left := retained.get(topic):
@@ -348,7 +348,7 @@ class Wills:
     def _send(self, will: Will) -> None:
         message = will.message
         lifetime_ms = message.expires_ms
-        self.figures.wills += 1
+        self.metrics.wills += 1
         self.router.publish(
             message.topic,
             message.payload,
@@ -480,7 +480,7 @@ class Wills:
         self.publish_due()  # their time may have come meanwhile
 
     def session_ended(self, client_id: bytes) -> None:
-        """Publish the wills of a session that has ended while its client was away."""
+        """Publish the wills of a session that has ended while its client was offline."""
         for waiting in self._take(client_id):
             self._finish(waiting)
 

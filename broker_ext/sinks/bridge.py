@@ -3,14 +3,15 @@
 Rule 1. A message is delivered when the other broker has answered PUBACK or PUBCOMP with a reason
         code below 0x80.
 Rule 2. A bridge has one connection and keeps the order of the history. If the connection ends, the
-        bridge connects again after 1 s, 2 s, 4 s, ... 60 s. Messages that were under way go first,
+        bridge connects again after 1 s, 2 s, 4 s, ... 60 s. Messages that were in flight go first,
         with their packet ids and DUP = 1, and one at a time: if one of them breaks the connection,
         those behind it are not sent over and over.
 Rule 3. With MQTT 5 the other broker keeps the session meanwhile, so a message of QoS 2 arrives
         exactly once. After a restart of *this* broker, and with MQTT 3.1.1, the session is a new
         one: packet ids begin anew, and the other broker could take a new message for an old one.
-Rule 4. If LOSSES_MAX connections in a row end without an acknowledgement, the first message under
-        way has failed: it may be what breaks them. It is tried again later, and the others go on.
+Rule 4. If LOSSES_MAX connections in a row end without an acknowledgement, the first message in
+        flight has failed: it may be what breaks them. It is tried again later, and the others go
+        on.
 Rule 5. The limits in the CONNACK hold: Receive Maximum, Maximum Packet Size, Maximum QoS, Retain
         Available and Server Keep Alive.
 """
@@ -84,10 +85,10 @@ class _BridgeMessage:
     """A message on its way. packet_id: 0 = not sent yet. is_received: the PUBREC came. is_resent:
     it was in flight when a connection ended."""
 
-    __slots__ = ("is_received", "is_resent", "out", "packet_id", "settled")
+    __slots__ = ("is_received", "is_resent", "outgoing", "packet_id", "settled")
 
-    def __init__(self, out: Outgoing) -> None:
-        self.out = out
+    def __init__(self, outgoing: Outgoing) -> None:
+        self.outgoing = outgoing
         self.packet_id = 0
         self.is_received = False
         self.is_resent = False
@@ -263,9 +264,9 @@ class Bridge:
         """Begin to send: messages that were in flight go first."""
         self._waiting.extendleft(reversed(self._flying.values()))
         self._flying.clear()
-        for flight in self._waiting:
-            flight.is_resent = flight.packet_id > 0
-            flight.is_received &= session_present  # else the remote broker has forgotten it
+        for inflight in self._waiting:
+            inflight.is_resent = inflight.packet_id > 0
+            inflight.is_received &= session_present  # else the remote broker has forgotten it
         if not self._losses:  # else only an acknowledgement shows that it works
             self.problem = ""
         self._overdue = None
@@ -304,35 +305,35 @@ class Bridge:
 
     # ------------------------------------------------------------------------- a message
 
-    async def send(self, out: Outgoing) -> Sent:
-        flight = _BridgeMessage(out)
-        self._waiting.append(flight)
+    async def send(self, outgoing: Outgoing) -> Sent:
+        inflight = _BridgeMessage(outgoing)
+        self._waiting.append(inflight)
         self._send_waiting()
-        return await flight.settled
+        return await inflight.settled
 
     def _send_waiting(self) -> None:
         """Send waiting messages in their order, as many as the other broker accepts."""
         while self.is_ready and self._waiting and len(self._flying) < self.window:
             if self._flying and next(iter(self._flying.values())).is_resent:
                 return
-            flight = self._waiting.popleft()
-            if flight.settled.done():
+            inflight = self._waiting.popleft()
+            if inflight.settled.done():
                 continue
             try:
-                data = self._packet(flight)
+                data = self._packet(inflight)
             except UnencodablePacket as error:
-                _settle(flight, Sent(Failure.REJECTED, str(error)))
+                _settle(inflight, Sent(Failure.REJECTED, str(error)))
                 continue
-            self._flying[flight.packet_id] = flight
+            self._flying[inflight.packet_id] = inflight
             self._write(data)
 
-    def _packet(self, flight: _BridgeMessage) -> bytes:
+    def _packet(self, inflight: _BridgeMessage) -> bytes:
         """The PUBLISH of a message, or its PUBREL. Raises UnencodablePacket."""
-        if flight.is_received:
-            return PUBREL_HEAD + PACKET_ID[flight.packet_id]
-        settings, message = self._settings, flight.out.message
-        if not flight.is_resent:
-            flight.packet_id = self._free_id()
+        if inflight.is_received:
+            return PUBREL_HEAD + PACKET_ID[inflight.packet_id]
+        settings, message = self._settings, inflight.outgoing.message
+        if not inflight.is_resent:
+            inflight.packet_id = self._free_id()
         rest = message.payload
         if settings.version == 5:
             expiry = b""
@@ -342,9 +343,9 @@ class Bridge:
             rest = properties_field(expiry + message.properties) + rest
         is_retained = self._retains and bool(message.flags & RETAINED)
         qos = min(message.qos or 1, self._qos_max)
-        first = 0x30 | flight.is_resent << 3 | qos << 1 | is_retained
+        first = 0x30 | inflight.is_resent << 3 | qos << 1 | is_retained
         topic = settings.topic_prefix.encode() + message.topic
-        data = publish_head(first, topic, 2 + len(rest)) + PACKET_ID[flight.packet_id] + rest
+        data = publish_head(first, topic, 2 + len(rest)) + PACKET_ID[inflight.packet_id] + rest
         if 0 < self._bytes_max < len(data):
             raise UnencodablePacket("it exceeds the remote broker's Maximum Packet Size")
         return data
@@ -357,13 +358,13 @@ class Bridge:
                 return self._next_id
 
     def _acknowledged(self, packet: Puback | Pubrec | Pubcomp) -> None:
-        flight = self._flying.get(packet.packet_id)
-        if flight is None:
+        inflight = self._flying.get(packet.packet_id)
+        if inflight is None:
             # Mosquitto repeats its PUBRECs on resume. A PUBREL now would free the packet id, and
             # the PUBLISH that still waits to be resent would count as a new message.
             return
         if isinstance(packet, Pubrec) and packet.reason < 0x80:
-            flight.is_received = True
+            inflight.is_received = True
             self._write(PUBREL_HEAD + PACKET_ID[packet.packet_id])
             return
         del self._flying[packet.packet_id]
@@ -373,11 +374,11 @@ class Bridge:
         sent = Sent()
         if failure := failure_of(reason):
             sent = Sent(failure, f"reason 0x{reason:02X}, {Reason(reason).text}")
-        _settle(flight, sent)
+        _settle(inflight, sent)
         self._set_problem("")
         self._send_waiting()
 
 
-def _settle(flight: _BridgeMessage, sent: Sent) -> None:
-    if not flight.settled.done():  # else its ``send`` was cancelled
-        flight.settled.set_result(sent)
+def _settle(inflight: _BridgeMessage, sent: Sent) -> None:
+    if not inflight.settled.done():  # else its ``send`` was cancelled
+        inflight.settled.set_result(sent)

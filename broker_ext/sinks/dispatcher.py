@@ -111,7 +111,7 @@ class Destination(Protocol):
         which names a file that cannot be used; then nothing has changed."""
         ...
 
-    async def send(self, out: Outgoing) -> Sent:
+    async def send(self, outgoing: Outgoing) -> Sent:
         """Send one message and wait for the answer. A sender that keeps order writes before its
         first await. If the call is cancelled, the message may have been sent."""
         ...
@@ -146,14 +146,14 @@ class Pauses:
         return self._count > 0
 
     def limit(self, window: int, now_ms: int) -> int:
-        """How many sends may be under way."""
+        """How many sends may be in flight."""
         if now_ms < self.until_ms:
             return 0
         return min(window, 1) if self.is_failing else window
 
     def note(self, sent: Sent, now_ms: int) -> bool:
         """Note the result of a send. True: a pause begins."""
-        is_paused = now_ms < self.until_ms  # the send was under way when the pause began
+        is_paused = now_ms < self.until_ms  # the send was in flight when the pause began
         if sent.failure in {Failure.NONE, Failure.REJECTED}:
             self._errors = 0
             self._rejections = self._rejections + 1 if sent.failure else 0
@@ -200,7 +200,7 @@ class Dispatcher:
         name: str,
         sender: Destination,
         committer: Committer,
-        figures: SinkFigures,
+        metrics: SinkFigures,
         *,
         generation: str,
         retry_delays_ms: tuple[int, ...],
@@ -216,7 +216,7 @@ class Dispatcher:
         self._sender = sender
         self._committer = committer
         self._clock = committer.clock
-        self._figures = figures
+        self._metrics = metrics
         self._generation = generation
         self._retry_delays_ms = retry_delays_ms
         self._join = join
@@ -232,7 +232,7 @@ class Dispatcher:
         self._is_stopping = False
 
     @property
-    def held(self) -> int:
+    def leased(self) -> int:
         """How many messages are claimed."""
         return len(self._waiting) + len(self._sends)
 
@@ -264,7 +264,7 @@ class Dispatcher:
         self._submit_settlements()
 
     async def abandon(self) -> None:
-        """Cancel what is under way, and settle nothing."""
+        """Cancel what is in flight, and settle nothing."""
         self._is_stopping = True
         sends = list(self._sends.values())
         for task in sends:
@@ -276,12 +276,12 @@ class Dispatcher:
     def collect(self) -> None:
         """Settle, and claim what is due, with the open batch. This includes what it enqueues."""
         self._submit_settlements()
-        room = self._room()
-        if self.is_due and room > 0:
+        quota = self._quota()
+        if self.is_due and quota > 0:
             self.is_due = False
             self._is_claiming = True
             now_ms = self._clock.now_ms()
-            limit = min(room, CLAIM_MESSAGES_MAX)
+            limit = min(quota, CLAIM_MESSAGES_MAX)
             op = ClaimNext(self.name.encode(), now_ms, FOREVER_MS, limit)
             self._committer.submit(op, self._claimed, retry=False)
 
@@ -295,13 +295,13 @@ class Dispatcher:
             self._suspect = claimed.messages[0].id
         for number in claimed.unreadable:
             log.error(
-                "security: sink %r: message %d cannot be read (damaged, or sealed with another "
-                "key); it is a dead letter",
+                "security: sink %r: message %d cannot be read (damaged, or encrypted with "
+                "another key); it is a dead letter",
                 self.name,
                 number,
             )
-        self._figures.dead += len(claimed.unreadable)
-        self._figures.expired += len(claimed.expired)
+        self._metrics.dead += len(claimed.unreadable)
+        self._metrics.expired += len(claimed.expired)
         self._drop(DropReason.DAMAGED, len(claimed.unreadable))
         self._drop(DropReason.EXPIRED, len(claimed.expired))
         for _ in claimed.expired + claimed.unreadable:
@@ -322,7 +322,7 @@ class Dispatcher:
                 return
             message = self._waiting.popleft()
             self._sends[message.id] = asyncio.ensure_future(self._deliver(message))
-        if self.is_due and self._room() >= max(self._window // 4, 1):
+        if self.is_due and self._quota() >= max(self._window // 4, 1):
             self._join()
 
     @property
@@ -332,11 +332,11 @@ class Dispatcher:
         limit = self.pauses.limit(self._sender.window, self._clock.now_ms())
         return limit if self._sender.ordered or self.pauses.is_failing else 2 * limit
 
-    def _room(self) -> int:
+    def _quota(self) -> int:
         """How many messages may be claimed now."""
         if self._is_claiming or self._is_stopping or self._suspect or not self._sender.is_ready:
             return 0
-        return self._window - self.held
+        return self._window - self.leased
 
     # --------------------------------------------------------------------------- sending
 
@@ -347,7 +347,7 @@ class Dispatcher:
             del self._sends[message.id]
         now_ms = self._clock.now_ms()
         if sent.failure:
-            self._figures.last_failure = f"{sent.failure.name.lower()}: {sent.detail}"
+            self._metrics.last_failure = f"{sent.failure.name.lower()}: {sent.detail}"
         if self.pauses.note(sent, now_ms):
             pause_s = (self.pauses.until_ms - now_ms) / 1000
             why = sent.failure.name.lower(), sent.detail
@@ -364,9 +364,9 @@ class Dispatcher:
         if 0 < body.expires_ms <= self._clock.now_ms():
             return Sent(Failure.EXPIRED, "its deadline has passed")
         event_id = f"{self._generation}-{message.offset or f'm{message.id}'}"
-        out = Outgoing(message.id, event_id, message.attempts + 1, message.created_ms, body)
+        outgoing = Outgoing(message.id, event_id, message.attempts + 1, message.created_ms, body)
         try:
-            return await self._sender.send(out)
+            return await self._sender.send(outgoing)
         except Exception as error:  # noqa: BLE001 - rule 4
             log.error("sink %r: message %d: %s", self.name, message.id, _where(error))  # noqa: TRY400
             return Sent(Failure.UNEXPECTED, type(error).__name__)
@@ -388,18 +388,18 @@ class Dispatcher:
             self._committer.submit(op, done, lazy=True)
 
     def _settled(self, message: Message, sent: Sent, state: Outcome) -> None:
-        figures, body = self._figures, message.message
+        metrics, body = self._metrics, message.message
         assert body is not None, "a claimed message has a body"
         if not isinstance(state, State):
             log.warning("sink %r: message %d is not settled: %s", self.name, message.id, state)
-            figures.lost += 1
+            metrics.lost += 1
             return
         if state is State.DONE:
-            figures.done += 1
-            figures.bytes += len(body.payload)
-            figures.last_done_ms = self._clock.now_ms()
+            metrics.done += 1
+            metrics.bytes += len(body.payload)
+            metrics.last_done_ms = self._clock.now_ms()
         elif state is State.DEAD:
-            figures.dead += 1
+            metrics.dead += 1
             self._drop(DropReason.SINK_FAILED, 1)
             log.warning(
                 "sink %r: message %d is a dead letter after attempt %d: %s (%s)",
@@ -410,10 +410,10 @@ class Dispatcher:
                 sent.detail,
             )
         elif state is State.EXPIRED:
-            figures.expired += 1
+            metrics.expired += 1
             self._drop(DropReason.EXPIRED, 1)
         else:
-            figures.retried += 1
+            metrics.retried += 1
         if state not in LIVE:
             self._on_ended(len(body.payload))
 
@@ -427,7 +427,7 @@ class Dispatcher:
         self._committer.submit(op, self._released, lazy=True)
 
     def _released(self, _: Outcome) -> None:
-        self._figures.released += 1
+        self._metrics.released += 1
 
     def _forget(self, message: Message) -> None:
         if message.id == self._suspect:

@@ -104,7 +104,7 @@ class Sink:
         self.settings = settings
         self.name = settings.name
         self.client_id = SINK_PREFIX + settings.name.encode()
-        self.figures = SinkFigures()
+        self.metrics = SinkFigures()
         self.trouble = ""
         """Why the destination takes no messages, "" = it takes them. It has no secret."""
         self.trouble_since_ms = 0
@@ -115,13 +115,13 @@ class Sink:
             self.name,
             self.sender,
             self.committer,
-            self.figures,
+            self.metrics,
             generation=log_state.generation,
             retry_delays_ms=tuple(int(s * 1000) for s in settings.retry),
             join=self._join,
             on_ended=self._ended,
             on_trouble=self._set_trouble,
-            drop=router.figures.drop,
+            drop=router.metrics.drop,
         )
         self._consumer_id = 0
         self._incarnation = b""
@@ -199,24 +199,24 @@ class Sink:
         """Ignore a message of QoS 0."""
 
     @property
-    def _room(self) -> int:
+    def _quota(self) -> int:
         """How many more messages may wait in the outbox."""
         if not self._is_running or self._outstanding_bytes >= OUTSTANDING_BYTES_MAX:
             return 0
         return self.settings.outstanding - self._outstanding
 
     @property
-    def has_room(self) -> bool:
+    def has_quota(self) -> bool:
         """Whether the open batch takes another message."""
-        return self._room > 0 and len(self._taken) < ENQUEUE_MAX
+        return self._quota > 0 and len(self._taken) < ENQUEUE_MAX
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
         """Have the open batch enqueue a message. False: there is no room."""
         del qos, options
-        if not self.has_room:
+        if not self.has_quota:
             return False
         if self.router.has_expired(entry):
-            self.figures.expired += 1
+            self.metrics.expired += 1
             return True
         if not self._taken:
             self._join()
@@ -228,7 +228,7 @@ class Sink:
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
         """Skip history that is gone or damaged, or reset the sink, as configured."""
         if self._policy.on_history_pruned == "skip":
-            self.figures.gaps += 1
+            self.metrics.gaps += 1
             self.losses.skipped(self.client_id, error)
             return True
         self.collect()  # enqueue what it has taken
@@ -294,7 +294,7 @@ class Sink:
     def _enqueued(self, taken: list[Entry], outcome: Outcome) -> None:
         self._unconfirmed -= 1
         if not isinstance(outcome, BaseException):
-            self.figures.fed += len(taken)
+            self.metrics.fed += len(taken)
             self._go_on()
             return
         self._saved = -1
@@ -321,7 +321,7 @@ class Sink:
     def _go_on(self) -> None:
         """Read on, if there is room for more than a few messages."""
         enough = min(self.settings.outstanding // 4 + 1, ENQUEUE_MAX)
-        if not self.cursor.live and self._room >= enough:
+        if not self.cursor.live and self._quota >= enough:
             self.cursor.pump()
 
     def look(self, queue: Backlog) -> None:
@@ -418,6 +418,6 @@ class Sink:
                 await asyncio.sleep(AGAIN_S)
 
     def _report_reset(self, finding: Finding) -> Cause:
-        self.figures.resets += 1
+        self.metrics.resets += 1
         self.losses.reset(self.client_id, finding)
         return finding.cause(self.committer.clock.now_ms())

@@ -80,7 +80,7 @@ class Sinks:
                 self.router, self.settings, settings, self.losses, self.log_state, sender=sender
             )
             self.sinks.append(sink)
-            self.router.figures.sinks[sink.name] = sink.figures
+            self.router.metrics.sinks[sink.name] = sink.metrics
             await sink.start()
 
     async def _leave(self, client_id: bytes) -> None:
@@ -137,8 +137,8 @@ class Sinks:
         if self.committer.can_delete:
             await self._trim(list(queues.values()))
         sinks = {sink.name.encode() for sink in self.sinks}  # their leases do not end
-        is_held = any(one.claimed for one in queues.values() if one.queue not in sinks)
-        if is_held and self.committer.failing_since is None:
+        is_leased = any(one.claimed for one in queues.values() if one.queue not in sinks)
+        if is_leased and self.committer.failing_since is None:
             await self._reap()
 
     async def _reap(self, *, all_leases: bool = False) -> None:
@@ -149,7 +149,7 @@ class Sinks:
             reaped = cast("Reaped", await self.committer.apply(op))
             for message_id in reaped.waiting + reaped.dead:
                 log.warning("outbox: the lease of message %d has ended", message_id)
-            self.router.figures.drop(DropReason.SINK_FAILED, len(reaped.dead))
+            self.router.metrics.drop(DropReason.SINK_FAILED, len(reaped.dead))
             more = reaped.more
 
     async def _trim(self, queues: Sequence[Backlog]) -> None:
@@ -166,7 +166,7 @@ class Sinks:
             deleted.update(dict(trimmed.deleted))
             more = trimmed.more
         for queue, count in deleted.items():
-            self.router.figures.dead_letters_deleted += count
+            self.router.metrics.dead_letters_deleted += count
             why = (
                 f"the oldest {count} dead letters of queue {queue.decode()!r} are deleted: there "
                 "are more than max_dead_letters, or they are larger than max_dead_bytes"

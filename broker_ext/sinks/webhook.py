@@ -118,18 +118,18 @@ def sign(keys: Sequence[bytes], event_id: str, timestamp: int, body: bytes) -> s
     )
 
 
-def json_body(out: Outgoing) -> bytes:
+def json_body(outgoing: Outgoing) -> bytes:
     """A message as JSON. A payload that is not UTF-8 is in base64. Pure."""
-    message = out.message
+    message = outgoing.message
     payload, encoding = _text(message.payload)
     fields: dict[str, Any] = {
-        "id": out.event_id,
+        "id": outgoing.event_id,
         "topic": message.topic.decode(),
         "payload": payload,
         "encoding": encoding,
         "qos": message.qos,
         "retain": bool(message.flags & RETAINED),
-        "time_ms": out.created_ms,
+        "time_ms": outgoing.created_ms,
     }
     fields |= _properties(message)
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
@@ -219,14 +219,14 @@ class Webhook:
             auto_decompress=False,
         )
 
-    async def send(self, out: Outgoing) -> Sent:
+    async def send(self, outgoing: Outgoing) -> Sent:
         assert self._session is not None
-        body = json_body(out) if self._settings.body == "json" else out.message.payload
+        body = json_body(outgoing) if self._settings.body == "json" else outgoing.message.payload
         try:
             async with self._session.post(
                 self._url,
                 data=body,
-                headers=self._headers_of(out, body),
+                headers=self._headers_of(outgoing, body),
                 allow_redirects=False,
                 ssl=self._tls,
                 proxy=self._proxy,
@@ -250,23 +250,23 @@ class Webhook:
             return Sent(Failure.INDETERMINATE, what)
         return Sent(failure, f"HTTP {answer.status}", retry_at_ms, said) if failure else Sent()
 
-    def _headers_of(self, out: Outgoing, body: bytes) -> dict[str, str]:
-        message = out.message
+    def _headers_of(self, outgoing: Outgoing, body: bytes) -> dict[str, str]:
+        message = outgoing.message
         timestamp = self._clock.wall_ms() // 1000  # the receiver compares it with its clock
         is_json = self._settings.body == "json"
         headers = {
             "content-type": "application/json" if is_json else _content_type(message),
-            "webhook-id": out.event_id,
+            "webhook-id": outgoing.event_id,
             "webhook-timestamp": str(timestamp),
-            "idempotency-key": out.event_id,
-            "amqtt-message-id": str(out.id),
-            "amqtt-attempt": str(out.attempt),
+            "idempotency-key": outgoing.event_id,
+            "amqtt-message-id": str(outgoing.id),
+            "amqtt-attempt": str(outgoing.attempt),
             "amqtt-topic": quote(message.topic, safe="/"),
             "amqtt-qos": str(message.qos),
             "amqtt-retain": "1" if message.flags & RETAINED else "0",
         } | self._headers
         if self._keys:
-            headers["webhook-signature"] = sign(self._keys, out.event_id, timestamp, body)
+            headers["webhook-signature"] = sign(self._keys, outgoing.event_id, timestamp, body)
         return headers
 
     async def close(self) -> None:

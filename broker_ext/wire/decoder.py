@@ -58,7 +58,7 @@ class Decoder:
     names: the topic names shared by all decoders of one broker.
 
     level: of the CONNECT, also of one that is refused; 0 = not known.
-    holds: a CONNECT was returned; what follows it is held until `accept`.
+    is_buffering: a CONNECT was returned; what follows it is held until `accept`.
     """
 
     __slots__ = (
@@ -69,7 +69,7 @@ class Decoder:
         "_pending",
         "_server",
         "error",
-        "holds",
+        "is_buffering",
         "level",
         "version",
     )
@@ -88,7 +88,7 @@ class Decoder:
         self.error: MalformedPacket | None = None
         self.level = version
         self.version = version if version or server else 4
-        self.holds = False
+        self.is_buffering = False
         self._bytes_max = packet_bytes_max
         self._connect_bytes_max = min(connect_bytes_max, packet_bytes_max)
         self._server = server
@@ -102,15 +102,15 @@ class Decoder:
         return len(self._pending)
 
     @property
-    def holds_publish(self) -> bool:
+    def has_buffered_publish(self) -> bool:
         """Whether a whole PUBLISH is held behind the CONNECT."""
-        return self.holds and PUBLISH in packet_kinds(self._pending)
+        return self.is_buffering and PUBLISH in packet_kinds(self._pending)
 
     @property
-    def held_qos0(self) -> int:
+    def buffered_qos0(self) -> int:
         """How many whole PUBLISH packets with QoS 0 are held behind the CONNECT."""
-        held = _first_bytes(self._pending) if self.holds else ()
-        return sum(first & 0xF6 == PUBLISH << 4 for first in held)
+        buffered = _first_bytes(self._pending) if self.is_buffering else ()
+        return sum(first & 0xF6 == PUBLISH << 4 for first in buffered)
 
     def feed(self, data: bytes) -> list[Packet]:
         """Return the packets that `data` completes, in order; while it `holds`, none.
@@ -122,7 +122,7 @@ class Decoder:
         if self.error is not None:
             return packets
         pending = self._pending
-        if self.holds:
+        if self.is_buffering:
             pending += data
             return packets
         if pending:
@@ -143,11 +143,11 @@ class Decoder:
 
     def accept(self) -> list[Packet]:
         """Hold no more: the client is accepted. Return what it sent behind its CONNECT."""
-        self.holds = False
+        self.is_buffering = False
         self._need = 0
         return self.feed(b"")
 
-    def next_held(self) -> Packet | None:
+    def next_buffered(self) -> Packet | None:
         """Return the next packet although it is held, None while it is not whole.
 
         For the packets of an authentication: an error is kept in `error` as by `feed`.
@@ -325,7 +325,7 @@ class Decoder:
             return 0
         connect = read_connect(data[body:stop])
         self.version = connect.version
-        self.holds = True
+        self.is_buffering = True
         packets.append(connect)
         return stop
 

@@ -75,7 +75,7 @@ class ReasonString(NamedTuple):
     pairs: tuple[tuple[bytes, bytes], ...] = ()
 
 
-NO_WORDS: Final = ReasonString()
+NO_REASON_STRING: Final = ReasonString()
 
 _RETURN_CODES: Final = {
     Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,

@@ -101,7 +101,7 @@ def _brokers(arguments: argparse.Namespace) -> tuple[list[str], Any]:
             brokers.clustered(arguments.stores)
             if arguments.what == "cluster"
             else brokers.installed(
-                arguments.stores, arguments.mosquitto_sqlite, sealed=arguments.sealed
+                arguments.stores, arguments.mosquitto_sqlite, encrypted=arguments.sealed
             )
         )
         if is_chosen(kind.name, only)
@@ -114,7 +114,9 @@ def _brokers(arguments: argparse.Namespace) -> tuple[list[str], Any]:
 
 
 def _fleet(arguments: argparse.Namespace) -> tuple[list[str], Any]:
-    found = brokers.installed(arguments.stores, arguments.mosquitto_sqlite, sealed=arguments.sealed)
+    found = brokers.installed(
+        arguments.stores, arguments.mosquitto_sqlite, encrypted=arguments.sealed
+    )
     kinds = [
         # Mosquitto gets the same window as ours
         replace(kind, settings=f"max_inflight_messages 100\n{kind.settings}")

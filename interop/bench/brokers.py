@@ -59,7 +59,7 @@ class Kind:
     store: str = ""
     settings: str = ""
     slow: bool = False
-    sealed: bool = False
+    encrypted: bool = False
     cluster: bool = False
     tls: bool = False
     acl: bool = False
@@ -84,7 +84,7 @@ class Kind:
                 program = (sys.executable, "-m", "interop.bench.clustering", str(directory))
                 return (*program, str(port), "--store", self.store, "--config", str(config))
             data = ["--data", str(directory / "data"), "--store", self.store]
-            if self.sealed:
+            if self.encrypted:
                 keys = directory / "keys"
                 if not keys.exists():
                     add_key(keys, "bench")
@@ -118,12 +118,12 @@ def with_acl(kind: Kind) -> Kind:
     return replace(kind, name=f"{kind.name} acl", note=note, acl=True)
 
 
-def kind_of_store(store: str, *, sealed: bool = False) -> Kind:
+def kind_of_store(store: str, *, encrypted: bool = False) -> Kind:
     """Our broker on one of its stores."""
     name, note = f"durable {store}", "acknowledges after fsync"
-    if sealed:
+    if encrypted:
         name, note = f"{name} sealed", f"{note}; payloads sealed"
-    return Kind(name, note, sys.executable, store=store, sealed=sealed)
+    return Kind(name, note, sys.executable, store=store, encrypted=encrypted)
 
 
 def clustered(stores: Sequence[str]) -> list[Kind]:
@@ -140,16 +140,16 @@ def clustered(stores: Sequence[str]) -> list[Kind]:
 
 
 def installed(
-    stores: Sequence[str], sqlite_plugin: str | None = None, *, sealed: bool = False
+    stores: Sequence[str], sqlite_plugin: str | None = None, *, encrypted: bool = False
 ) -> list[Kind]:
     """Every broker that can be started here.
 
-    sealed: ours once more, sealed.
+    encrypted: ours once more, encrypted.
     sqlite_plugin: of Mosquitto 2.1, its ``persist-sqlite`` library; then that is a column, too.
     """
     kinds = [kind_of_store(store) for store in stores]
-    if sealed:
-        kinds += [kind_of_store(store, sealed=True) for store in stores]
+    if encrypted:
+        kinds += [kind_of_store(store, encrypted=True) for store in stores]
     mosquitto = shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin:/sbin")
     if mosquitto:
         kinds.append(Kind("mosquitto", "in RAM, written at exit", mosquitto))

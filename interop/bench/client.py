@@ -170,9 +170,9 @@ def publish(
     finish_s: float,
     rate: float | None = None,
 ) -> Published:
-    """Publish ``count`` messages, round robin over the shapes, ``window`` of them under way.
+    """Publish ``count`` messages, round robin over the shapes, ``window`` of them in flight.
 
-    Nothing new after ``seconds``; then what is under way has ``finish_s`` to be acknowledged.
+    Nothing new after ``seconds``; then what is in flight has ``finish_s`` to be acknowledged.
     rate: messages a second, stamped with the time; None = as fast as the window allows.
     Few messages are encoded before the first is sent, many on the way.
     """
@@ -317,12 +317,12 @@ class _Qos2:
 
     def __init__(self) -> None:
         self._decoder = Decoder(server=False, version=4)
-        self._under_way: set[int] = set()
+        self._in_flight: set[int] = set()
 
     @property
     def settled(self) -> bool:
         """Every handshake is over."""
-        return not self._under_way
+        return not self._in_flight
 
     def feed(self, data: bytes) -> tuple[list[Got], bytes]:
         got: list[Got] = []
@@ -330,14 +330,14 @@ class _Qos2:
         for packet in self._decoder.feed(data):
             if isinstance(packet, Publish):
                 answer.append(PUBREC_HEAD + PACKET_ID[packet.packet_id])
-                if packet.packet_id in self._under_way:
+                if packet.packet_id in self._in_flight:
                     continue  # sent again within its handshake: no second delivery
-                self._under_way.add(packet.packet_id)
+                self._in_flight.add(packet.packet_id)
                 sequence = int.from_bytes(packet.payload[:8], "big")
                 stamp_us = int.from_bytes(packet.payload[8:16], "big")
                 got.append(Got(0x30 | packet.flags, packet.packet_id, sequence, stamp_us))
             elif isinstance(packet, Pubrel):
-                self._under_way.discard(packet.packet_id)
+                self._in_flight.discard(packet.packet_id)
                 answer.append(PUBCOMP_HEAD + PACKET_ID[packet.packet_id])
             else:
                 raise BadStream(type(packet).__name__)

@@ -66,19 +66,19 @@ async def _measure(store: Any, path: Path, port: int, workers: int, messages: in
         secret_file=str(path / "secret"),
         workers=workers,
     )
-    hub = Broker(open_store(store, path), Settings(sinks=(sink,)), SystemClock())
-    await hub.start()
-    await hub.load()
+    broker = Broker(open_store(store, path), Settings(sinks=(sink,)), SystemClock())
+    await broker.start()
+    await broker.load()
     try:
-        figures = hub.figures.sinks["bench"]
+        figures = broker.metrics.sinks["bench"]
         begun = perf_counter()
         for count in range(messages):
-            hub.router.publish(b"bench/%d" % (count % 100), PAYLOAD, 1)
+            broker.router.publish(b"bench/%d" % (count % 100), PAYLOAD, 1)
         while figures.done < messages:  # noqa: ASYNC110 - a figure; it signals nobody
             await asyncio.sleep(POLL_S)
         return messages / (perf_counter() - begun)
     finally:
-        await hub.stop()
+        await broker.stop()
 
 
 @contextmanager

@@ -89,9 +89,9 @@ async def _measure(setting: Setting, directory: Path, messages: int) -> Figures:
     try:
         workers = [Worker(committer, HOOK) for _ in range(setting.workers)]
         enqueued = await _timed(lambda: _enqueue(store, messages))
-        held: list[tuple[Worker, Message]] = []
-        claimed = await _timed(lambda: _each(workers, lambda worker: _claim(worker, held)))
-        settled = await _timed(lambda: _settle(held))
+        leased: list[tuple[Worker, Message]] = []
+        claimed = await _timed(lambda: _each(workers, lambda worker: _claim(worker, leased)))
+        settled = await _timed(lambda: _settle(leased))
         await _enqueue(store, messages)
         cpu = time.process_time()
         worked = await _timed(lambda: _each(workers, _work))
@@ -128,14 +128,14 @@ async def _each(workers: Sequence[Worker], work: Callable[[Worker], Awaitable[No
     await asyncio.gather(*map(work, workers))
 
 
-async def _claim(worker: Worker, held: list[tuple[Worker, Message]]) -> None:
+async def _claim(worker: Worker, leased: list[tuple[Worker, Message]]) -> None:
     while messages := (await worker.claim(limit=BATCH)).messages:
-        held += [(worker, message) for message in messages]
+        leased += [(worker, message) for message in messages]
 
 
-async def _settle(held: Sequence[tuple[Worker, Message]]) -> None:
-    for start in range(0, len(held), BATCH * 4):
-        some = held[start : start + BATCH * 4]
+async def _settle(leased: Sequence[tuple[Worker, Message]]) -> None:
+    for start in range(0, len(leased), BATCH * 4):
+        some = leased[start : start + BATCH * 4]
         assert all(await asyncio.gather(*(worker.done(message) for worker, message in some)))
 
 

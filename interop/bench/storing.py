@@ -1,6 +1,6 @@
 """The store alone, without a broker: what a commit costs, and what it carries.
 
-One batch is under way at a time, as the broker's committer does it. ``append + Advance`` is what a
+One batch is in flight at a time, as the broker's committer does it. ``append + Advance`` is what a
 live QoS 1 session writes: entries, the claims of their deliveries, and the claims that were settled
 meanwhile.
 """

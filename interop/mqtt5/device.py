@@ -131,7 +131,7 @@ class Device(abc.ABC):
 
     def quiet(self) -> None:
         """Wait until nothing more arrives: what comes behind the answer to a SUBSCRIBE came after
-        all that was under way."""
+        all that was in flight."""
         before = -1
         while len(self.got) != before:
             before = len(self.got)

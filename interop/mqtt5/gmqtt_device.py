@@ -10,7 +10,7 @@ import gmqtt
 
 from interop.mqtt5.device import HOST, PATIENCE_S, Answer, Device, Got, Loop, Options
 
-STAY_AWAY = -2
+STAY_OFFLINE = -2
 """gmqtt comes back by itself while it has failed no more often than this; -1 is for ever."""
 
 
@@ -44,7 +44,7 @@ class GmqttDevice(Device):
         self._client = gmqtt.Client(
             self.client_id, clean_session=options.clean, will_message=will, **said
         )
-        self._client.set_config({"reconnect_retries": STAY_AWAY, "reconnect_delay": 0})
+        self._client.set_config({"reconnect_retries": STAY_OFFLINE, "reconnect_delay": 0})
         self._client.on_connect = self._on_connect
         self._client.on_message = self._on_message
         self._client.on_disconnect = self._on_disconnect

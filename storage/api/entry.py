@@ -16,7 +16,7 @@ class Entry(NamedTuple):
     offset: 1, 2, 3, ... in the history. 0 = the message is not in the history (held, will).
         Retained messages have a number here, which grows with each that is stored, also over
         restarts.
-    qos: as published, 0..2. The history has QoS 0 only for sessions that are away, and promises
+    qos: as published, 0..2. The history has QoS 0 only for sessions that are offline, and promises
         nothing for it.
     flags: RETAINED, AUTHORIZED.
     origin: client id of the publisher (MQTT 5 No Local), may be empty.

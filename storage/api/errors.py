@@ -22,7 +22,7 @@ StoreError
     +-- StoreOfOtherVersion written by another version of this program
     +-- StoreCorrupt        the database is damaged
     +-- CopyUnfit           the store does not fit the log that it is to be a copy of
-    +-- SealKeyMissing      403 it is sealed with a key that was not given
+    +-- SealKeyMissing      403 it is encrypted with a key that was not given
     +-- SealKeyWrong        403 the key of this id is another one
 
 Callers match the class or ``code``, never the text. No field has a payload, password or key.
@@ -238,7 +238,7 @@ class StoreLocked(StoreUnusable):
 
 @dataclass
 class SealKeyMissing(StoreUnusable):
-    """Something in the database is sealed with a key that was not given."""
+    """Something in the database is encrypted with a key that was not given."""
 
     key_id: str
     code = 403
@@ -247,7 +247,7 @@ class SealKeyMissing(StoreUnusable):
 
 @dataclass
 class SealKeyWrong(StoreUnusable):
-    """The key that was given under this id is not the one that the database was sealed with."""
+    """The key that was given under this id is not the one that the database was encrypted with."""
 
     key_id: str
     code = 403

@@ -65,7 +65,8 @@ class Assign:
 class Snapshot:
     """A consumer with all that is stored for it.
 
-    held: number -> message. inbound: packet ids of QoS 2 that were received and not released.
+    copies: number -> retained copy. inbound: packet ids of QoS 2 that were received and not
+    released.
     loss: None = the history has every matching entry after the position, which is the cursor, or
         just before the oldest unsettled delivery.
     gone: members (Claim.member) whose record was deleted.
@@ -74,7 +75,7 @@ class Snapshot:
     consumer: Consumer
     subscriptions: tuple[Subscription, ...]
     claims: tuple[Claim, ...]
-    held: dict[int, Entry]
+    copies: dict[int, Entry]
     inbound: frozenset[int]
     loss: Loss | None = None
     gone: frozenset[int] = frozenset()
@@ -104,8 +105,8 @@ class Advance:
     claims: to insert or replace. A number below next_claim must be there, else ClaimNotHeld; a
         higher one is new, and raises next_claim.
     settled: numbers of claims to delete. Each must be there, else ClaimNotHeld.
-    held: number -> message to hold for this consumer. The offset of a message is the number of the
-        retained message that it is a copy of, 0 = of none. unheld: numbers to delete.
+    copies: number -> retained copy to hold for this consumer. The offset of a message is the number
+        of the retained message that it is a copy of, 0 = of none. unheld: numbers to delete.
     retained: filter -> the retained messages that are due now. Filters without a subscription are
         passed over.
     received, released: packet ids of inbound QoS 2 to add and to delete.

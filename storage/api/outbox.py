@@ -98,7 +98,7 @@ class Failure(IntEnum):
     """The message may have arrived: no answer, or an error of the receiver."""
     EXPIRED = 5
     UNREADABLE = 6
-    """It is damaged in the store, or sealed with a key that is not there."""
+    """It is damaged in the store, or encrypted with a key that is not there."""
     UNEXPECTED = 7
     """A bug of ours."""
     LAPSED = 8

@@ -68,7 +68,7 @@ SENT: Final = 0
 """Delivery.state: the client may have received the PUBLISH."""
 RECEIVED: Final = 1
 """Delivery.state, QoS 2: the client has sent PUBREC, so the PUBLISH is not sent again."""
-HELD: Final = 0x80
+RETAINED_COPY: Final = 0x80
 """Bit in Delivery.state: the delivery is a retained message. The store holds it for this consumer,
 and ``offset`` is its number."""
 UNSENT: Final = 0x20
@@ -78,7 +78,7 @@ UNSENT: Final = 0x20
 class Delivery(NamedTuple):
     """A message on its way to a consumer.
 
-    offset: of the entry, or with HELD the number of the held message.
+    offset: of the entry, or with HELD the number of the retained copy.
     packet_id: 1..65535, unique among the deliveries of a consumer; in a group, among those of one
         member. 0 = the member has no record.
     qos: 1 or 2.
@@ -151,7 +151,7 @@ class Consumer:
 
     id: 1, 2, 3, ..., never used again. user: b"" = anonymous.
     generation, cursor: every matching entry up to the cursor is settled or in a claim.
-    next_claim, next_held: the number of the next claim, and of the next held message.
+    next_claim, next_copy: the number of the next claim, and of the next retained copy.
     next_packet_id: where the search for a free packet id begins. 0 = the client may not know yet
         that its earlier session is gone, even if the record has subscriptions or deliveries.
     expiry_s: how long the record stays without an owner, None = for ever.
@@ -168,7 +168,7 @@ class Consumer:
     generation: str
     cursor: int
     next_claim: int = 1
-    next_held: int = 1
+    next_copy: int = 1
     next_packet_id: int = 1
     expiry_s: int | None = None
     detached_ms: int = 0

@@ -110,7 +110,7 @@ class BacklogOwner(NamedTuple):
 
     position: it needs nothing up to here.
     after: it needs the matching entries above this offset.
-    filters: (filter, from_offset) each. under_way: offsets of its deliveries, which it needs, too.
+    filters: (filter, from_offset) each. in_flight: offsets of its deliveries, which it needs, too.
     deadline_ms: when it expires, 0 = it does not.
     """
 
@@ -119,7 +119,7 @@ class BacklogOwner(NamedTuple):
     client_id: bytes
     after: int
     filters: tuple[tuple[bytes, int], ...]
-    under_way: tuple[int, ...]
+    in_flight: tuple[int, ...]
     deadline_ms: int = 0
 
 
@@ -207,7 +207,7 @@ class Store(Protocol):
         deleted entries it is a time between those of their neighbours."""
         ...
 
-    async def holders(
+    async def backlog_owners(
         self, after: tuple[int, int] = (0, -1), limit: int = 1000
     ) -> list[BacklogOwner]:
         """List consumers that need history, in the order of their ids. after: position and

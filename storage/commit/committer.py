@@ -11,7 +11,7 @@ Rule 3. A batch is closed at the last moment. Then each participant adds its ope
 Rule 4. The bytes that wait for the disk are bounded. Above ``bytes_max`` a connection stops reading
         until the committer calls it back (P12). So it does while retention is behind (``pace``).
 Rule 5. After a commit for several clients, the next batch *gathers*: it stays open for some turns
-        of the loop, so that work which is under way gets in. Nothing sleeps: on an idle loop this
+        of the loop, so that work which is in flight gets in. Nothing sleeps: on an idle loop this
         takes microseconds.
 
 Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
@@ -407,7 +407,7 @@ class Committer:
                 if not watcher.done():
                     watcher.set_result(None)
         if self.is_crowded or self._waiting or self._waiting_subscribers:
-            self._make_room()
+            self._free_capacity()
 
     def _run_after(self, batch: _Open) -> None:
         for call in batch.after:
@@ -492,7 +492,7 @@ class Committer:
     # --------------------------------------------------------------------- back pressure
 
     def must_wait(self, *, owes_acks: bool = False) -> bool:
-        """Whether the caller must stop reading from its client, and call ``when_room``.
+        """Whether the caller must stop reading from its client, and call ``when_has_capacity``.
 
         owes_acks: the client has deliveries in flight.
         """
@@ -505,7 +505,7 @@ class Committer:
         return self.is_crowded
 
     @property
-    def has_spare_room(self) -> bool:
+    def has_spare_capacity(self) -> bool:
         """Whether there is room for messages that nobody was promised (P11)."""
         return (
             self.failing_since is None
@@ -524,11 +524,11 @@ class Committer:
         """Bytes that are not committed yet. ``bytes_max`` limits them."""
         return self._bytes + self.open_batch.appended_bytes
 
-    def when_room(self, call: Callable[[], None], *, owes_acks: bool = False) -> None:
+    def when_has_capacity(self, call: Callable[[], None], *, owes_acks: bool = False) -> None:
         """Run ``call`` once when there is room again. owes_acks: as in ``must_wait``."""
         (self._waiting_subscribers if owes_acks else self._waiting).append(call)
 
-    def _make_room(self) -> None:
+    def _free_capacity(self) -> None:
         if self.waiting_bytes > self.bytes_max // 2:
             return
         due: list[Callable[[], None]] = []
@@ -545,7 +545,7 @@ class Committer:
     def pace(self, pace: Pace) -> None:
         """Set how far publishers may run ahead of retention."""
         self._pace = pace
-        self._make_room()
+        self._free_capacity()
 
     @property
     def _is_ahead(self) -> bool:
@@ -571,21 +571,21 @@ class Committer:
         accepts: Callable[[bytes], object],
         filters: Collection[bytes] | None = None,
         *,
-        stretches_max: int = 1 << 30,
+        ranges_max: int = 1 << 30,
     ) -> Iterable[Entry] | None:
         """Return messages after ``offset``, committed or not, whose topic ``accepts`` takes.
 
-        None if some are not in memory any more; also if they are in more than ``stretches_max``
-        stretches (storage.commit.recent) and the store has some: it finds them at less cost.
+        None if some are not in memory any more; also if they are in more than ``ranges_max``
+        ranges (storage.commit.recent) and the store has some: it finds them at less cost.
         filters: they match all that ``accepts`` takes, None = not known.
         The caller reads the messages before the next append.
         """
         if offset >= self.last:
             return ()
         if offset >= self.head:  # the store has none of them
-            stretches_max = max(stretches_max, 1)
+            ranges_max = max(ranges_max, 1)
         return self._recent.since(
-            offset, self.open_batch.entries, accepts, filters or (), stretches_max
+            offset, self.open_batch.entries, accepts, filters or (), ranges_max
         )
 
     # --------------------------------------------------------------------------- the end

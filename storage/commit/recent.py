@@ -1,6 +1,6 @@
 """The newest messages, in memory: a consumer that is a little behind reads them here.
 
-They are in *stretches* of a few batches. A stretch knows its messages by topic, from the first
+They are in *ranges* of a few batches. A range knows its messages by topic, from the first
 question on: so 500 sessions that return at once, each for its own topic, do not look at every
 message 500 times.
 """
@@ -17,9 +17,9 @@ from typing import Final
 from storage.api import Entry
 from storage.topics.prefilter import Prefilter, text_of
 
-STRETCH_ENTRIES_MAX: Final = 1024
-STRETCH_BYTES_MAX: Final = 256 << 10
-"""A batch joins the last stretch up to this size. Memory is freed by stretches."""
+RANGE_ENTRIES_MAX: Final = 1024
+RANGE_BYTES_MAX: Final = 256 << 10
+"""A batch joins the last range up to this size. Memory is freed by ranges."""
 _OFFSET: Final = attrgetter("offset")
 _TOPIC: Final = attrgetter("topic")
 
@@ -38,11 +38,11 @@ class _CachedRange:
         self._indexed = 0
         self._joined = 0
 
-    def has_room(self, entries: list[Entry], size: int) -> bool:
+    def has_capacity(self, entries: list[Entry], size: int) -> bool:
         """Return whether a batch may join."""
         return (
-            len(self.entries) + len(entries) <= STRETCH_ENTRIES_MAX
-            and self.size + size <= STRETCH_BYTES_MAX
+            len(self.entries) + len(entries) <= RANGE_ENTRIES_MAX
+            and self.size + size <= RANGE_BYTES_MAX
         )
 
     def wanted(
@@ -72,24 +72,24 @@ class Recent:
     """The newest messages in order, without those of the open batch."""
 
     def __init__(self) -> None:
-        self._stretches: deque[_CachedRange] = deque()
+        self._ranges: deque[_CachedRange] = deque()
         self.size = 0
 
     def add(self, entries: list[Entry], size: int) -> None:
         """Add a batch. size: its bytes."""
         self.size += size
-        last = self._stretches[-1] if self._stretches else None
-        if last is not None and last.has_room(entries, size):
+        last = self._ranges[-1] if self._ranges else None
+        if last is not None and last.has_capacity(entries, size):
             last.entries += entries
             last.size += size
         else:
-            self._stretches.append(_CachedRange(entries, size))
+            self._ranges.append(_CachedRange(entries, size))
 
     def trim(self, size_max: int, head: int) -> None:
         """Forget the oldest messages above ``size_max`` bytes, but none above ``head``."""
-        stretches = self._stretches
-        while self.size > size_max and stretches and stretches[0].entries[-1].offset <= head:
-            self.size -= stretches.popleft().size
+        ranges = self._ranges
+        while self.size > size_max and ranges and ranges[0].entries[-1].offset <= head:
+            self.size -= ranges.popleft().size
 
     def since(
         self,
@@ -97,31 +97,31 @@ class Recent:
         following: list[Entry],
         accepts: Callable[[bytes], object],
         filters: Collection[bytes],
-        stretches_max: int,
+        ranges_max: int,
     ) -> Iterator[Entry] | None:
         """See Committer.since. following: messages of the open batch."""
-        stretches: list[_CachedRange] = []
+        ranges: list[_CachedRange] = []
         if not following or following[0].offset > offset + 1:
-            for stretch in reversed(self._stretches):
-                if len(stretches) == stretches_max:
+            for cached in reversed(self._ranges):
+                if len(ranges) == ranges_max:
                     return None
-                stretches.append(stretch)
-                if stretch.first <= offset + 1:
+                ranges.append(cached)
+                if cached.first <= offset + 1:
                     break
             else:
                 return None
-        return self._walk(offset, stretches, following, accepts, Prefilter(filters))
+        return self._walk(offset, ranges, following, accepts, Prefilter(filters))
 
     @staticmethod
     def _walk(
         offset: int,
-        stretches: list[_CachedRange],
+        ranges: list[_CachedRange],
         following: list[Entry],
         accepts: Callable[[bytes], object],
         sieve: Prefilter,
     ) -> Iterator[Entry]:
-        for stretch in reversed(stretches):
-            yield from stretch.wanted(offset, sieve, accepts)
+        for cached in reversed(ranges):
+            yield from cached.wanted(offset, sieve, accepts)
         begin = max(offset + 1 - following[0].offset, 0) if following else 0
         if rest := following[begin:]:
             yield from _CachedRange(rest, 0).wanted(offset, sieve, accepts)

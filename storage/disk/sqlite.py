@@ -249,7 +249,7 @@ class SqliteDatabase:
         """Empty the WAL, whose end may be a commit of the last process that failed to sync. Then
         make it as long as it will be, for the speed of commits."""
         self.checkpoint()
-        is_low, _ = self._room()
+        is_low, _ = self._free_space()
         if is_low:
             return
         execute = self._connection.execute
@@ -266,7 +266,7 @@ class SqliteDatabase:
 
     def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
         connection = self._connection
-        is_low, is_full = self._room()
+        is_low, is_full = self._free_space()
         if is_full and not frees:
             raise StoreFull("the disk has only the room left that deleting needs")
         try:
@@ -304,7 +304,7 @@ class SqliteDatabase:
                 raise StoreUnavailable.of(error) from error
         return self._wal
 
-    def _room(self) -> tuple[bool, bool]:
+    def _free_space(self) -> tuple[bool, bool]:
         """Return whether the disk has little room, and whether only batches that make room may
         write."""
         try:

@@ -37,14 +37,14 @@ from storage.disk.identity import Witness, mint, new_identity
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.thread import StoreThread
-from storage.encryption.database import DatabaseKeys, guarded, unlock
+from storage.encryption.database import DatabaseKeys, unlock, with_encryption
 from storage.encryption.keys import Keyring
-from storage.encryption.rekey import RekeyStep, reseal
+from storage.encryption.rekey import RekeyStep, reencrypt
 from storage.engine import backlogs, losses, reading, records
 from storage.engine import batch as engine
 from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.check import findings
-from storage.engine.consumers import rest_all
+from storage.engine.consumers import take_all_offline
 from storage.engine.history import WriterState
 from storage.engine.journal import Journal
 from storage.outbox.reads import Reads
@@ -95,7 +95,7 @@ def _reading(
 def _with_journal(
     work: Callable[Concatenate[ReadTxn, Journal, P], T],
 ) -> Callable[Concatenate[DurableStore, P], Coroutine[Any, Any, T]]:
-    """As ``_reading``, for work that needs the progress of active consumers."""
+    """As ``_reading``, for work that needs the progress of online consumers."""
 
     async def method(store: DurableStore, /, *args: P.args, **options: P.kwargs) -> T:
         read, journal = store._read, store._current_journal  # noqa: SLF001
@@ -110,8 +110,8 @@ class DurableStore(ABC):
     directory: has the database, its sidecar and the lock.
     durability: "fsync" = a committed batch is on disk; "os" = the operating system has it, so a
         crash of the machine may lose it.
-    keyring: its current key seals messages (storage.encryption.database); None = a sealed database
-        is refused.
+    keyring: its current key seals messages (storage.encryption.database); None = an encrypted
+        database is refused.
     """
 
     name: str
@@ -127,18 +127,18 @@ class DurableStore(ABC):
         """Set it before opening, with a keyring, to seal topics and filters, too."""
         self.upgrade: Callable[[DurableStore], Awaitable[None]] | None = None
         """Migrates a database of an older format, while the directory is locked."""
-        self._seals: DatabaseKeys | None = None
+        self._database_keys: DatabaseKeys | None = None
         self._file = directory / FILES[self.name]
         self._sidecar = directory / f"{FILES[self.name]}{SIDECAR}"
         self._lock = DirectoryLock(directory)
         self._history: WriterState | None = None
-        self._journal, self._tail = Journal(), UnindexedBlocks()
+        self._journal, self._unindexed = Journal(), UnindexedBlocks()
         """Caches of the thread that reads."""
         self._inodes: dict[Path, int] = {}
         """Inodes of the open files."""
         self._looked_ms = 0
         self._is_open = False
-        self._is_copy = False
+        self._is_replica = False
         self._writer: StoreThread | None = None
         self._reader: StoreThread | None = None
         self.outbox: OutboxReads = Reads(self._read)
@@ -169,10 +169,10 @@ class DurableStore(ABC):
         """Raises SealKeyMissing and SealKeyWrong, too."""
         return await self._opened(partial(self._boot, now_ms))
 
-    async def open_copy(self) -> tuple[Applied, LogState]:
+    async def open_replica(self) -> tuple[Applied, LogState]:
         """Open or create the copy of a log (storage.log): only records of the log change it. Raises
         as ``open``."""
-        self._is_copy = True
+        self._is_replica = True
         return await self._opened(self._follow)
 
     async def _opened(self, boot: Callable[[bool, Database], T]) -> T:
@@ -200,7 +200,10 @@ class DurableStore(ABC):
             if isinstance(error, OSError):
                 raise StoreUnavailable.of(error) from error
             raise
-        self._journal, self._tail = Journal(), UnindexedBlocks()  # the database may be another one
+        self._journal, self._unindexed = (
+            Journal(),
+            UnindexedBlocks(),
+        )  # the database may be another one
         self._is_open = True
         return opened
 
@@ -278,14 +281,14 @@ class DurableStore(ABC):
     def _unlock(self, is_new: bool, database: Database) -> tuple[Database, WriterState]:
         """Check the format and the keys. Returns the database as it is read with the keys."""
         database.read(partial(check_format, directory=self.directory))
-        self._seals = unlock(
+        self._database_keys = unlock(
             database,
             self.keyring,
             path=str(self.directory),
             is_new=is_new,
             seal_topics=self.seal_topics,
         )
-        database = guarded(database, self._seals)
+        database = with_encryption(database, self._database_keys)
         self._history = history = database.read(WriterState.of)
         return database, history
 
@@ -345,17 +348,17 @@ class DurableStore(ABC):
             self._lock.release()
 
     def _empty_journal(self, database: Database) -> None:
-        """Move active consumers to their rows, where damage costs one of them instead of all."""
+        """Move online consumers to their rows, where damage costs one of them instead of all."""
         writer = self._history
-        if writer is None or self._is_copy or not writer.journal.active:
+        if writer is None or self._is_replica or not writer.journal.online:
             return
 
         def work(txn: WriteTxn) -> None:
-            rest_all(txn, writer)
+            take_all_offline(txn, writer)
             writer.save(txn)
 
         with suppress(StoreUnavailable, MetaDamaged):  # the next opening does it
-            writer.change(guarded(database, self._seals), work, frees=True)
+            writer.change(with_encryption(database, self._database_keys), work, frees=True)
 
     def _write_sidecar(self) -> None:
         """Write the head to the sidecar."""
@@ -415,7 +418,7 @@ class DurableStore(ABC):
 
         try:
             self._must_be_in_place(batch.stored_ms)
-            database = guarded(database, self._seals)
+            database = with_encryption(database, self._database_keys)
             outcomes = writer.change(database, work, frees=engine.frees(batch))
         except Exception as error:  # noqa: BLE001 - the caller gets every error
             return error
@@ -435,13 +438,13 @@ class DurableStore(ABC):
 
         def job(database: Database) -> None:
             self._must_be_in_place(batches[-1].stored_ms)
-            writer.change(guarded(database, self._seals), work, frees=True)
+            writer.change(with_encryption(database, self._database_keys), work, frees=True)
 
         await self._in_writer(job)
 
     # ------------------------------------------------------------------------------- sealing
 
-    async def seal_with(self, keyring: Keyring, *, seal_topics: bool = False) -> list[str]:
+    async def encrypt_with(self, keyring: Keyring, *, seal_topics: bool = False) -> list[str]:
         """Seal new rows with the current key of another ring. The ring must have every key that is
         in use. Returns the ids of these keys, the current one first.
 
@@ -449,21 +452,23 @@ class DurableStore(ABC):
         """
 
         def job(database: Database) -> list[str]:
-            seals = unlock(database, keyring, path=str(self.directory), seal_topics=seal_topics)
-            assert seals is not None, "there are keys"
-            self.keyring, self._seals = keyring, seals
-            return seals.key_ids
+            database_keys = unlock(
+                database, keyring, path=str(self.directory), seal_topics=seal_topics
+            )
+            assert database_keys is not None, "there are keys"
+            self.keyring, self._database_keys = keyring, database_keys
+            return database_keys.key_ids
 
         return await self._ask(self._writer, job)
 
-    async def reseal(self) -> RekeyStep:
+    async def reencrypt(self) -> RekeyStep:
         """Seal some older rows with the current key, in one transaction (storage.encryption.rekey).
         After the last step no other key is needed. Raises StoreFull, StoreUnavailable.
         """
 
         def job(database: Database) -> RekeyStep:
-            assert self._seals is not None, "it is sealed"
-            found, self._seals = reseal(database, self._seals)
+            assert self._database_keys is not None, "it is sealed"
+            found, self._database_keys = reencrypt(database, self._database_keys)
             return found
 
         done = await self._ask(self._writer, job)
@@ -485,25 +490,25 @@ class DurableStore(ABC):
             raise StoreUnavailable(f"{self._file.name}: {error}") from error
 
     async def _read(self, work: Callable[[ReadTxn], T]) -> T:
-        return await self._ask(self._reader, partial(self._read_sealed, work))
+        return await self._ask(self._reader, partial(self._read_encrypted, work))
 
     async def log(self) -> LogState:
         """See storage.api.Store. It passes other reads: each step of compaction waits for it, and
         they get slower while compaction is behind."""
-        return await self._ask(self._reader, partial(self._read_sealed, log_state), first=True)
+        return await self._ask(self._reader, partial(self._read_encrypted, log_state), first=True)
 
-    def _read_sealed(self, work: Callable[[ReadTxn], T], database: Database) -> T:
+    def _read_encrypted(self, work: Callable[[ReadTxn], T], database: Database) -> T:
         """Read with the current keys. If they change meanwhile, read again: rows of the new key
         would look damaged."""
         while True:
-            seals = self._seals
+            database_keys = self._database_keys
             try:
-                result = guarded(database, seals).read(work)
+                result = with_encryption(database, database_keys).read(work)
             except Exception:
-                if seals is self._seals:
+                if database_keys is self._database_keys:
                     raise
             else:
-                if seals is self._seals:
+                if database_keys is self._database_keys:
                     return result
 
     async def read(
@@ -527,16 +532,16 @@ class DurableStore(ABC):
             bytes_max=bytes_max,
             missed=missed,
             subscribed=subscribed,
-            tail=self._tail,
+            unindexed=self._unindexed,
         )
         lost: list[Loss] = []
         while True:
-            chunk = await self._read(partial(work, after=after))
-            if chunk.loss is not None:
-                lost.append(chunk.loss)
-            if chunk.entries or chunk.through >= chunk.head:
-                return chunk._replace(loss=records.highest_loss(lost))
-            after = chunk.through
+            history_range = await self._read(partial(work, after=after))
+            if history_range.loss is not None:
+                lost.append(history_range.loss)
+            if history_range.entries or history_range.through >= history_range.head:
+                return history_range._replace(loss=records.highest_loss(lost))
+            after = history_range.through
 
     def _current_journal(self, txn: ReadTxn) -> Journal:
         return self._journal.follow(txn, read_ends(txn))
@@ -544,14 +549,16 @@ class DurableStore(ABC):
     async def backlog(self, client_id: bytes) -> ConsumerBacklog:
         """See storage.api.Store."""
         return await self._read(
-            lambda txn: backlogs.backlog(txn, self._current_journal(txn), self._tail, client_id)
+            lambda txn: backlogs.backlog(
+                txn, self._current_journal(txn), self._unindexed, client_id
+            )
         )
 
     losses = _reading(losses.read)
     fetch = _reading(reading.fetch)
     newest = _reading(reading.newest)
     stored_ms = _reading(reading.stored_ms)
-    holders = _with_journal(backlogs.holders)
+    backlog_owners = _with_journal(backlogs.backlog_owners)
     sizes = _reading(backlogs.sizes)
     owner = _reading(records.owner)
     snapshot = _with_journal(records.snapshot)

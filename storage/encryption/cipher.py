@@ -1,13 +1,13 @@
-"""The cipher of sealed values: XAES-256-GCM (C2SP).
+"""The cipher of encrypted values: XAES-256-GCM (C2SP).
 
 Random nonces of AES-GCM under one key would begin to collide after some 2^32 rows, days of a busy
 broker. So each opening of a database derives a key of its own, from the key of the ring and a
 random derivation nonce, and counts the nonces under it: none comes twice, whatever is restored,
 copied or killed.
 
-A sealed value, numbers big-endian:
+An encrypted value, numbers big-endian:
 
-    +0   u8   0xff: no value that is not sealed begins with it
+    +0   u8   0xff: no value that is not encrypted begins with it
     +1   u8   version = 1
     +2   u16  number of the key
     +4   12s  derivation nonce
@@ -33,7 +33,7 @@ from storage.encryption.keys import KEY_BYTES, Key
 
 HEAD: Final = Struct(">BBH12s12s")
 OVERHEAD_BYTES: Final = HEAD.size + 16
-"""A sealed value is this much longer than the value."""
+"""An encrypted value is this much longer than the value."""
 
 DERIVED_MAX: Final = 1024
 """Derived keys kept: one for each opening that rows are left of."""
@@ -70,25 +70,25 @@ class Xaes:
         self._derivation = os.urandom(12)
         self._nonces = count()
 
-    def seal(self, value: bytes, bound: bytes) -> bytes:
+    def encrypt(self, value: bytes, bound: bytes) -> bytes:
         """Seal a value. bound: associated data."""
         nonce = next(self._nonces).to_bytes(12, "big")
         head = HEAD.pack(_MARK, _VERSION, self.number, self._derivation, nonce)
         return head + self._derived(self._derivation).encrypt(nonce, value, bound)
 
-    def open(self, sealed: bytes, bound: bytes) -> bytes:
-        """Open a sealed value. Raises InvalidTag."""
-        if len(sealed) < OVERHEAD_BYTES or sealed[:2] != bytes((_MARK, _VERSION)):
+    def decrypt(self, encrypted: bytes, bound: bytes) -> bytes:
+        """Open an encrypted value. Raises InvalidTag."""
+        if len(encrypted) < OVERHEAD_BYTES or encrypted[:2] != bytes((_MARK, _VERSION)):
             raise InvalidTag
-        _, _, _, derivation, nonce = HEAD.unpack_from(sealed)
-        return self._derived(derivation).decrypt(nonce, sealed[HEAD.size :], bound)
+        _, _, _, derivation, nonce = HEAD.unpack_from(encrypted)
+        return self._derived(derivation).decrypt(nonce, encrypted[HEAD.size :], bound)
 
 
-def is_sealed(raw: bytes) -> bool:
-    """Return whether a value looks like a sealed one."""
+def is_encrypted(raw: bytes) -> bool:
+    """Return whether a value looks like an encrypted one."""
     return raw[:1] == b"\xff"
 
 
-def number_in(sealed: bytes) -> int:
-    """Return the number of the key that a value is sealed with."""
-    return int.from_bytes(sealed[2:4], "big")
+def number_in(encrypted: bytes) -> int:
+    """Return the number of the key that a value is encrypted with."""
+    return int.from_bytes(encrypted[2:4], "big")

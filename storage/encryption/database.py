@@ -1,29 +1,30 @@
-"""Sealed rows: encryption between the engine and the file.
+"""Encrypted rows: encryption between the engine and the file.
 
-A sealed database is a storage.rows.kv.Database that wraps another one. It seals the rows that hold
-messages (storage.rows.kv.MESSAGE_SPACES) when they are written, and opens them when they are read.
-Engine and backends do not know of it. A block of history is one row, so a commit costs one
+An encrypted database is a storage.rows.kv.Database that wraps another one. It seals the rows that
+hold messages (storage.rows.kv.MESSAGE_SPACES) when they are written, and opens them when they are
+read. Engine and backends do not know of it. A block of history is one row, so a commit costs one
 encryption, however many messages are in it. Live deliveries come from memory.
 
-With ``seal_topics`` the rows of storage.rows.kv.TOPIC_SPACES are sealed, too, and the topic in
+With ``seal_topics`` the rows of storage.rows.kv.TOPIC_SPACES are encrypted, too, and the topic in
 their keys is replaced by its BLAKE2b hash under the *topic key*, 32 random bytes of this database.
 Turning that on converts these rows in one transaction, and cannot be undone.
 
 The associated data are an id of the database, space and key of the row. So a row that was moved to
 another place or database does not open. An older value of the same row does.
 
-META has a row for each key that something may be sealed with:
+META has a row for each key that something may be encrypted with:
 
-    b"key/" + id   16s  id that sealed rows are bound to: that of the database when it got its first
-                        key. The id of a new copy (storage.log) changes after that
-                   ...  sealed: u8 1 = there may be rows that are not sealed; the topic key, if any
+    b"key/" + id   16s  id that encrypted rows are bound to: that of the database when it got its
+                        first key. The id of a new copy (storage.log) changes after that
+                   ...  encrypted: u8 1 = there may be rows that are not encrypted; the topic key,
+                        if any
                    u32  CRC-32
 
 Rule 1. A database with such rows is opened only with all these keys, and they must be right.
 Rule 2. A row that does not open is damaged: a consumer that needs it is answered 410. The log
         ``amqtt_durable.security`` names it once.
-Rule 3. Rows that are not sealed are read only while a key row says that there are some: until the
-        first ``rekey`` after sealing was turned on. After that, one of them is as in Rule 2.
+Rule 3. Rows that are not encrypted are read only while a key row says that there are some: until
+        the first ``rekey`` after sealing was turned on. After that, one of them is as in Rule 2.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from zlib import crc32
 from cryptography.exceptions import InvalidTag
 
 from storage.api.errors import SealKeyMissing, SealKeyWrong
-from storage.encryption.cipher import OVERHEAD_BYTES, Xaes, is_sealed, number_in
+from storage.encryption.cipher import OVERHEAD_BYTES, Xaes, is_encrypted, number_in
 from storage.encryption.keys import Keyring
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
@@ -63,8 +64,8 @@ class DatabaseKeys:
     """The keys of one database. When they change, new DatabaseKeys take their place.
 
     bound_id: of the database, that rows are bound to. ciphers: number -> key, of every key that
-    something may be sealed with. has_plain: some messages may not be sealed.
-    topic_key: b"" = topics are not sealed.
+    something may be encrypted with. has_plain: some messages may not be encrypted.
+    topic_key: b"" = topics are not encrypted.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class DatabaseKeys:
 
     @property
     def key_ids(self) -> list[str]:
-        """Of every key that something may be sealed with; the current one first."""
+        """Of every key that something may be encrypted with; the current one first."""
         others = sorted(c.id for c in self._ciphers.values() if c is not self.current)
         return [self.current.id, *others]
 
@@ -105,20 +106,20 @@ class DatabaseKeys:
                     value = self.open(space, key, value)
                 txn.delete(space, key)
                 blinded = key[:at] + self.blind(key[at:])
-                txn.put(space, blinded, self.seal(space, blinded, value))
+                txn.put(space, blinded, self.encrypt(space, blinded, value))
         self.write_key(txn)
 
-    def seal(self, space: Space, key: bytes, value: bytes) -> bytes:
+    def encrypt(self, space: Space, key: bytes, value: bytes) -> bytes:
         """Seal a value for the row of this key."""
-        return self.current.seal(value, _bound(self._bound_id, space, key))
+        return self.current.encrypt(value, _bound(self._bound_id, space, key))
 
     def try_open(self, space: Space, key: bytes, raw: bytes) -> bytes | None:
         """Open a value; None if it does not open (Rules 2 and 3)."""
-        if self.has_plain and not is_sealed(raw):
+        if self.has_plain and not is_encrypted(raw):
             return raw
         if (cipher := self._ciphers.get(number_in(raw))) is not None:
             with suppress(InvalidTag):
-                return cipher.open(raw, _bound(self._bound_id, space, key))
+                return cipher.decrypt(raw, _bound(self._bound_id, space, key))
         self._log(space, key)
         return None
 
@@ -128,8 +129,8 @@ class DatabaseKeys:
         return bytes(max(0, len(raw) - OVERHEAD_BYTES)) if value is None else value
 
     def is_outdated(self, raw: bytes) -> bool:
-        """Return whether a value is not sealed with the current key."""
-        return not is_sealed(raw) or number_in(raw) != self.current.number
+        """Return whether a value is not encrypted with the current key."""
+        return not is_encrypted(raw) or number_in(raw) != self.current.number
 
     def _log(self, space: Space, key: bytes) -> None:
         if (space, key) in self._logged:
@@ -145,11 +146,13 @@ class DatabaseKeys:
     def write_key(self, txn: WriteTxn) -> None:
         """Put the row of the current key. txn: of the database that is wrapped."""
         key = _KEY_ROW + self.current.id.encode("ascii")
-        row = self._bound_id + self.seal(Space.META, key, bytes((self.has_plain,)) + self.topic_key)
+        row = self._bound_id + self.encrypt(
+            Space.META, key, bytes((self.has_plain,)) + self.topic_key
+        )
         txn.put(Space.META, key, with_crc(row, crc32(key)))
 
     def forget_others(self, txn: WriteTxn) -> DatabaseKeys:
-        """Forget the other keys, since everything is sealed with the current one."""
+        """Forget the other keys, since everything is encrypted with the current one."""
         for key, _ in key_rows(txn):
             txn.delete(Space.META, key)
         ciphers = {self.current.number: self.current}
@@ -178,7 +181,7 @@ def _id_in(key: bytes) -> str:
 
 
 def key_ids(txn: ReadTxn) -> list[str]:
-    """Read the ids of the keys that some rows may be sealed with. Empty = there are none."""
+    """Read the ids of the keys that some rows may be encrypted with. Empty = there are none."""
     return [_id_in(key) for key, _ in key_rows(txn)]
 
 
@@ -191,9 +194,9 @@ def unlock(
     is_readonly: bool = False,
     seal_topics: bool = False,
 ) -> DatabaseKeys | None:
-    """Find the keys of a database; None = it is not sealed, and no keys were given.
+    """Find the keys of a database; None = it is not encrypted, and no keys were given.
 
-    If the current key is new to the database, new rows are sealed with it from now on.
+    If the current key is new to the database, new rows are encrypted with it from now on.
     is_readonly: the database stays as it is. is_new: there is nothing in it yet. path: of the data
     directory, for errors. seal_topics: seal them from now on.
     Raises SealKeyMissing, SealKeyWrong, MetaDamaged; then nothing was changed.
@@ -225,10 +228,12 @@ def unlock(
         ciphers[current.number] = current
     if seal_topics and not (topic_key or is_readonly):
         topic_key, change = os.urandom(_TOPIC_KEY_BYTES), DatabaseKeys.seal_topics
-    seals = DatabaseKeys(bound_id, ciphers, current, has_plain=has_plain, topic_key=topic_key)
+    database_keys = DatabaseKeys(
+        bound_id, ciphers, current, has_plain=has_plain, topic_key=topic_key
+    )
     if change is not None:
-        database.write(partial(change, seals))
-    return seals
+        database.write(partial(change, database_keys))
+    return database_keys
 
 
 def _id_of(database: Database) -> bytes:
@@ -236,7 +241,7 @@ def _id_of(database: Database) -> bytes:
 
 
 def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, bytes]:
-    """Return the cipher behind a key row, and what is sealed in it.
+    """Return the cipher behind a key row, and what is encrypted in it.
 
     Raises SealKeyMissing, SealKeyWrong, MetaDamaged.
     """
@@ -250,10 +255,10 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
             " it needless"
         )
         raise SealKeyMissing(path, reason, key_id)
-    bound_id, sealed = raw[:_ID_BYTES], raw[_ID_BYTES:-CRC_BYTES]
-    cipher = Xaes(known, number_in(sealed))
+    bound_id, encrypted = raw[:_ID_BYTES], raw[_ID_BYTES:-CRC_BYTES]
+    cipher = Xaes(known, number_in(encrypted))
     try:
-        return cipher, cipher.open(sealed, _bound(bound_id, Space.META, key))
+        return cipher, cipher.decrypt(encrypted, _bound(bound_id, Space.META, key))
     except InvalidTag:
         reason = "the database was sealed with another key of this id"
         raise SealKeyWrong(path, reason, key_id) from None
@@ -265,22 +270,22 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
 class EncryptedTxn:
     """storage.rows.kv.WriteTxn over one of a backend."""
 
-    __slots__ = ("_seals", "_txn", "blind")
+    __slots__ = ("_database_keys", "_txn", "blind")
 
-    def __init__(self, txn: WriteTxn, seals: DatabaseKeys) -> None:
+    def __init__(self, txn: WriteTxn, database_keys: DatabaseKeys) -> None:
         self._txn = txn
-        self.blind = seals.blind
-        self._seals = seals
+        self.blind = database_keys.blind
+        self._database_keys = database_keys
 
     def get(self, space: Space, key: bytes) -> bytes | None:
         value = self._txn.get(space, key)
-        if value is None or space not in self._seals.spaces:
+        if value is None or space not in self._database_keys.spaces:
             return value
-        return self._seals.open(space, key, value)
+        return self._database_keys.open(space, key, value)
 
     def put(self, space: Space, key: bytes, value: bytes) -> None:
-        if space in self._seals.spaces:
-            value = self._seals.seal(space, key, value)
+        if space in self._database_keys.spaces:
+            value = self._database_keys.encrypt(space, key, value)
         self._txn.put(space, key, value)
 
     def delete(self, space: Space, key: bytes) -> bool:
@@ -290,10 +295,10 @@ class EncryptedTxn:
         self, space: Space, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         rows = self._txn.scan(space, start, stop, reverse=reverse)
-        seals = self._seals
-        if space not in seals.spaces:
+        database_keys = self._database_keys
+        if space not in database_keys.spaces:
             return rows
-        return ((key, seals.open(space, key, value)) for key, value in rows)
+        return ((key, database_keys.open(space, key, value)) for key, value in rows)
 
     def is_in_order(self) -> bool:
         return self._txn.is_in_order()
@@ -302,16 +307,18 @@ class EncryptedTxn:
 class EncryptedDatabase:
     """storage.rows.kv.Database over another one."""
 
-    def __init__(self, database: Database, seals: DatabaseKeys) -> None:
+    def __init__(self, database: Database, database_keys: DatabaseKeys) -> None:
         self._database = database
-        self._seals = seals
+        self._database_keys = database_keys
 
     def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
-        return self._database.write(lambda txn: work(EncryptedTxn(txn, self._seals)), frees=frees)
+        return self._database.write(
+            lambda txn: work(EncryptedTxn(txn, self._database_keys)), frees=frees
+        )
 
     def read(self, work: Callable[[ReadTxn], T]) -> T:
         # a transaction that only reads is asked for nothing else
-        return self._database.read(lambda txn: work(EncryptedTxn(txn, self._seals)))  # type: ignore[arg-type]
+        return self._database.read(lambda txn: work(EncryptedTxn(txn, self._database_keys)))  # type: ignore[arg-type]
 
     def sync(self) -> None:
         self._database.sync()
@@ -323,6 +330,6 @@ class EncryptedDatabase:
         self._database.close()
 
 
-def guarded(database: Database, seals: DatabaseKeys | None) -> Database:
+def with_encryption(database: Database, database_keys: DatabaseKeys | None) -> Database:
     """Return the database as the engine sees it."""
-    return database if seals is None else EncryptedDatabase(database, seals)
+    return database if database_keys is None else EncryptedDatabase(database, database_keys)

@@ -1,9 +1,9 @@
-"""The keys that databases are sealed with, and the files that hold them.
+"""The keys that databases are encrypted with, and the files that hold them.
 
 A key has 32 secret bytes and an id, which is no secret and is stored in the database. Keys are read
 from a file or from an environment variable, a line each:
 
-    # the first one seals, the others only open what they sealed
+    # the first one seals, the others only open what they encrypted
     2026-11 qkqLS2cmR3A0cBWJCcAXMmzOxnCmjqPGKMlRzQcqYOY=
     2025-03 9mTI9FpX2OdTTvFzUj0rUBnfO9HPnLKSxJkVPEEyc4A=
     # amqtt-durable key file version 1
@@ -65,7 +65,7 @@ class Key:
 
 
 class Keyring:
-    """Keys by id. New rows are sealed with the first one, ``current``."""
+    """Keys by id. New rows are encrypted with the first one, ``current``."""
 
     __slots__ = ("_keys", "current")
 

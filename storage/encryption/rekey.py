@@ -1,9 +1,10 @@
 """Sealing everything that is stored with the current key, a step at a time.
 
 A step is one transaction in the writer's thread. It looks at up to STEP_BYTES of rows, in the order
-of spaces and keys, and writes those anew that are not sealed as they would be sealed now. So it
-goes on beside traffic. Rows that are written meanwhile are sealed with the current key already, so
-one pass is enough. The last step forgets the other keys: the database opens without them.
+of spaces and keys, and writes those anew that are not encrypted as they would be encrypted now. So
+it goes on beside traffic. Rows that are written meanwhile are encrypted with the current key
+already, so one pass is enough. The last step forgets the other keys: the database opens without
+them.
 
 After a crash the next pass begins anew, and has to write only what is left. A row that does not
 open stays as it is, which is damaged with any key, and is counted.
@@ -36,10 +37,10 @@ class RekeyStep(NamedTuple):
     through: float = 1.0
 
 
-def reseal(database: Database, seals: DatabaseKeys) -> tuple[RekeyStep, DatabaseKeys]:
+def reencrypt(database: Database, database_keys: DatabaseKeys) -> tuple[RekeyStep, DatabaseKeys]:
     """Do one step. Returns the keys from now on, too. database: the one that is wrapped."""
-    order = sorted(seals.spaces)
-    space, last = seals.rekeyed or (order[0], b"")
+    order = sorted(database_keys.spaces)
+    space, last = database_keys.rekeyed or (order[0], b"")
 
     def work(txn: WriteTxn) -> tuple[list[bytes], int, int, DatabaseKeys | None]:
         keys: list[bytes] = []
@@ -50,23 +51,23 @@ def reseal(database: Database, seals: DatabaseKeys) -> tuple[RekeyStep, Database
                 break
             keys.append(key)
             size += len(raw)
-            if seals.is_outdated(raw):
+            if database_keys.is_outdated(raw):
                 old.append((key, raw))
         for key, raw in old:
-            value = seals.try_open(space, key, raw)
+            value = database_keys.try_open(space, key, raw)
             if value is None:
                 unreadable += 1
             else:
-                txn.put(space, key, seals.seal(space, key, value))
-        done = None if keys or space is not order[-1] else seals.forget_others(txn)
+                txn.put(space, key, database_keys.encrypt(space, key, value))
+        done = None if keys or space is not order[-1] else database_keys.forget_others(txn)
         return keys, len(old) - unreadable, unreadable, done
 
     keys, written, unreadable, done = database.write(work)
     if keys:
-        seals.rekeyed = space, keys[-1]
+        database_keys.rekeyed = space, keys[-1]
     elif done is None:
-        seals.rekeyed = order[order.index(space) + 1], b""
-    now = done or seals
+        database_keys.rekeyed = order[order.index(space) + 1], b""
+    now = done or database_keys
     through = _through(database, space, keys[-1]) if keys else 1.0
     return RekeyStep(
         len(keys), written, unreadable, now.key_ids, done is not None, space.name.lower(), through

@@ -1,4 +1,4 @@
-"""Moves a consumer between the journal and its rows, and keeps its accounts in line."""
+"""Moves a consumer between the journal and its rows, and keeps its filter states in line."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from storage.topics.filters import matches
 from storage.topics.prefilter import Prefilter
 
 
-def _rows_at_rest(
+def _offline_rows(
     history: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> Rows:
-    rows = history.accounts.waiting_rows(progress, subs)
+    rows = history.filter_states.waiting_rows(progress, subs)
     for number, claim in progress.claims.items():
         rows[Space.CLAIM, U64_U64.pack(progress.id, number)] = encode_claim(progress.id, claim)
     for packet_id in progress.inbound:
@@ -26,62 +26,62 @@ def _rows_at_rest(
     return rows
 
 
-def activate(
+def bring_online(
     txn: WriteTxn, history: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> bool:
-    """Move a consumer from its rows to the journal. For an active one, note its incarnation.
+    """Move a consumer from its rows to the journal. For an online one, note its incarnation.
 
     Returns False if a row was missing. Retention has not waited for the consumer then, so its
-    accounts may have a new loss.
+    filter states may have a new loss.
     """
     is_whole = True
-    if progress.id not in history.journal.active:
-        for at in _rows_at_rest(history, progress, subs):
+    if progress.id not in history.journal.online:
+        for at in _offline_rows(history, progress, subs):
             is_whole &= txn.delete(*at)
-        for account, _ in history.accounts.of(subs):
-            account.resting = None
+        for filter_state, _ in history.filter_states.of(subs):
+            filter_state.offline_position = None
         if not is_whole:
             go_back(txn, history, subs, progress.position())
-        for account, sub in history.accounts.of(subs):
-            index.watch(txn, account)
-            account.join(progress, sub)
+        for filter_state, sub in history.filter_states.of(subs):
+            index.watch(txn, filter_state)
+            filter_state.join(progress, sub)
     history.journal.begin(progress)
     return is_whole
 
 
-def rest(
+def take_offline(
     txn: WriteTxn, history: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> None:
     """Move a consumer to its rows. The caller writes its record."""
-    if progress.id in history.journal.active:
+    if progress.id in history.journal.online:
         history.journal.end(progress)
-    for at, value in _rows_at_rest(history, progress, subs).items():
+    for at, value in _offline_rows(history, progress, subs).items():
         txn.put(*at, value)
-    for account, _ in history.accounts.of(subs):
-        account.leave(progress)
-        account.resting = None
+    for filter_state, _ in history.filter_states.of(subs):
+        filter_state.leave(progress)
+        filter_state.offline_position = None
 
 
 def go_back(
     txn: WriteTxn, history: WriterState, subs: Sequence[Subscription], position: int
 ) -> None:
-    """Prepare accounts for a subscriber that is about to be at ``position``.
+    """Prepare filter states for a subscriber that is about to be at ``position``.
 
-    Retention takes it that positions only rise. Where one falls below the slowest of its account,
-    the marks say what is lost, and the blocks from there on are indexed again.
+    Retention takes it that positions only rise. Where one falls below the slowest of its filter
+    state, the marks say what is lost, and the blocks from there on are indexed again.
     """
     ends = history.ends
-    for account, sub in history.accounts.of(subs):
+    for filter_state, sub in history.filter_states.of(subs):
         start = start_of(sub, position)
-        if start < ends.judged and start < (slowest := account.slowest(txn)):
-            if loss := _loss(txn, account, min(ends.coarse, slowest), start):
-                account.lose(txn, loss)
+        if start < ends.watermark and start < (slowest := filter_state.slowest(txn)):
+            if loss := _loss(txn, filter_state, min(ends.coarse, slowest), start):
+                filter_state.lose(txn, loss)
             ends.indexed = min(ends.indexed, start)
             ends.cleaned = min(ends.cleaned, start)
 
 
-def _loss(txn: WriteTxn, account: FilterState, coarse: int, after: int) -> Loss | None:
+def _loss(txn: WriteTxn, filter_state: FilterState, coarse: int, after: int) -> Loss | None:
     def is_missed(topic: bytes, _: int) -> bool:
-        return not topic or matches(account.filter, topic)
+        return not topic or matches(filter_state.filter, topic)
 
-    return marks.loss_after(txn, coarse, after, Prefilter([account.filter]), is_missed)
+    return marks.loss_after(txn, coarse, after, Prefilter([filter_state.filter]), is_missed)

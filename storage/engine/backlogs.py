@@ -11,8 +11,8 @@ from typing import Final
 
 from storage.api import BacklogOwner, ConsumerBacklog, Subscription, TopicSizes
 from storage.engine import index
-from storage.engine.block_ranges import UnindexedBlocks, span_at, spans_after
-from storage.engine.filter_state import FilterState, needs, read_account, start_of
+from storage.engine.block_ranges import UnindexedBlocks, block_range_at, block_ranges_after
+from storage.engine.filter_state import FilterState, needs, read_filter_state, start_of
 from storage.engine.index import IndexEntry
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.reading import matching
@@ -29,14 +29,14 @@ EXACT_BLOCKS_MAX: Final = 256
 Beyond that, a message counts once for each filter that matches it."""
 
 
-def holders(
+def backlog_owners(
     txn: ReadTxn, journal: Journal, after: tuple[int, int] = (0, -1), limit: int = 1000
 ) -> list[BacklogOwner]:
-    """See storage.api.Store.holders. Damaged consumers are left out."""
+    """See storage.api.Store.backlog_owners. Damaged consumers are left out."""
 
     def decode(row: tuple[bytes, bytes]) -> BacklogOwner | None:
         record = ConsumerRow.unpack(int.from_bytes(row[0], "big"), row[1])
-        return holder_of(
+        return backlog_owner_of(
             record, progress_of(txn, journal, record), subscriptions_of(txn, record.id)
         )
 
@@ -44,7 +44,7 @@ def holders(
     return list(islice(filter(None, sound(decode, rows)), limit))
 
 
-def holder_of(
+def backlog_owner_of(
     record: ConsumerRow, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> BacklogOwner | None:
     """Describe what a consumer needs, None = nothing."""
@@ -65,49 +65,54 @@ def holder_of(
 
 
 def sizes(txn: ReadTxn, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
-    """See storage.api.Store.sizes. after: an offset and the key of an account. The last page has
-    the tail."""
+    """See storage.api.Store.sizes. after: an offset and the key of a filter state. The last page
+    has the tail."""
     ends = read_ends(txn)
     page: list[TopicSizes] = []
     for key, raw in txn.scan(Space.FILTER, after[8:]):
         if limit <= 0:
             return page, U64.pack(0) + key
-        account = FilterState.unpack(raw)
+        filter_state = FilterState.unpack(raw)
         begin = int.from_bytes(after[:8], "big") if key == after[8:] else 0
-        some = list(islice(_shares(txn, ends, account, begin), limit))
+        some = list(islice(_index_entries(txn, ends, filter_state, begin), limit))
         if some:
-            blocks = tuple((share.lowest, share.size) for share in some)
-            page.append(TopicSizes(account.filter, blocks, is_filter=True))
+            blocks = tuple((index_entry.lowest, index_entry.size) for index_entry in some)
+            page.append(TopicSizes(filter_state.filter, blocks, is_filter=True))
         if len(some) == limit:
             return page, U64.pack(some[-1].last) + key
         limit -= len(some) + 1
-    tail: dict[bytes, list[tuple[int, int]]] = {}
-    for _, _, _, block in spans_after(txn, ends, ends.indexed):
+    unindexed: dict[bytes, list[tuple[int, int]]] = {}
+    for _, _, _, block in block_ranges_after(txn, ends, ends.indexed):
         if block is not None:
             for topic, at in block.positions().items():
-                tail.setdefault(topic, []).append((block.offsets[at[0]], block.size(at)))
-    return page + [TopicSizes(topic, tuple(found)) for topic, found in tail.items()], b""
+                unindexed.setdefault(topic, []).append((block.offsets[at[0]], block.size(at)))
+    return page + [TopicSizes(topic, tuple(found)) for topic, found in unindexed.items()], b""
 
 
-def _shares(txn: ReadTxn, ends: Ends, account: FilterState, after: int) -> Iterator[IndexEntry]:
-    return takewhile(lambda share: share.last <= ends.indexed, index.shares(txn, account.id, after))
+def _index_entries(
+    txn: ReadTxn, ends: Ends, filter_state: FilterState, after: int
+) -> Iterator[IndexEntry]:
+    return takewhile(
+        lambda index_entry: index_entry.last <= ends.indexed,
+        index.index_entries(txn, filter_state.id, after),
+    )
 
 
 def backlog(
-    txn: ReadTxn, journal: Journal, tail: UnindexedBlocks, client_id: bytes
+    txn: ReadTxn, journal: Journal, unindexed: UnindexedBlocks, client_id: bytes
 ) -> ConsumerBacklog:
     """See storage.api.Store.backlog. Raises RecordDamaged."""
     record = find(txn, client_id)
     if record is None:
         return ConsumerBacklog(0, 0)
     progress, subs = progress_of(txn, journal, record), subscriptions_of(txn, record.id)
-    return queued(txn, read_ends(txn), tail, progress, subs)
+    return queued(txn, read_ends(txn), unindexed, progress, subs)
 
 
 def queued(
     txn: ReadTxn,
     ends: Ends,
-    tail: UnindexedBlocks,
+    unindexed: UnindexedBlocks,
     progress: ConsumerProgress,
     subs: Sequence[Subscription],
 ) -> ConsumerBacklog:
@@ -115,11 +120,11 @@ def queued(
     starts: Filters[int] = Filters()
     for sub in filter(needs, subs):
         starts[sub.filter] = start_of(sub, progress.cursor)
-    size = _size_behind(txn, ends, tail, starts) if starts else 0
+    size = _size_behind(txn, ends, unindexed, starts) if starts else 0
     block: Block | None = None
     for offset in sorted(set(progress.in_flight())):
         if ends.floor < offset <= ends.head and (block is None or offset > block.last):
-            block = span_at(txn, ends, offset, is_shared=True).block
+            block = block_range_at(txn, ends, offset, is_shared=True).block
         if block is not None and offset in block.offsets:
             position = block.offsets.index(offset)
             if all(offset <= start for start in starts.match(block.topics[position])):
@@ -127,7 +132,7 @@ def queued(
     return ConsumerBacklog(*divmod(size, ONE_MESSAGE))
 
 
-def _size_behind(txn: ReadTxn, ends: Ends, tail: UnindexedBlocks, starts: Filters[int]) -> int:
+def _size_behind(txn: ReadTxn, ends: Ends, unindexed: UnindexedBlocks, starts: Filters[int]) -> int:
     """Return the size of the entries that match a filter above its start."""
     sieve, lowest = Prefilter(starts), min(starts.values())
 
@@ -140,18 +145,21 @@ def _size_behind(txn: ReadTxn, ends: Ends, tail: UnindexedBlocks, starts: Filter
         return block.size(found) if found else 0
 
     rows = [
-        _shares(txn, ends, account, start)
+        _index_entries(txn, ends, filter_state, start)
         for topic_filter, start in starts.items()
-        if (account := read_account(txn, topic_filter))
+        if (filter_state := read_filter_state(txn, topic_filter))
     ]
-    size = sum(size_in(span.block) for span in tail.spans(txn, ends, lowest, sieve))
+    size = sum(
+        size_in(block_range.block)
+        for block_range in unindexed.block_ranges(txn, ends, lowest, sieve)
+    )
     cuts, exact_left = set(starts.values()), EXACT_BLOCKS_MAX
     for last, group in groupby(merge(*rows), attrgetter("last")):
-        shares = list(group)
-        is_cut = any(shares[0].lowest <= start < last for start in cuts)
-        if is_cut or (len(shares) > 1 and exact_left > 0):
+        index_entries = list(group)
+        is_cut = any(index_entries[0].lowest <= start < last for start in cuts)
+        if is_cut or (len(index_entries) > 1 and exact_left > 0):
             exact_left -= 1
-            size += size_in(span_at(txn, ends, last, is_shared=True).block)
+            size += size_in(block_range_at(txn, ends, last, is_shared=True).block)
         else:
-            size += sum(share.size for share in shares)
+            size += sum(index_entry.size for index_entry in index_entries)
     return size

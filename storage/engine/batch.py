@@ -66,7 +66,7 @@ def _take_over(txn: WriteTxn, history: WriterState, op: api.TakeOver) -> Opened:
     now_ms = max(op.now_ms, ends.seen_ms)
     consumers.detach_all(txn, history, now_ms)
     log = ends.log(identity)
-    filters = {one.filter: one.subscribers for one in history.accounts.by_id.values()}
+    filters = {one.filter: one.subscribers for one in history.filter_states.by_id.values()}
     return Opened(log, filters, wills(txn), op.minted, now_ms, ends.bytes_max, read_headroom(txn))
 
 

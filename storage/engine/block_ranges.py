@@ -19,8 +19,8 @@ from storage.topics.prefilter import Prefilter
 SHARED_BLOCKS_MAX: Final = 32
 SHARED_BYTES_MAX: Final = 64 << 10
 """Decoded blocks that stay in memory for readers, and the size of the largest."""
-TAIL_BLOCKS_MAX: Final = 32_768
-TAIL_BYTES_MAX: Final = 4 << 20
+UNINDEXED_BLOCKS_MAX: Final = 32_768
+UNINDEXED_BYTES_MAX: Final = 4 << 20
 """Blocks whose topics stay in memory, and the bytes of these. A broker that is not busy commits a
 thousand small blocks a second, and indexes them some seconds later."""
 RUN_BLOCKS: Final = 64
@@ -41,8 +41,9 @@ _shared: Final = lru_cache(maxsize=SHARED_BLOCKS_MAX)(Block)
 stale."""
 
 
-def span_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> BlockRange:
-    """Return the span with an offset above the floor. is_shared: other readers may want it, too."""
+def block_range_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> BlockRange:
+    """Return the block range with an offset above the floor. is_shared: other readers may want it,
+    too."""
     stop = U64.pack(offset + 1)
     key, raw = next(txn.scan(Space.HISTORY, stop=stop, reverse=True), (U64.pack(offset), b""))
     first = int.from_bytes(key, "big")
@@ -58,12 +59,12 @@ def span_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -
     return BlockRange(first, min(int.from_bytes(key, "big") - 1, ends.head), raw, None)
 
 
-def spans_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[BlockRange]:
-    """Yield the spans with offsets above ``after``. The history may change in between."""
+def block_ranges_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[BlockRange]:
+    """Yield the block ranges with offsets above ``after``. The history may change in between."""
     while (after := max(after, ends.floor)) < ends.head:
-        span = span_at(txn, ends, after + 1)
-        yield span
-        after = span.last
+        block_range = block_range_at(txn, ends, after + 1)
+        yield block_range
+        after = block_range.last
 
 
 class UnindexedBlocks:
@@ -73,13 +74,17 @@ class UnindexedBlocks:
     """
 
     def __init__(self) -> None:
-        self._known: NameCache[int, tuple[int, bytes]] = NameCache(TAIL_BLOCKS_MAX, TAIL_BYTES_MAX)
+        self._known: NameCache[int, tuple[int, bytes]] = NameCache(
+            UNINDEXED_BLOCKS_MAX, UNINDEXED_BYTES_MAX
+        )
         self._runs: NameCache[int, tuple[int, bytes]] = NameCache(
-            TAIL_BLOCKS_MAX // RUN_BLOCKS, TAIL_BYTES_MAX
+            UNINDEXED_BLOCKS_MAX // RUN_BLOCKS, UNINDEXED_BYTES_MAX
         )
 
-    def spans(self, txn: ReadTxn, ends: Ends, after: int, sieve: Prefilter) -> Iterator[BlockRange]:
-        """Yield the spans of the tail above ``after`` that may have matching entries."""
+    def block_ranges(
+        self, txn: ReadTxn, ends: Ends, after: int, sieve: Prefilter
+    ) -> Iterator[BlockRange]:
+        """Yield the block ranges of the tail above ``after`` that may have matching entries."""
         after = max(after, ends.indexed, ends.floor)
         texts: list[bytes] = []  # of the blocks from ``run_first`` through ``after``
         while after < ends.head:
@@ -92,15 +97,15 @@ class UnindexedBlocks:
                 run_first = after + 1
             known = self._known.get(after + 1)
             if known is None or sieve.sift(known[1]) != set():
-                span = span_at(txn, ends, after + 1, is_shared=True)
-                if span.block is None:  # damaged: no reader may pass over it
-                    yield span
-                    after, texts = span.last, []
+                block_range = block_range_at(txn, ends, after + 1, is_shared=True)
+                if block_range.block is None:  # damaged: no reader may pass over it
+                    yield block_range
+                    after, texts = block_range.last, []
                     continue
-                known = span.last, span.block.text
-                if span.first not in self._known:
-                    self._known.keep(span.first, known, len(known[1]))
-                yield span
+                known = block_range.last, block_range.block.text
+                if block_range.first not in self._known:
+                    self._known.keep(block_range.first, known, len(known[1]))
+                yield block_range
             after = known[0]
             texts.append(known[1])
             if len(texts) == RUN_BLOCKS:

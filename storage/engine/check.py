@@ -3,10 +3,10 @@
 For each row that leads to another one, the check looks up every row that should be there, and
 counts that there are no more. Sentences name offsets and ids, never payloads.
 
-Callers may leave a cursor or a delivery ahead of the head (the database lost its end), and a held
-message without a delivery. That is no fault.
+Callers may leave a cursor or a delivery ahead of the head (the database lost its end), and a
+retained copy without a delivery. That is no fault.
 
-Without the keys of a sealed database, sealed rows are not decoded.
+Without the keys of an encrypted database, encrypted rows are not decoded.
 
 ``entry_faults`` and its like look at rows by themselves, and not at what leads to them: a repair
 (storage.maintenance.repair) leaves out what they find.
@@ -20,9 +20,9 @@ from functools import cache
 from itertools import islice
 from typing import Final
 
-from storage.api import GROUP, HELD, UNRECORDED, Claim, Subscription
+from storage.api import GROUP, RETAINED_COPY, UNRECORDED, Claim, Subscription
 from storage.api.errors import RecordDamaged
-from storage.encryption.cipher import OVERHEAD_BYTES, is_sealed
+from storage.encryption.cipher import OVERHEAD_BYTES, is_encrypted
 from storage.encryption.database import key_rows
 from storage.engine import index, losses, marks
 from storage.engine.filter_state import FilterState, FilterStates
@@ -66,15 +66,15 @@ def check(txn: ReadTxn) -> list[str]:
         return [f"the database cannot be used: {damage}"]
     faults = [] if txn.is_in_order() else ["a page is in the place of another one"]
     try:
-        journal, accounts = _state(txn, ends)
+        journal, filter_states = _state(txn, ends)
     except MetaDamaged as damage:
         return [*faults, f"the database cannot be used: {damage}"]
     return [
         *faults,
         *_ends(txn, ends),
-        *_history(txn, ends, accounts),
+        *_history(txn, ends, filter_states),
         *_marks(txn, ends),
-        *_consumers(txn, ends, journal, accounts),
+        *_consumers(txn, ends, journal, filter_states),
         *_messages(txn),
         *lent_faults(txn),
         *check_outbox(txn, ends),
@@ -82,11 +82,13 @@ def check(txn: ReadTxn) -> list[str]:
 
 
 def _state(txn: ReadTxn, ends: Ends) -> tuple[Journal, FilterStates | None]:
-    """Read what the writer has in memory. None = filters are sealed, and no key was given."""
-    if any(is_sealed(raw) for _, raw in islice(txn.scan(Space.SUBSCRIPTION), 1)) and key_rows(txn):
+    """Read what the writer has in memory. None = filters are encrypted, and no key was given."""
+    if any(is_encrypted(raw) for _, raw in islice(txn.scan(Space.SUBSCRIPTION), 1)) and key_rows(
+        txn
+    ):
         return Journal().follow(txn, ends), None
     history = WriterState.of(txn)
-    return history.journal, history.accounts
+    return history.journal, history.filter_states
 
 
 def _ends(txn: ReadTxn, ends: Ends) -> Iterator[str]:
@@ -101,21 +103,21 @@ def _ends(txn: ReadTxn, ends: Ends) -> Iterator[str]:
 # ---------------------------------------------------------------------------------- history
 
 
-def _history(txn: ReadTxn, ends: Ends, accounts: FilterStates | None) -> Iterator[str]:
-    blocks = _HistoryCheck(txn, ends, accounts or FilterStates())
+def _history(txn: ReadTxn, ends: Ends, filter_states: FilterStates | None) -> Iterator[str]:
+    blocks = _HistoryCheck(txn, ends, filter_states or FilterStates())
     for key, raw in txn.scan(Space.HISTORY):
         yield from blocks.add(int.from_bytes(key, "big"), raw)
     yield from blocks.totals()
-    if accounts is not None:
+    if filter_states is not None:
         yield from blocks.index_totals()
 
 
 class _HistoryCheck:
     """The check of all blocks. rows: those of the index that they have."""
 
-    def __init__(self, txn: ReadTxn, ends: Ends, accounts: FilterStates) -> None:
-        self.accounts = accounts
-        self.slowest = cache(lambda account: account.slowest(txn))
+    def __init__(self, txn: ReadTxn, ends: Ends, filter_states: FilterStates) -> None:
+        self.filter_states = filter_states
+        self.slowest = cache(lambda filter_state: filter_state.slowest(txn))
         self.txn = txn
         self.ends = ends
         self.begin = self.expected = self.blocks = self.rows = self.bytes = self.messages = 0
@@ -129,7 +131,7 @@ class _HistoryCheck:
             yield f"entries {self.expected} to {first - 1} are missing"
         self.begin = self.begin or first
         self.expected = 0  # unless the block is sound
-        if is_sealed(raw):  # its key was not given
+        if is_encrypted(raw):  # its key was not given
             self.bytes -= OVERHEAD_BYTES
             self.is_sound = False
             return
@@ -147,17 +149,18 @@ class _HistoryCheck:
         yield from self._index(block)
 
     def _index(self, block: Block) -> Iterator[str]:
-        for account, positions in self.accounts.in_block(block).items():
-            share, found = (
+        for filter_state, positions in self.filter_states.in_block(block).items():
+            entry, found = (
                 IndexEntry.of(block, positions),
-                index.share_in(self.txn, account, block.last),
+                index.index_entry_in(self.txn, filter_state, block.last),
             )
             if found is not None:
                 self.rows += 1
-                if found != share:
-                    yield f"the index of filter {account.id} differs from block {block.first}"
-            elif block.last <= self.ends.indexed and share.highest > self.slowest(account):
-                yield f"the index of filter {account.id} does not name the block of {block.first}"
+                if found != entry:
+                    yield f"the index of filter {filter_state.id} differs from block {block.first}"
+            elif block.last <= self.ends.indexed and entry.highest > self.slowest(filter_state):
+                number = filter_state.id
+                yield f"the index of filter {number} does not name the block of {block.first}"
 
     def totals(self) -> Iterator[str]:
         """Compare the counts."""
@@ -181,9 +184,9 @@ class _HistoryCheck:
         rows = Counter(int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.FILTER_INDEX))
         found = 0
         for number, count in rows.items():
-            account = self.accounts.by_id.get(number)
-            found += count if account else 0
-            may_move = account is None or account.active
+            filter_state = self.filter_states.by_id.get(number)
+            found += count if filter_state else 0
+            may_move = filter_state is None or filter_state.online
             if may_move and txn.get(Space.CHORE, CompactionTask.RELEASE.key(number)) is None:
                 yield f"the index rows of filter {number} would never be released"
         if self.is_sound and found != self.rows:
@@ -202,7 +205,7 @@ def entry_faults(block: Block) -> Iterator[str]:
 def _marks(txn: ReadTxn, ends: Ends) -> Iterator[str]:
     count = 0
     for key, raw in txn.scan(Space.MARK):
-        if is_sealed(raw):
+        if is_encrypted(raw):
             return
         found = marks.unpack(key, raw)
         count += marks.weight(found)
@@ -216,41 +219,41 @@ def _marks(txn: ReadTxn, ends: Ends) -> Iterator[str]:
 
 
 def _consumers(
-    txn: ReadTxn, ends: Ends, journal: Journal, accounts: FilterStates | None
+    txn: ReadTxn, ends: Ends, journal: Journal, filter_states: FilterStates | None
 ) -> Iterator[str]:
     """Check each consumer. Then look for rows that belong to none, and compare the counts."""
     rows: Counter[Space] = Counter()
     filters: Counter[bytes] = Counter()
     for packed_id, raw in txn.scan(Space.CONSUMER):
         number = int.from_bytes(packed_id, "big")
-        is_active = number in journal.active
-        for space in (Space.SUBSCRIPTION, Space.HELD) if is_active else OWN_ROWS:
+        is_online = number in journal.online
+        for space in (Space.SUBSCRIPTION, Space.HELD) if is_online else OWN_ROWS:
             rows[space] += sum(1 for _ in rows_of(txn, space, number))
         try:
             record = ConsumerRow.unpack(number, raw)
             progress = progress_of(txn, journal, record)
-            subs = None if accounts is None else subscriptions_of(txn, number)
+            subs = None if filter_states is None else subscriptions_of(txn, number)
             faults = list(consumer_faults(txn, record, progress, subs))
         except (RecordDamaged, Damage):
             yield f"what is stored for consumer {number} is damaged"
             continue
         leading = indexes(record)
-        if accounts is not None and not is_active:
-            leading |= accounts.waiting_rows(progress, subs or ())
+        if filter_states is not None and not is_online:
+            leading |= filter_states.waiting_rows(progress, subs or ())
         if number >= ends.next_consumer:
             faults.append("its id would be used again")
         yield from (f"consumer {number}: {fault}" for fault in (*faults, *missing(txn, leading)))
         rows.update(space for space, _ in leading)
         filters.update(sub.filter for sub in subs or () if sub.qos > 0)
-    for number in journal.active:
+    for number in journal.online:
         if txn.get(Space.CONSUMER, U64.pack(number)) is None:
             yield f"consumer {number} is in the journal, and has no record"
     yield from surplus(
         txn, (*OWN_ROWS, Space.CLIENT, Space.EXPIRY, Space.ATTACHED), rows, "consumers"
     )
-    if accounts is not None:
+    if filter_states is not None:
         yield from surplus(txn, (Space.POSITION, Space.IN_FLIGHT), rows, "consumers")
-        yield from _accounts(txn, ends, filters)
+        yield from _filter_states(txn, ends, filters)
 
 
 def _nested_shares(txn: ReadTxn) -> Iterator[str]:
@@ -259,22 +262,22 @@ def _nested_shares(txn: ReadTxn) -> Iterator[str]:
         number = int.from_bytes(key[:8], "big")
         return number, decode_subscription(number, raw)
 
-    rows = (row for row in txn.scan(Space.SUBSCRIPTION) if not is_sealed(row[1]))
+    rows = (row for row in txn.scan(Space.SUBSCRIPTION) if not is_encrypted(row[1]))
     for number, sub in sound(decode, rows):
         if is_nested_share(sub.filter):
             name = sub.filter[:KEPT_BYTES].decode("utf-8", "backslashreplace")
             yield f"consumer {number}: the shared subscription {name!r} is nested, and is ignored"
 
 
-def _accounts(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str]:
+def _filter_states(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str]:
     counted: Counter[bytes] = Counter()
     for key, raw in txn.scan(Space.FILTER):
-        account = FilterState.unpack(raw)
-        counted[account.filter] = account.subscribers
-        if key != topic_key(txn, account.filter):
+        filter_state = FilterState.unpack(raw)
+        counted[filter_state.filter] = filter_state.subscribers
+        if key != topic_key(txn, filter_state.filter):
             yield "a filter is counted under another name"
-        if account.id >= ends.next_account:
-            yield f"the id of filter {account.id} would be used again"
+        if filter_state.id >= ends.next_filter:
+            yield f"the id of filter {filter_state.id} would be used again"
     if counted != filters:
         yield f"{len(counted)} filters are counted, consumers have {len(filters)}"
 
@@ -282,7 +285,7 @@ def _accounts(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str
 def consumer_faults(
     txn: ReadTxn, record: ConsumerRow, progress: ConsumerProgress, subs: list[Subscription] | None
 ) -> Iterator[str]:
-    """Report faults of a consumer. subs: None = they are sealed. Raises Damage."""
+    """Report faults of a consumer. subs: None = they are encrypted. Raises Damage."""
     if progress.incarnation != record.incarnation:
         yield "the journal has another incarnation"
     if not all(1 <= packet_id <= 0xFFFF for packet_id in progress.inbound):
@@ -296,18 +299,18 @@ def consumer_faults(
 
 
 def _deliveries(txn: ReadTxn, record: ConsumerRow, claims: list[Claim]) -> Iterator[str]:
-    held = {
-        int.from_bytes(number, "big"): is_sealed(raw) or whole(txn, raw)
+    copies = {
+        int.from_bytes(number, "big"): is_encrypted(raw) or whole(txn, raw)
         for number, raw in rows_of(txn, Space.HELD, record.id)
     }
-    if any(number >= record.next_held for number in held):
+    if any(number >= record.next_copy for number in copies):
         yield "the number of a held message would be used again"
     if any(claim.number >= record.next_claim for claim in claims):
         yield "the number of a claim would be used again"
     yield from _packet_ids(record, claims)
     for delivery in (delivery for claim in claims for delivery in claim.deliveries):
-        if delivery.state & HELD:
-            if delivery.offset not in held:
+        if delivery.state & RETAINED_COPY:
+            if delivery.offset not in copies:
                 yield f"the held message {delivery.offset} of a delivery is not there"
         elif delivery.offset == 0:
             yield f"delivery {delivery.packet_id} is of no entry"
@@ -365,5 +368,5 @@ SINGLE: Final[tuple[tuple[Space, str, Callable[[ReadTxn, bytes, bytes], str]], .
 def _messages(txn: ReadTxn) -> Iterator[str]:
     for space, name, fault_of in SINGLE:
         for row, (key, raw) in enumerate(txn.scan(space)):
-            if not is_sealed(raw) and (fault := fault_of(txn, key, raw)):
+            if not is_encrypted(raw) and (fault := fault_of(txn, key, raw)):
                 yield f"{name} {row} {fault}"

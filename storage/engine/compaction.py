@@ -1,9 +1,9 @@
 """Prune: compacts the history, so that its size follows what is still needed.
 
-A block passes two frontiers. At ``Ends.indexed`` it gets index rows for the accounts that need it.
-At ``Ends.cleaned``, when it is old enough, it loses the entries that nobody needs. Most blocks pass
-both at once and are deleted whole. A block that survives is cleaned again only when a subscriber
-has moved past it, so messages for offline sessions cost nothing while they wait.
+A block passes two frontiers. At ``Ends.indexed`` it gets index rows for the filter states that need
+it. At ``Ends.cleaned``, when it is old enough, it loses the entries that nobody needs. Most blocks
+pass both at once and are deleted whole. A block that survives is cleaned again only when a
+subscriber has moved past it, so messages for offline sessions cost nothing while they wait.
 
 Rule 1. Only the limits of the operation delete an entry that is needed
         (storage.engine.filter_state).
@@ -19,7 +19,7 @@ from typing import Final
 
 from storage.api import Prune, Pruned
 from storage.engine import index, marks
-from storage.engine.block_ranges import BlockRange, span_at, spans_after
+from storage.engine.block_ranges import BlockRange, block_range_at, block_ranges_after
 from storage.engine.filter_state import FilterState
 from storage.engine.history import WriterState
 from storage.engine.index import CompactionTask, IndexEntry
@@ -36,7 +36,7 @@ YOUNG_BLOCKS_MAX: Final = 256
 YOUNG_BYTES_MAX: Final = 4 << 20
 """How far behind the head a block may still be young, and at most a quarter of the history's limit.
 This bounds the tail that readers search, and the garbage that waits behind a young block."""
-RIPE_PART: Final = 4
+DUE_PART: Final = 4
 """A block is rewritten at once when one part in so many is released. Of the others, an operation
 rewrites one: 500 sessions that return one by one do not rewrite their block 500 times."""
 
@@ -57,7 +57,7 @@ class _Pruning:
 
     def __init__(self, txn: WriteTxn, history: WriterState, op: Prune) -> None:
         self._txn = txn
-        self._accounts = history.accounts
+        self._filter_states = history.filter_states
         self._ends = history.ends
         self._op = op
         self._upto = self._ends.head if op.upto is None else op.upto
@@ -79,9 +79,11 @@ class _Pruning:
         return 0 < op.fit_bytes < ends.bytes or 0 < op.fit_messages < ends.messages
 
     def _match(self, block: Block) -> Matches:
-        """Return the entries of the accounts that it matters to."""
+        """Return the entries of the filter states that it matters to."""
         topics = set(block.topics)
-        matches = {} if self.removal.is_passed(block, topics) else self._accounts.in_block(block)
+        matches = (
+            {} if self.removal.is_passed(block, topics) else self._filter_states.in_block(block)
+        )
         self._topics += max(len(topics), len(matches))
         self._bytes += block.raw_bytes
         return matches
@@ -93,27 +95,27 @@ class _Pruning:
         op, removal = self._op, self.removal
         if not (op.through or op.older_than_ms or op.bytes_max or op.messages_max):
             return False
-        for span in spans_after(self._txn, self._ends, 0):
-            block = span.block
-            count = self._forced(span)
+        for block_range in block_ranges_after(self._txn, self._ends, 0):
+            block = block_range.block
+            count = self._forced(block_range)
             if not count:
                 break
             if self._is_spent:
                 return True
             if block is None:
-                removal.drop_damaged(span)
+                removal.drop_damaged(block_range)
                 continue
             matches = self._match(block)
             removal.mark(block, range(count), matches, removal.needed(block, matches))
-            removal.keep_only(span, range(count, block.count), matches)
+            removal.keep_only(block_range, range(count, block.count), matches)
             if count < block.count:
                 break
         return False
 
-    def _forced(self, span: BlockRange) -> int:
+    def _forced(self, block_range: BlockRange) -> int:
         """Return how many entries of the oldest block the limits delete."""
-        op, ends, block = self._op, self._ends, span.block
-        offsets, stored_ms = (block.offsets, block.stored_ms) if block else ([span.first], 0)
+        op, ends, block = self._op, self._ends, block_range.block
+        offsets, stored_ms = (block.offsets, block.stored_ms) if block else ([block_range.first], 0)
         if stored_ms < op.older_than_ms or 0 < op.bytes_max < ends.bytes:
             return len(offsets)
         surplus = ends.messages - op.messages_max if op.messages_max else 0
@@ -129,15 +131,15 @@ class _Pruning:
         while (number := CompactionTask.RELEASE.next(txn, ends.released)) and (
             limit := min(rows_left, RELEASE_MAX - len(released))
         ):
-            account = self._accounts.by_id.get(number) or FilterState(number, b"")
-            passed = self._passed(account, limit)
-            for share in passed:
-                index.delete(txn, account, share.last)
-                released[share.last] += share.size
+            filter_state = self._filter_states.by_id.get(number) or FilterState(number, b"")
+            passed = self._passed(filter_state, limit)
+            for index_entry in passed:
+                index.delete(txn, filter_state, index_entry.last)
+                released[index_entry.last] += index_entry.size
             if len(passed) == limit:
                 break
             rows_left -= len(passed) + 1
-            if not (account.active and index.is_indexed(txn, account)):
+            if not (filter_state.online and index.is_indexed(txn, filter_state)):
                 txn.delete(Space.CHORE, CompactionTask.RELEASE.key(number))
             ends.released = number
         if not number:
@@ -147,34 +149,41 @@ class _Pruning:
                 self._schedule(last, size)
         return bool(number)
 
-    def _passed(self, account: FilterState, limit: int) -> list[IndexEntry]:
-        resting = account.slowest_at_rest(self._txn)  # often it spares a look at all active ones
+    def _passed(self, filter_state: FilterState, limit: int) -> list[IndexEntry]:
+        offline_position = filter_state.slowest_offline(
+            self._txn
+        )  # often it spares a look at all online ones
 
-        def is_passed(share: IndexEntry) -> bool:
-            return share.highest <= resting and share.highest <= self.removal.slowest(account)
+        def is_passed(index_entry: IndexEntry) -> bool:
+            return (
+                index_entry.highest <= offline_position
+                and index_entry.highest <= self.removal.slowest(filter_state)
+            )
 
-        return list(islice(takewhile(is_passed, index.shares(self._txn, account.id)), limit))
+        return list(
+            islice(takewhile(is_passed, index.index_entries(self._txn, filter_state.id)), limit)
+        )
 
     def _schedule(self, last: int, size: int) -> None:
-        txn, key = self._txn, CompactionTask.UNRIPE.key(last)
+        txn, key = self._txn, CompactionTask.NOT_DUE.key(last)
         size += get_u64(txn, Space.CHORE, key) or 0
-        messages, size_bytes = divmod(size * RIPE_PART, ONE_MESSAGE)
-        block = span_at(txn, self._ends, last).block
+        messages, size_bytes = divmod(size * DUE_PART, ONE_MESSAGE)
+        block = block_range_at(txn, self._ends, last).block
         if block is not None and messages < block.count and size_bytes < block.raw_bytes:
             txn.put(Space.CHORE, key, U64.pack(size))
         else:
             txn.delete(Space.CHORE, key)
-            txn.put(Space.CHORE, CompactionTask.RIPE.key(last), b"")
+            txn.put(Space.CHORE, CompactionTask.DUE.key(last), b"")
 
     def revisit(self) -> bool:
         """Clean the scheduled blocks again."""
         txn = self._txn
-        for chore in (CompactionTask.RIPE, CompactionTask.UNRIPE):
-            while last := chore.next(txn):
+        for task in (CompactionTask.DUE, CompactionTask.NOT_DUE):
+            while last := task.next(txn):
                 if self._is_spent:
                     return True
-                self._clean_again(chore, last)
-                if chore is CompactionTask.UNRIPE and not self._is_pressed:
+                self._clean_again(task, last)
+                if task is CompactionTask.NOT_DUE and not self._is_pressed:
                     break
         return False
 
@@ -192,16 +201,16 @@ class _Pruning:
                 break
         return bool(last)
 
-    def _clean_again(self, chore: CompactionTask, last: int) -> None:
+    def _clean_again(self, task: CompactionTask, last: int) -> None:
         ends = self._ends
-        self._txn.delete(Space.CHORE, chore.key(last))
+        self._txn.delete(Space.CHORE, task.key(last))
         self._topics += 1
         if ends.floor < last <= ends.cleaned:
-            span = span_at(self._txn, ends, last)
-            if self._is_old(span) and last <= self._upto:
-                self._visit(span, cleans=True)
+            block_range = block_range_at(self._txn, ends, last)
+            if self._is_old(block_range) and last <= self._upto:
+                self._visit(block_range, cleans=True)
             else:
-                ends.cleaned = span.first - 1
+                ends.cleaned = block_range.first - 1
 
     # ------------------------------------------------------------------------- the frontiers
 
@@ -209,21 +218,23 @@ class _Pruning:
         """Clean the blocks that have become old enough, then index the newer ones."""
         ends = self._ends
         for cleans in (True, False):
-            for span in spans_after(self._txn, ends, ends.cleaned if cleans else ends.indexed):
-                if span.last > self._upto or (cleans and not self._is_old(span)):
+            for block_range in block_ranges_after(
+                self._txn, ends, ends.cleaned if cleans else ends.indexed
+            ):
+                if block_range.last > self._upto or (cleans and not self._is_old(block_range)):
                     break
                 if self._is_spent:
                     return True
-                if not self._visit(span, cleans=cleans):
+                if not self._visit(block_range, cleans=cleans):
                     return False
-                ends.indexed = max(ends.indexed, span.last)
-                ends.judged = max(ends.judged, span.last)
+                ends.indexed = max(ends.indexed, block_range.last)
+                ends.watermark = max(ends.watermark, block_range.last)
                 if cleans:
-                    ends.cleaned = span.last
+                    ends.cleaned = block_range.last
         return False
 
-    def _is_old(self, span: BlockRange) -> bool:
-        block = span.block
+    def _is_old(self, block_range: BlockRange) -> bool:
+        block = block_range.block
         return (
             block is None
             or not block.count
@@ -242,37 +253,37 @@ class _Pruning:
             and not self._is_pressed
         )
 
-    def _visit(self, span: BlockRange, *, cleans: bool) -> bool:
+    def _visit(self, block_range: BlockRange, *, cleans: bool) -> bool:
         """Index a block of the tail, and clean it. False: it is young and needed, so it waits."""
-        removal, block = self.removal, span.block
+        removal, block = self.removal, block_range.block
         if block is None:
-            self._visit_damaged(span)
+            self._visit_damaged(block_range)
             return True
         matches = self._match(block)
         needed = removal.needed(block, matches)
-        if needed and span.last > self._ends.indexed:
+        if needed and block_range.last > self._ends.indexed:
             if self._is_young(block):
                 return False
-            for account in needed:
-                index.put(self._txn, account, IndexEntry.of(block, matches[account]))
+            for filter_state in needed:
+                index.put(self._txn, filter_state, IndexEntry.of(block, matches[filter_state]))
         kept: set[int] = set().union(*needed.values())
         if not cleans or len(kept) == block.count:
             return True
         if pinned := removal.in_flight(block) - kept:
-            self._txn.put(Space.CHORE, CompactionTask.PINNED.key(span.last), b"")
+            self._txn.put(Space.CHORE, CompactionTask.PINNED.key(block_range.last), b"")
             kept |= pinned
         if len(kept) < block.count:
             everything = range(block.count)
             going = [at for at in everything if at not in kept] if kept else everything
             removal.mark(block, going, matches, {})
-            removal.keep_only(span, kept, matches)
+            removal.keep_only(block_range, kept, matches)
         return True
 
-    def _visit_damaged(self, span: BlockRange) -> None:
+    def _visit_damaged(self, block_range: BlockRange) -> None:
         """A damaged block stays while somebody may need it, who is told when it reads."""
-        self._topics += len(self._accounts.by_id)
-        owners = self.removal.owners_of_damaged(span)
-        for account, share in owners:
-            index.put(self._txn, account, share)
+        self._topics += len(self._filter_states.by_id)
+        owners = self.removal.owners_of_damaged(block_range)
+        for filter_state, index_entry in owners:
+            index.put(self._txn, filter_state, index_entry)
         if not owners:
-            self.removal.drop_damaged(span)
+            self.removal.drop_damaged(block_range)

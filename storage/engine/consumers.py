@@ -5,8 +5,8 @@ Each reads a record, compares the incarnation, and changes rows.
 Rule 1. An operation raises refusals before its first change. So before that it also reads all rows
         that may be damaged (``tests/storage/engine/test_refusals.py``).
 Rule 2. ``_save`` keeps the rows that lead to a consumer in line with its record.
-Rule 3. Only an active consumer changes (storage.engine.journal). It is active from Acquire to
-        Detach. Any other operation activates one that is at rest, for as long as it takes.
+Rule 3. Only an online consumer changes (storage.engine.journal). It is active from Acquire to
+        Detach. Any other operation activates one that is offline, for as long as it takes.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from itertools import islice
 
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
-    HELD,
     INCARNATION_BYTES,
+    RETAINED_COPY,
     UNCHANGED,
     UNCLAIMED,
     Acquire,
@@ -40,8 +40,8 @@ from storage.api import (
 )
 from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
 from storage.engine import index, losses
-from storage.engine.activity import activate, go_back, rest
-from storage.engine.backlogs import holder_of, queued
+from storage.engine.activity import bring_online, go_back, take_offline
+from storage.engine.backlogs import backlog_owner_of, queued
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
 from storage.engine.records import (
@@ -54,7 +54,7 @@ from storage.engine.records import (
     rows_of,
     subscriptions_of,
 )
-from storage.engine.retained_copies import hold, unhold
+from storage.engine.retained_copies import delete_copy, put_copy
 from storage.outbox import operations as outbox
 from storage.outbox.tables import Tables
 from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
@@ -82,28 +82,28 @@ def _save(txn: WriteTxn, record: ConsumerRow, before: Rows) -> None:
 
 
 @contextmanager
-def _active(
+def _online(
     txn: WriteTxn, history: WriterState, op: Advance | Subscribe | Unsubscribe | Bind
 ) -> Iterator[tuple[ConsumerRow, ConsumerProgress]]:
     """Return the consumer that an operation changes (rule 3). Raises Fenced, RecordDamaged."""
     record = _owned(txn, op.consumer_id, op.incarnation)
     progress = progress_of(txn, history.journal, record)
-    if record.id in history.journal.active:
+    if record.id in history.journal.online:
         yield record, progress
         return
-    activate(txn, history, progress, subscriptions_of(txn, record.id))
+    bring_online(txn, history, progress, subscriptions_of(txn, record.id))
     try:
         yield record, progress
     except StoreRefusal:
-        _put_to_rest(txn, history, record, progress)
+        _take_offline(txn, history, record, progress)
         raise
-    _put_to_rest(txn, history, record, progress)
+    _take_offline(txn, history, record, progress)
 
 
-def _put_to_rest(
+def _take_offline(
     txn: WriteTxn, history: WriterState, record: ConsumerRow, progress: ConsumerProgress
 ) -> None:
-    rest(txn, history, progress, subscriptions_of(txn, record.id))
+    take_offline(txn, history, progress, subscriptions_of(txn, record.id))
     bring_up_to_date(record, progress)
     _put(txn, record)
 
@@ -113,7 +113,7 @@ def _put(txn: WriteTxn, record: ConsumerRow) -> None:
 
 
 def _move(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, cursor: int) -> None:
-    """Set the cursor of an active consumer. Raises RecordDamaged."""
+    """Set the cursor of an online consumer. Raises RecordDamaged."""
     if cursor < progress.position():
         go_back(txn, history, subscriptions_of(txn, progress.id), cursor)
     history.journal.move(progress, cursor)
@@ -150,10 +150,10 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
     record.version = op.version
     record.detached_ms, record.expiry_s = 0, op.expiry_s
     progress = progress_of(txn, history.journal, record)
-    found = read_snapshot(txn, record, progress, history.accounts.get)
+    found = read_snapshot(txn, record, progress, history.filter_states.get)
     progress.incarnation = op.incarnation
-    if not activate(txn, history, progress, found.subscriptions):
-        found = read_snapshot(txn, record, progress, history.accounts.get)
+    if not bring_online(txn, history, progress, found.subscriptions):
+        found = read_snapshot(txn, record, progress, history.filter_states.get)
     _save(txn, record, before)
     return Acquired(existed, found, log, dropped, dropped_id, lost)
 
@@ -196,7 +196,7 @@ def _leave_notice(txn: WriteTxn, history: WriterState, gone: ConsumerRow, now_ms
 
 def advance(txn: WriteTxn, history: WriterState, op: Advance) -> None:
     """The usual Advance reads and writes no row of its own."""
-    progress = history.journal.active.get(op.consumer_id)
+    progress = history.journal.online.get(op.consumer_id)
     if progress is None or op.held or op.unheld or op.retained or op.enqueue or op.dead:
         _advance_with_rows(txn, history, op)
     elif progress.incarnation != op.incarnation:
@@ -207,20 +207,25 @@ def advance(txn: WriteTxn, history: WriterState, op: Advance) -> None:
 
 def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: Advance) -> None:
     """Apply the part of an Advance that goes into the journal. Raises ClaimNotHeld."""
-    claims, settled, held = op.claims, op.settled, progress.claims
+    claims, settled, claims_stored = op.claims, op.settled, progress.claims
     cursor = progress.cursor if op.cursor is None else op.cursor
     may_go_back = cursor < progress.cursor
     for number, deliveries, _ in claims:
         assert len(deliveries) <= CLAIM_DELIVERIES_MAX, "a claim is too large"
-        if number < progress.next_claim and number not in held:
+        if number < progress.next_claim and number not in claims_stored:
             raise ClaimNotHeld(progress.id, number)
-        if deliveries and min(deliveries)[0] <= history.ends.judged:
+        if deliveries and min(deliveries)[0] <= history.ends.watermark:
             may_go_back = may_go_back or min(deliveries)[0] <= progress.cursor
     for number in settled:
-        if number not in held:
+        if number not in claims_stored:
             raise ClaimNotHeld(progress.id, number)
     if may_go_back:
-        starts = (d.offset - 1 for claim in claims for d in claim.deliveries if not d.state & HELD)
+        starts = (
+            d.offset - 1
+            for claim in claims
+            for d in claim.deliveries
+            if not d.state & RETAINED_COPY
+        )
         if (lowest := min([cursor, *starts])) < progress.position():
             go_back(txn, history, subscriptions_of(txn, progress.id), lowest)
     progress.cursor = cursor
@@ -233,7 +238,7 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
 
 
 def _advance_with_rows(txn: WriteTxn, history: WriterState, op: Advance) -> None:
-    with _active(txn, history, op) as (record, progress):
+    with _online(txn, history, op) as (record, progress):
         subs = [
             sub._replace(retained=due)
             for topic_filter, due in op.retained
@@ -241,12 +246,12 @@ def _advance_with_rows(txn: WriteTxn, history: WriterState, op: Advance) -> None
         ]
         _step(txn, history, progress, op)
         for number, message in op.held:
-            history.lends |= hold(txn, record.id, number, message)
-            record.next_held = max(record.next_held, number + 1)
+            history.lends |= put_copy(txn, record.id, number, message)
+            record.next_copy = max(record.next_copy, number + 1)
         if op.held:
             _put(txn, record)
         for number in op.unheld:
-            unhold(txn, record.id, number)
+            delete_copy(txn, record.id, number)
         for sub in subs:
             _put_subscription(txn, record, sub)
         if op.enqueue or op.dead:
@@ -255,7 +260,7 @@ def _advance_with_rows(txn: WriteTxn, history: WriterState, op: Advance) -> None
 
 def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
     """The cost does not depend on other subscriptions, unless the cursor moves."""
-    with _active(txn, history, op) as (record, progress):
+    with _online(txn, history, op) as (record, progress):
         had = {sub.filter: _subscription(txn, record, sub.filter) for sub in op.subscriptions}
         wanted: dict[bytes, Subscription] = {}
         for sub in op.subscriptions:
@@ -275,9 +280,9 @@ def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
                 _put_subscription(txn, record, sub)
         _count_subscriptions(txn, record, list(had.values()).count(None))
         go_back(txn, history, moved, position)
-        for account, sub in history.accounts.of(wanted.values()):
-            index.watch(txn, account)
-            account.join(progress, sub)
+        for filter_state, sub in history.filter_states.of(wanted.values()):
+            index.watch(txn, filter_state)
+            filter_state.join(progress, sub)
         if op.cursor is not None:
             history.journal.move(progress, op.cursor)
 
@@ -299,12 +304,12 @@ def _replace_subscription(
     was_durable = old is not None and old.qos > 0
     if was_durable != (new.qos > 0):
         change = -1 if was_durable else 1
-        history.accounts.count(txn, history.ends, new.filter, change).leave(progress)
+        history.filter_states.count(txn, history.ends, new.filter, change).leave(progress)
 
 
 def unsubscribe(txn: WriteTxn, history: WriterState, op: Unsubscribe) -> tuple[bool, ...]:
     was_there: list[bool] = []
-    with _active(txn, history, op) as (record, progress):
+    with _online(txn, history, op) as (record, progress):
         subs = {unwanted: _subscription(txn, record, unwanted) for unwanted in op.filters}
         for unwanted in op.filters:
             before = subs.pop(unwanted, None)
@@ -320,7 +325,7 @@ def _delete_subscription(
 ) -> None:
     txn.delete(Space.SUBSCRIPTION, subscription_key(txn, progress.id, sub.filter))
     if sub.qos:
-        history.accounts.count(txn, history.ends, sub.filter, -1).leave(progress)
+        history.filter_states.count(txn, history.ends, sub.filter, -1).leave(progress)
 
 
 def _put_subscription(txn: WriteTxn, record: ConsumerRow, sub: Subscription) -> None:
@@ -334,7 +339,7 @@ def _subscription(txn: ReadTxn, record: ConsumerRow, topic_filter: bytes) -> Sub
 
 
 def bind(txn: WriteTxn, history: WriterState, op: Bind) -> None:
-    with _active(txn, history, op) as (record, progress):
+    with _online(txn, history, op) as (record, progress):
         _move(txn, history, progress, op.cursor)
         record.generation = history.identity.generation
         _put(txn, record)
@@ -344,12 +349,12 @@ def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
     record = _owned(txn, op.consumer_id, op.incarnation)
     progress, subs = progress_of(txn, history.journal, record), subscriptions_of(txn, record.id)
     before = indexes(record)
-    if record.id not in history.journal.active:
-        activate(txn, history, progress, subs)
+    if record.id not in history.journal.online:
+        bring_online(txn, history, progress, subs)
     if op.cursor is not None:
         _move(txn, history, progress, op.cursor)
         record.cursor = op.cursor
-    rest(txn, history, progress, subs)
+    take_offline(txn, history, progress, subs)
     record.detached_ms = op.now_ms
     if op.qos0_after is not None:
         record.qos0_after = op.qos0_after
@@ -370,22 +375,22 @@ def restore(
     for sub in subs:
         _replace_subscription(txn, history, progress, None, sub)
         _put_subscription(txn, record, sub)
-    rest(txn, history, progress, subs)
+    take_offline(txn, history, progress, subs)
     _save(txn, record, {})
 
 
-def rest_all(txn: WriteTxn, history: WriterState) -> None:
-    """Move all active consumers to their rows, which empties the journal."""
-    for progress in list(history.journal.active.values()):
+def take_all_offline(txn: WriteTxn, history: WriterState) -> None:
+    """Move all online consumers to their rows, which empties the journal."""
+    for progress in list(history.journal.online.values()):
         with suppress(RecordDamaged):  # it stays in the journal, and check reports it
             if (record := load(txn, progress.id)) is not None:
-                _put_to_rest(txn, history, record, progress)
+                _take_offline(txn, history, record, progress)
 
 
 def detach_all(txn: WriteTxn, history: WriterState, now_ms: int) -> None:
     """Detach all consumers: their owners ended with the last process. Nobody knows which messages
     with QoS 0 they sent, up to the head."""
-    rest_all(txn, history)
+    take_all_offline(txn, history)
     for record in records(txn, [packed_id for packed_id, _ in txn.scan(Space.ATTACHED)]):
         before = indexes(record)
         record.detached_ms, record.qos0_after = now_ms, history.ends.head
@@ -431,19 +436,19 @@ def _delete(
     except RecordDamaged:
         progress = _forget_damaged_claims(txn, record)
     lost = None if why is None else _lose(txn, history, record, progress, subs, why)
-    activate(txn, history, progress, subs)
+    bring_online(txn, history, progress, subs)
     history.journal.end(progress)
     for sub in subs:
         _delete_subscription(txn, history, progress, sub)
     for number, _ in list(rows_of(txn, Space.HELD, record.id)):
-        unhold(txn, record.id, int.from_bytes(number, "big"))
+        delete_copy(txn, record.id, int.from_bytes(number, "big"))
     replace_rows(txn, indexes(record), {})
     txn.delete(Space.CONSUMER, U64.pack(record.id))
     return tuple(sub.filter for sub in subs if sub.qos > 0), lost
 
 
 def _forget_damaged_claims(txn: WriteTxn, record: ConsumerRow) -> ConsumerProgress:
-    """Delete the rows of a consumer at rest whose position is unknown. It looks at all."""
+    """Delete the rows of an offline consumer whose position is unknown. It looks at all."""
     packed_id = U64.pack(record.id)
     for space in (Space.CLAIM, Space.INBOUND):
         for key, _ in list(rows_of(txn, space, record.id)):
@@ -462,11 +467,11 @@ def _lose(
     subs: Sequence[Subscription],
     why: Cause,
 ) -> LostBacklog | None:
-    messages = queued(txn, history.ends, history.tail, progress, subs).messages
+    messages = queued(txn, history.ends, history.unindexed, progress, subs).messages
     if not (messages or why.code):
         return None
-    holder = holder_of(record, progress, subs)
-    after, filters = (holder.after, holder.filters) if holder else (progress.cursor, ())
+    owner = backlog_owner_of(record, progress, subs)
+    after, filters = (owner.after, owner.filters) if owner else (progress.cursor, ())
     cause = why.at_ms, why.kind, why.code, why.reason
     return losses.add(
         txn, LostBacklog(record.client_id, *cause, after, history.ends.head, messages, filters)

@@ -1,12 +1,12 @@
-"""Accounts: who waits for the messages of each durable filter, and what the filter has lost.
+"""Filter states: who waits for the messages of each durable filter, and what the filter has lost.
 
     FILTER     name -> u64 id, u64 subscribers, u64 lost offset, u16 topic_bytes, lost topic,
                        filter; checksum
-    POSITION   account id u64, position u64, consumer id u64 -> nothing
+    POSITION   filter id u64, position u64, consumer id u64 -> nothing
     IN_FLIGHT  offset // BUCKET u64, consumer id u64 -> offset % BUCKET u16 of each delivery
 
-The last two have the consumers at rest, so an offline session costs no memory. Active ones are in
-``FilterState.active`` and in the journal.
+The last two have the offline consumers, so an offline session costs no memory. Online ones are in
+``FilterState.online`` and in the journal.
 
 Rule 1. An entry is *needed* while it is in flight, or matches a filter above the position of that
         filter's slowest subscriber.
@@ -33,10 +33,10 @@ from storage.topics.filters import Filters, is_shared
 BUCKET: Final = 512
 TOPICS_MAX: Final = 16_384
 TOPICS_BYTES_MAX: Final = 2 << 20
-"""Topics whose accounts are remembered until a filter comes or goes, and their bytes."""
+"""Topics whose filter states are remembered until a filter comes or goes, and their bytes."""
 NO_LOSS: Final = Loss(b"", 0)
 
-_ACCOUNT: Final = Struct(">QQQH")
+_FILTER_STATE: Final = Struct(">QQQH")
 _POSITION: Final = Struct(">QQQ")
 _U16: Final = Struct(">H")
 
@@ -53,35 +53,37 @@ def start_of(sub: Subscription, position: int) -> int:
 
 @dataclass(slots=True, eq=False)
 class FilterState:
-    """A filter with QoS >= 1. active: its active subscribers.
+    """A filter with QoS >= 1. online: its online subscribers.
 
-    resting, is_indexed: cache the lowest position of the others, and whether the index has rows of
-    this account. None = it must be read.
+    offline_position, is_indexed: cache the lowest position of the others, and whether the index has
+    rows of this filter state. None = it must be read.
     """
 
     id: int
     filter: bytes
     subscribers: int = 0
     lost: Loss = NO_LOSS
-    active: dict[ConsumerProgress, Subscription] | None = None
-    resting: int | None = None
+    online: dict[ConsumerProgress, Subscription] | None = None
+    offline_position: int | None = None
     is_indexed: bool | None = None
 
     @classmethod
     def unpack(cls, raw: bytes) -> FilterState:
         """Raises MetaDamaged: without its filter, messages would not enter the history."""
-        packed = checked(raw, 0, _ACCOUNT)
+        packed = checked(raw, 0, _FILTER_STATE)
         if packed is None:
             raise MetaDamaged("a filter of its sessions is damaged")
-        number, subscribers, offset, topic_bytes = _ACCOUNT.unpack_from(packed)
-        names = packed[_ACCOUNT.size :]
+        number, subscribers, offset, topic_bytes = _FILTER_STATE.unpack_from(packed)
+        names = packed[_FILTER_STATE.size :]
         lost = Loss(names[:topic_bytes], offset) if offset else NO_LOSS
         return cls(number, names[topic_bytes:], subscribers, lost)
 
     def write(self, txn: WriteTxn) -> None:
         """Put its row."""
         topic, offset = self.lost
-        packed = _ACCOUNT.pack(self.id, self.subscribers, offset, len(topic)) + topic + self.filter
+        packed = (
+            _FILTER_STATE.pack(self.id, self.subscribers, offset, len(topic)) + topic + self.filter
+        )
         txn.put(Space.FILTER, topic_key(txn, self.filter), with_crc(packed))
 
     def lose(self, txn: WriteTxn, loss: Loss) -> None:
@@ -91,95 +93,99 @@ class FilterState:
             self.write(txn)
 
     def join(self, progress: ConsumerProgress, sub: Subscription) -> None:
-        """Add an active subscriber, or replace its subscription."""
-        if self.active is None:
-            self.active = {}
-        self.active[progress] = sub
+        """Add an online subscriber, or replace its subscription."""
+        if self.online is None:
+            self.online = {}
+        self.online[progress] = sub
 
     def leave(self, progress: ConsumerProgress) -> None:
-        """Remove an active subscriber, if it is one."""
-        if self.active is not None:
-            self.active.pop(progress, None)
-            self.active = self.active or None
+        """Remove an online subscriber, if it is one."""
+        if self.online is not None:
+            self.online.pop(progress, None)
+            self.online = self.online or None
 
-    def slowest_at_rest(self, txn: ReadTxn) -> int:
-        """Return the lowest position of its subscribers at rest, MAX_OFFSET = it has none."""
-        if self.active is not None and len(self.active) == self.subscribers:
+    def slowest_offline(self, txn: ReadTxn) -> int:
+        """Return the lowest position of its offline subscribers, MAX_OFFSET = it has none."""
+        if self.online is not None and len(self.online) == self.subscribers:
             return MAX_OFFSET
-        if self.resting is None:
+        if self.offline_position is None:
             row = next(txn.scan(Space.POSITION, U64.pack(self.id), U64.pack(self.id + 1)), None)
-            self.resting = MAX_OFFSET if row is None else int.from_bytes(row[0][8:16], "big")
-        return self.resting
+            self.offline_position = (
+                MAX_OFFSET if row is None else int.from_bytes(row[0][8:16], "big")
+            )
+        return self.offline_position
 
     def slowest(self, txn: ReadTxn) -> int:
         """Return the offset up to which no subscriber needs its entries."""
-        lowest = self.slowest_at_rest(txn)
-        if self.active is not None:
-            for progress, sub in self.active.items():
+        lowest = self.slowest_offline(txn)
+        if self.online is not None:
+            for progress, sub in self.online.items():
                 lowest = min(lowest, start_of(sub, progress.position()))
         return lowest
 
 
-def read_account(txn: ReadTxn, topic_filter: bytes) -> FilterState | None:
-    """Read the account of a filter, without its active subscribers. Raises MetaDamaged."""
+def read_filter_state(txn: ReadTxn, topic_filter: bytes) -> FilterState | None:
+    """Read the filter state of a filter, without its online subscribers. Raises MetaDamaged."""
     raw = txn.get(Space.FILTER, topic_key(txn, topic_filter))
     return None if raw is None else FilterState.unpack(raw)
 
 
 class FilterStates:
-    """All accounts, in the memory of the writer."""
+    """All filter states, in the memory of the writer."""
 
     __slots__ = ("_matched", "_of_topic", "_shared", "by_id")
 
-    def __init__(self, accounts: Iterable[FilterState] = ()) -> None:
+    def __init__(self, filter_states: Iterable[FilterState] = ()) -> None:
         self.by_id: dict[int, FilterState] = {}
         self._matched: Filters[FilterState] = Filters()
         self._shared: Filters[FilterState] = Filters()
         self._of_topic: NameCache[bytes, tuple[FilterState, ...]] = NameCache(
             TOPICS_MAX, TOPICS_BYTES_MAX
         )
-        for account in accounts:
-            self._add(account)
+        for filter_state in filter_states:
+            self._add(filter_state)
 
     def _table(self, topic_filter: bytes) -> Filters[FilterState]:
         return self._shared if is_shared(topic_filter) else self._matched
 
-    def _add(self, account: FilterState) -> FilterState:
+    def _add(self, filter_state: FilterState) -> FilterState:
         self._of_topic.clear()
-        self.by_id[account.id] = self._table(account.filter)[account.filter] = account
-        return account
+        self.by_id[filter_state.id] = self._table(filter_state.filter)[filter_state.filter] = (
+            filter_state
+        )
+        return filter_state
 
     def get(self, topic_filter: bytes) -> FilterState | None:
-        """Return the account of a filter."""
+        """Return the filter state of a filter."""
         return self._table(topic_filter).get(topic_filter)
 
     def count(self, txn: WriteTxn, ends: Ends, topic_filter: bytes, change: int) -> FilterState:
-        """Add or remove a subscriber. An account lasts as long as it has one."""
-        account = self.get(topic_filter) or self._add(
-            FilterState(ends.take("account"), topic_filter, is_indexed=False)
+        """Add or remove a subscriber. A filter state lasts as long as it has one."""
+        filter_state = self.get(topic_filter) or self._add(
+            FilterState(ends.take("filter"), topic_filter, is_indexed=False)
         )
-        account.subscribers += change
-        if account.subscribers > 0:
-            account.write(txn)
+        filter_state.subscribers += change
+        if filter_state.subscribers > 0:
+            filter_state.write(txn)
         else:
             self._of_topic.clear()
-            del self.by_id[account.id]
+            del self.by_id[filter_state.id]
             self._table(topic_filter).drop(topic_filter)
             txn.delete(Space.FILTER, topic_key(txn, topic_filter))
-        return account
+        return filter_state
 
     def of(self, subs: Iterable[Subscription]) -> Iterator[tuple[FilterState, Subscription]]:
-        """Yield the subscriptions that need history, with their accounts."""
+        """Yield the subscriptions that need history, with their filter states."""
         for sub in subs:
-            if sub.qos and (account := self._matched.get(sub.filter)) is not None:
-                yield account, sub
+            if sub.qos and (filter_state := self._matched.get(sub.filter)) is not None:
+                yield filter_state, sub
 
     def match(self, topic: bytes) -> list[FilterState]:
-        """Return the accounts of a topic. b"" stands for any topic."""
+        """Return the filter states of a topic. b"" stands for any topic."""
         return self._matched.match(topic) if topic else list(self._matched.values())
 
     def of_topics(self, topics: Collection[bytes]) -> list[tuple[FilterState, ...]]:
-        """Return the accounts of each topic."""
+        """Return the filter states of each topic."""
         known = self._of_topic.get
         return [known(topic) or self._remember(topic) for topic in topics]
 
@@ -189,22 +195,27 @@ class FilterStates:
         return found
 
     def in_block(self, block: Block) -> dict[FilterState, list[int]]:
-        """Return the positions in a block of the entries of each account, in order."""
+        """Return the positions in a block of the entries of each filter state, in order."""
         found: dict[FilterState, list[int]] = {}
         by_topic = block.positions()
-        for positions, accounts in zip(by_topic.values(), self.of_topics(by_topic), strict=True):
-            for account in accounts:
-                found.setdefault(account, []).extend(positions)
+        for positions, filter_states in zip(
+            by_topic.values(), self.of_topics(by_topic), strict=True
+        ):
+            for filter_state in filter_states:
+                found.setdefault(filter_state, []).extend(positions)
         for positions in found.values():
             positions.sort()
         return found
 
     def waiting_rows(self, progress: ConsumerProgress, subs: Iterable[Subscription]) -> Rows:
-        """Return the rows that say what a consumer at rest needs."""
+        """Return the rows that say what an offline consumer needs."""
         position = progress.position()
         rows: Rows = {
-            (Space.POSITION, _POSITION.pack(account.id, start_of(sub, position), progress.id)): b""
-            for account, sub in self.of(subs)
+            (
+                Space.POSITION,
+                _POSITION.pack(filter_state.id, start_of(sub, position), progress.id),
+            ): b""
+            for filter_state, sub in self.of(subs)
         }
         for offset in sorted(progress.in_flight()):
             at = Space.IN_FLIGHT, U64_U64.pack(offset // BUCKET, progress.id)
@@ -212,7 +223,7 @@ class FilterStates:
         return rows
 
 
-def in_flight_at_rest(txn: ReadTxn, bucket: int) -> set[int]:
-    """Return the offsets in a bucket that are in flight to consumers at rest."""
+def in_flight_offline(txn: ReadTxn, bucket: int) -> set[int]:
+    """Return the offsets in a bucket that are in flight to offline consumers."""
     rows = {raw for _, raw in txn.scan(Space.IN_FLIGHT, U64.pack(bucket), U64.pack(bucket + 1))}
     return {bucket * BUCKET + rest for raw in rows for (rest,) in _U16.iter_unpack(raw)}

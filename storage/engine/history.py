@@ -22,15 +22,15 @@ T = TypeVar("T")
 class WriterState:
     """What the writer has in memory. All of it follows from the rows.
 
-    lends: held messages may need payloads of retained ones (storage.engine.retained_copies).
+    lends: retained copies may need payloads of retained ones (storage.engine.retained_copies).
     """
 
     def __init__(self, identity: Identity, ends: Ends) -> None:
         self.identity = identity
         self.ends = ends
-        self.accounts = FilterStates()
+        self.filter_states = FilterStates()
         self.journal = Journal()
-        self.tail = UnindexedBlocks()
+        self.unindexed = UnindexedBlocks()
         self.lends = True
         self._before = identity, ends.values()
         self._saved = ends.values()
@@ -44,14 +44,16 @@ class WriterState:
         return history
 
     def _load(self, txn: ReadTxn) -> None:
-        self.accounts = FilterStates(FilterState.unpack(raw) for _, raw in txn.scan(Space.FILTER))
+        self.filter_states = FilterStates(
+            FilterState.unpack(raw) for _, raw in txn.scan(Space.FILTER)
+        )
         self.journal = Journal().follow(txn, self.ends)
-        self.tail = UnindexedBlocks()
+        self.unindexed = UnindexedBlocks()
         self.lends = any(txn.scan(Space.LENT))
-        for progress in self.journal.active.values():
+        for progress in self.journal.online.values():
             with suppress(RecordDamaged):  # it is refused when it returns, and check reports it
-                for account, sub in self.accounts.of(subscriptions_of(txn, progress.id)):
-                    account.join(progress, sub)
+                for filter_state, sub in self.filter_states.of(subscriptions_of(txn, progress.id)):
+                    filter_state.join(progress, sub)
 
     def change(
         self, database: Database, work: Callable[[WriteTxn], T], *, frees: bool = False

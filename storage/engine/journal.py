@@ -1,6 +1,6 @@
 """The journal: one row a commit holds the progress of all attached consumers.
 
-A consumer is either *active* or *at rest*. The cursor, claims and inbound packet ids of an active
+A consumer is either *active* or *at rest*. The cursor, claims and inbound packet ids of an online
 one are in the journal and in the writer's memory (``ConsumerProgress``); those of one at rest are
 in its rows. ``storage.engine.consumers`` moves them between the two.
 
@@ -9,7 +9,7 @@ in its rows. ``storage.engine.consumers`` moves them between the two.
 
 Rule 1. Replaying the rows gives the state in memory, in the same order. So a replica that restarts
         writes the same rows as one that does not.
-Rule 2. The journal is bounded. When it has used its room, a snapshot of all active consumers
+Rule 2. The journal is bounded. When it has used its room, a snapshot of all online consumers
         replaces it.
 """
 
@@ -22,15 +22,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from storage.api import HELD, Claim
+from storage.api import RETAINED_COPY, Claim
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, MetaDamaged
 from storage.rows.records import ConsumerRow
 
-ROOM_BYTES_MIN: Final = 256 << 10
-ROOM_FACTOR: Final = 4
-"""The journal may grow by this many times its snapshot, and by ROOM_BYTES_MIN in any case."""
+CAPACITY_BYTES_MIN: Final = 256 << 10
+CAPACITY_FACTOR: Final = 4
+"""The journal may grow by this many times its snapshot, and by CAPACITY_BYTES_MIN in any case."""
 ROW_BYTES: Final = 256
 """What a row counts for besides its value, so that small rows do not pile up."""
 ROW_CONSUMERS: Final = 96
@@ -85,7 +85,7 @@ class ConsumerProgress:
             offset
             for claim in self.claims.values()
             for offset, _, _, state, _ in claim.deliveries
-            if not state & HELD
+            if not state & RETAINED_COPY
         ]
 
     def position(self) -> int:
@@ -129,19 +129,19 @@ class ConsumerProgress:
 
 
 class Journal:
-    """The active consumers by id, for one thread. steps: those of the current batch."""
+    """The online consumers by id, for one thread. steps: those of the current batch."""
 
-    __slots__ = ("_next", "active", "steps")
+    __slots__ = ("_next", "online", "steps")
 
     def __init__(self) -> None:
-        self.active: dict[int, ConsumerProgress] = {}
+        self.online: dict[int, ConsumerProgress] = {}
         self.steps: list[tuple[object, ...]] = []
         self._next = 0
 
     def follow(self, txn: ReadTxn, ends: Ends) -> Journal:
         """Replay the rows that were written since the last call. Raises MetaDamaged."""
         if self._next <= ends.journal_first:
-            self.active = {}
+            self.online = {}
             self._next = ends.journal_first
         while self._next < ends.journal_next:
             raw = txn.get(Space.JOURNAL, U64.pack(self._next))
@@ -155,32 +155,32 @@ class Journal:
     def _replay(self, step: Step) -> None:
         number = step.consumer_id
         if step.cursor is None:
-            del self.active[number]
+            del self.online[number]
             return
         if step.incarnation:
-            self.active[number] = ConsumerProgress(number, step.incarnation, 0, step.next_claim, 0)
-        progress = self.active[number]
+            self.online[number] = ConsumerProgress(number, step.incarnation, 0, step.next_claim, 0)
+        progress = self.online[number]
         progress.cursor, progress.next_packet_id = step.cursor, step.next_packet_id
         progress.change(step.claims, step.settled, step.received, step.released)
 
     def begin(self, progress: ConsumerProgress) -> None:
         """Activate a consumer, or note its new incarnation."""
-        self.active[progress.id] = progress
+        self.online[progress.id] = progress
         self.steps.append(progress.whole())
 
     def move(self, progress: ConsumerProgress, cursor: int) -> None:
-        """Set the cursor of an active consumer."""
+        """Set the cursor of an online consumer."""
         progress.cursor = cursor
         self.steps.append((progress.id, cursor, progress.next_packet_id))
 
     def end(self, progress: ConsumerProgress) -> None:
-        """Forget an active consumer."""
-        del self.active[progress.id]
+        """Forget an online consumer."""
+        del self.online[progress.id]
         self.steps.append((progress.id,))
 
     def in_flight(self) -> Iterator[int]:
-        """Yield the offsets of the unsettled deliveries of all active consumers."""
-        for progress in self.active.values():
+        """Yield the offsets of the unsettled deliveries of all online consumers."""
+        for progress in self.online.values():
             if progress.claims:
                 yield from progress.in_flight()
 
@@ -190,20 +190,20 @@ class Journal:
             return
         rows = [_encode(self.steps)]
         self.steps = []
-        ends.journal_room -= len(rows[0]) + ROW_BYTES
-        if ends.journal_room < 0 or not self.active:
+        ends.journal_capacity -= len(rows[0]) + ROW_BYTES
+        if ends.journal_capacity < 0 or not self.online:
             for number in range(ends.journal_first, ends.journal_next):
                 txn.delete(Space.JOURNAL, U64.pack(number))
             rows = self._snapshot()
             ends.journal_first = ends.journal_next
-            ends.journal_room = max(ROOM_BYTES_MIN, ROOM_FACTOR * sum(map(len, rows)))
+            ends.journal_capacity = max(CAPACITY_BYTES_MIN, CAPACITY_FACTOR * sum(map(len, rows)))
         for packed in rows:
             txn.put(Space.JOURNAL, U64.pack(ends.journal_next), with_crc(packed, ends.journal_next))
             ends.journal_next += 1
 
     def _snapshot(self) -> list[bytes]:
-        """Return the rows that activate all active consumers."""
-        steps = [progress.whole() for progress in self.active.values()]
+        """Return the rows that activate all online consumers."""
+        steps = [progress.whole() for progress in self.online.values()]
         return [
             _encode(steps[start : start + ROW_CONSUMERS])
             for start in range(0, len(steps), ROW_CONSUMERS)

@@ -1,7 +1,7 @@
 """Marks: the last deleted offset of each topic, for readers whose position is not stored.
 
-Subscribers have their accounts (storage.engine.filter_state). Marks answer for any other filter and
-position. They are written all the time and seldom read, so many share a row:
+Subscribers have their filter states (storage.engine.filter_state). Marks answer for any other
+filter and position. They are written all the time and seldom read, so many share a row:
 
     key    the highest offset in the row u64
     value  topic -> offset, in MessagePack; checksum
@@ -97,9 +97,9 @@ def fold(txn: WriteTxn, ends: Ends, marks_max: int) -> None:
     ordered = sorted(marks.items(), key=itemgetter(1))
     ends.marks = 0
     while ordered and ends.marks < marks_max:
-        room = min(ROW_MARKS, marks_max - ends.marks)
-        row = dict(ordered[-room:])
-        while len(row) > 1 and weight(row) > room:  # long topics
+        capacity = min(ROW_MARKS, marks_max - ends.marks)
+        row = dict(ordered[-capacity:])
+        while len(row) > 1 and weight(row) > capacity:  # long topics
             row = dict(ordered[-(len(row) // 2) :])
         del ordered[-len(row) :]
         _put(txn, ends, row)

@@ -20,8 +20,13 @@ from typing import Final
 from storage.api import HISTORY_CLIENT_ID, Accept, Entry, HistoryRange, Loss, Missed
 from storage.api.errors import EntryDamaged, EntryGone
 from storage.engine import index, marks
-from storage.engine.block_ranges import BlockRange, UnindexedBlocks, span_at, spans_after
-from storage.engine.filter_state import FilterState, read_account
+from storage.engine.block_ranges import (
+    BlockRange,
+    UnindexedBlocks,
+    block_range_at,
+    block_ranges_after,
+)
+from storage.engine.filter_state import FilterState, read_filter_state
 from storage.engine.records import highest_loss, subscriptions_by_name
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import ReadTxn
@@ -50,7 +55,7 @@ def read(
     bytes_max: int,
     missed: Missed | None = None,
     subscribed: bool = False,
-    tail: UnindexedBlocks | None = None,
+    unindexed: UnindexedBlocks | None = None,
 ) -> HistoryRange:
     """See storage.api.Store.read; but it also stops after SLICE_BYTES_MAX. So a chunk may be empty
     although the read is not at the head."""
@@ -59,22 +64,22 @@ def read(
         return HistoryRange([], ends.head, ends.head, None)
     grant, sieve = cache(accept), Prefilter(filters)
     is_missed = missed or (lambda topic, _: not topic or grant(topic) > 0)
-    accounts = _accounts(txn, filters) if subscribed else None
-    spans: Iterable[BlockRange]
-    if accounts is None:
+    filter_states = _filter_states(txn, filters) if subscribed else None
+    block_ranges: Iterable[BlockRange]
+    if filter_states is None:
         loss = _loss_by_topic(txn, ends, after, filters, is_missed)
-        spans = spans_after(txn, ends, after)
+        block_ranges = block_ranges_after(txn, ends, after)
     else:
-        lost = (account.lost for account in accounts)
+        lost = (filter_state.lost for filter_state in filter_states)
         loss = highest_loss(one for one in lost if one.pruned_through > after and is_missed(*one))
-        spans = chain(
-            _indexed(txn, ends, after, accounts),
-            (tail or UnindexedBlocks()).spans(txn, ends, after, sieve),
+        block_ranges = chain(
+            _indexed(txn, ends, after, filter_states),
+            (unindexed or UnindexedBlocks()).block_ranges(txn, ends, after, sieve),
         )
     taken: list[tuple[Entry, int]] = []
     read_bytes = 0
     try:
-        for first, _, raw, block in spans:
+        for first, _, raw, block in block_ranges:
             if read_bytes > SLICE_BYTES_MAX:
                 return HistoryRange(taken, first - 1, ends.head, loss)
             if block is None:
@@ -92,22 +97,24 @@ def read(
     return HistoryRange(taken, ends.head, ends.head, loss)
 
 
-def _accounts(txn: ReadTxn, filters: Sequence[bytes]) -> list[FilterState] | None:
-    """Return the accounts of a subscriber, None = one of them is missing."""
-    found = [read_account(txn, name) for name in filters if not is_shared(name)]
+def _filter_states(txn: ReadTxn, filters: Sequence[bytes]) -> list[FilterState] | None:
+    """Return the filter states of a subscriber, None = one of them is missing."""
+    found = [read_filter_state(txn, name) for name in filters if not is_shared(name)]
     return list(filter(None, found)) if all(found) else None
 
 
 def _indexed(
-    txn: ReadTxn, ends: Ends, after: int, accounts: Iterable[FilterState]
+    txn: ReadTxn, ends: Ends, after: int, filter_states: Iterable[FilterState]
 ) -> Iterator[BlockRange]:
     done = max(after, ends.floor)
-    for share in merge(*[index.shares(txn, account.id, done) for account in accounts]):
-        if share.last > ends.indexed:
+    for index_entry in merge(
+        *[index.index_entries(txn, filter_state.id, done) for filter_state in filter_states]
+    ):
+        if index_entry.last > ends.indexed:
             return
-        if share.last > done:
-            done = share.last
-            yield span_at(txn, ends, done, is_shared=True)
+        if index_entry.last > done:
+            done = index_entry.last
+            yield block_range_at(txn, ends, done, is_shared=True)
 
 
 def _loss_by_topic(
@@ -115,11 +122,11 @@ def _loss_by_topic(
 ) -> Loss | None:
     coarse = ends.coarse
     if filters and coarse > after:
-        # the accounts of history_filters note every deletion: a flood elsewhere is no loss
+        # the filter states of history_filters note every deletion: a flood elsewhere is no loss
         followed = [
-            account
+            filter_state
             for sub in subscriptions_by_name(txn, HISTORY_CLIENT_ID)
-            if sub.from_offset <= after and (account := read_account(txn, sub.filter))
+            if sub.from_offset <= after and (filter_state := read_filter_state(txn, sub.filter))
         ]
         coarse = max(
             min([coarse, *(a.lost.pruned_through for a in followed if covers(a.filter, name))])
@@ -165,7 +172,7 @@ def fetch(txn: ReadTxn, offsets: Sequence[int]) -> list[Entry]:
         if not ends.floor < offset <= ends.head:
             raise EntryGone(offset)
         if block is None or offset > block.last:
-            block = span_at(txn, ends, offset, is_shared=True).block
+            block = block_range_at(txn, ends, offset, is_shared=True).block
         if block is None:
             raise EntryDamaged(offset)
         if offset not in block.offsets:
@@ -182,7 +189,7 @@ def newest(txn: ReadTxn, topics: Sequence[bytes], filters: Sequence[bytes] = ())
     found: dict[bytes, int] = {}
     wanted = set(topics)
     read_bytes = 0
-    for _, _, raw, block in _backwards(txn, read_ends(txn), _accounts(txn, filters)):
+    for _, _, raw, block in _backwards(txn, read_ends(txn), _filter_states(txn, filters)):
         read_bytes += len(raw) + ROW_BYTES
         if block is not None and not wanted.isdisjoint(block.topics):
             last = block.last_promised(range(block.count))
@@ -194,22 +201,25 @@ def newest(txn: ReadTxn, topics: Sequence[bytes], filters: Sequence[bytes] = ())
 
 
 def _backwards(
-    txn: ReadTxn, ends: Ends, accounts: list[FilterState] | None
+    txn: ReadTxn, ends: Ends, filter_states: list[FilterState] | None
 ) -> Iterator[BlockRange]:
-    """Yield spans from the head down. Below the tail only those of these accounts, if any."""
+    """Yield spans from the head down. Below the tail only those of these filter states, if any."""
     offset = ends.head
-    while offset > max(ends.floor, ends.indexed if accounts else 0):
-        yield (span := span_at(txn, ends, offset))
-        offset = span.first - 1
-    rows = [index.shares(txn, account.id, ends.floor, reverse=True) for account in accounts or ()]
-    for share in merge(*rows, reverse=True):
-        if share.last <= offset:
-            yield (span := span_at(txn, ends, share.last))
-            offset = span.first - 1
+    while offset > max(ends.floor, ends.indexed if filter_states else 0):
+        yield (block_range := block_range_at(txn, ends, offset))
+        offset = block_range.first - 1
+    rows = [
+        index.index_entries(txn, filter_state.id, ends.floor, reverse=True)
+        for filter_state in filter_states or ()
+    ]
+    for index_entry in merge(*rows, reverse=True):
+        if index_entry.last <= offset:
+            yield (block_range := block_range_at(txn, ends, index_entry.last))
+            offset = block_range.first - 1
 
 
 def stored_ms(txn: ReadTxn, offset: int) -> int:
     """See storage.api.Store.stored_ms."""
     ends = read_ends(txn)
-    block = span_at(txn, ends, offset).block if ends.floor < offset <= ends.head else None
+    block = block_range_at(txn, ends, offset).block if ends.floor < offset <= ends.head else None
     return 0 if block is None else block.stored_ms

@@ -1,4 +1,4 @@
-"""Reads of consumers. The journal has the progress of active ones, their rows have the rest."""
+"""Reads of consumers. The journal has the progress of online ones, their rows have the rest."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from storage.api import (
     Subscription,
 )
 from storage.api.errors import RecordDamaged
-from storage.engine.filter_state import FilterState, needs, read_account, start_of
+from storage.engine.filter_state import FilterState, needs, read_filter_state, start_of
 from storage.engine.journal import ConsumerProgress, Journal
-from storage.engine.retained_copies import held_by
+from storage.engine.retained_copies import copies_of
 from storage.rows.blocks import Damage
 from storage.rows.kv import U64, ReadTxn, Space, get_u64
 from storage.rows.names import key_of
@@ -78,7 +78,7 @@ def page(
     packed_ids = (packed_id for _, packed_id in txn.scan(Space.CLIENT, start))
     found = list(islice(records(txn, packed_ids), limit))
     for record in found:
-        if (progress := journal.active.get(record.id)) is not None:
+        if (progress := journal.online.get(record.id)) is not None:
             bring_up_to_date(record, progress)
     return [record.consumer for record in found]
 
@@ -92,7 +92,7 @@ def bring_up_to_date(record: ConsumerRow, progress: ConsumerProgress) -> None:
 
 def progress_of(txn: ReadTxn, journal: Journal, record: ConsumerRow) -> ConsumerProgress:
     """Return the progress of a consumer, and bring its record up to date. Raises RecordDamaged."""
-    progress = journal.active.get(record.id)
+    progress = journal.online.get(record.id)
     if progress is not None:
         bring_up_to_date(record, progress)
         return progress
@@ -123,29 +123,29 @@ def read_snapshot(
     txn: ReadTxn,
     record: ConsumerRow,
     progress: ConsumerProgress,
-    account_of: Callable[[bytes], FilterState | None],
+    filter_state_of: Callable[[bytes], FilterState | None],
 ) -> Snapshot:
     """Read everything of a consumer, but for nested shared subscriptions, which nobody can serve.
     Raises RecordDamaged."""
     subs = [sub for sub in subscriptions_of(txn, record.id) if not is_nested_share(sub.filter)]
     claims = sorted(progress.claims.values())
     try:
-        held = held_by(txn, record.id) if record.next_held > 1 else {}
+        copies = copies_of(txn, record.id) if record.next_copy > 1 else {}
     except Damage:
         raise RecordDamaged(record.id) from None
     position = progress.position()
     lost: list[Loss] = []
     for sub in filter(needs, subs):
-        account = account_of(sub.filter)
-        if account is None:
+        filter_state = filter_state_of(sub.filter)
+        if filter_state is None:
             raise RecordDamaged(record.id)
-        if account.lost.pruned_through > start_of(sub, position):
-            lost.append(account.lost)
+        if filter_state.lost.pruned_through > start_of(sub, position):
+            lost.append(filter_state.lost)
     return Snapshot(
         record.consumer,
         tuple(subs),
         tuple(claims),
-        held,
+        copies,
         frozenset(progress.inbound),
         highest_loss(lost),
         _gone(txn, claims),
@@ -168,4 +168,6 @@ def snapshot(txn: ReadTxn, journal: Journal, client_id: bytes) -> Snapshot | Non
     record = find(txn, client_id)
     if record is None:
         return None
-    return read_snapshot(txn, record, progress_of(txn, journal, record), partial(read_account, txn))
+    return read_snapshot(
+        txn, record, progress_of(txn, journal, record), partial(read_filter_state, txn)
+    )

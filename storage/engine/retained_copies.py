@@ -1,6 +1,6 @@
 """Retained messages that are on their way to a consumer: the store *holds* them for it.
 
-A large payload is not copied for each consumer: the retained message *lends* it. The held message
+A large payload is not copied for each consumer: the retained message *lends* it. The retained copy
 then has no payload, but the number of the retained one. When the retained message is replaced, it
 moves to Space.LENT.
 
@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from storage.api import Entry
-from storage.encryption.cipher import is_sealed
+from storage.encryption.cipher import is_encrypted
 from storage.rows.blocks import Damage, decode_message, encode_message, number_of
 from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.rows.names import topic_key
@@ -24,7 +24,7 @@ LENT_BYTES_MIN: Final = 1024
 """Smaller payloads are copied: that costs less than the rows in Space.LENT."""
 
 
-def hold(txn: WriteTxn, consumer_id: int, number: int, message: Entry) -> bool:
+def put_copy(txn: WriteTxn, consumer_id: int, number: int, message: Entry) -> bool:
     """Hold a message for a consumer. Its offset is the number of the retained message, 0 = none.
     Returns whether its payload is lent."""
     key = U64_U64.pack(consumer_id, number)
@@ -37,8 +37,8 @@ def hold(txn: WriteTxn, consumer_id: int, number: int, message: Entry) -> bool:
     return True
 
 
-def unhold(txn: WriteTxn, consumer_id: int, number: int) -> None:
-    """Delete a held message."""
+def delete_copy(txn: WriteTxn, consumer_id: int, number: int) -> None:
+    """Delete a retained copy."""
     key = U64_U64.pack(consumer_id, number)
     raw = txn.get(Space.HELD, key)
     if raw is None:
@@ -50,14 +50,14 @@ def unhold(txn: WriteTxn, consumer_id: int, number: int) -> None:
             txn.delete(Space.LENT, U64.pack(retained))
 
 
-def held_by(txn: ReadTxn, consumer_id: int) -> dict[int, Entry]:
+def copies_of(txn: ReadTxn, consumer_id: int) -> dict[int, Entry]:
     """Return number -> message. Raises Damage."""
     rows = txn.scan(Space.HELD, U64.pack(consumer_id), U64.pack(consumer_id + 1))
     return {int.from_bytes(key[8:], "big"): whole(txn, raw) for key, raw in list(rows)}
 
 
 def whole(txn: ReadTxn, raw: bytes) -> Entry:
-    """Decode a held message, and find its payload. Raises Damage."""
+    """Decode a retained copy, and find its payload. Raises Damage."""
     message = decode_message(raw)
     if not message.offset:
         return message
@@ -90,14 +90,14 @@ def _is_stored(txn: ReadTxn, message: Entry) -> bool:
 
 
 def _borrowers(txn: ReadTxn, retained: int) -> Iterator[bytes]:
-    """Return the keys of held messages that need a retained one."""
+    """Return the keys of retained copies that need a retained one."""
     for key, _ in txn.scan(Space.LENT, U64.pack(retained) + b"\0", U64.pack(retained + 1)):
         yield key[8:]
 
 
 def lent_faults(txn: ReadTxn) -> Iterator[str]:
-    """Compare the rows in Space.LENT with the held messages."""
-    if any(is_sealed(raw) for _, raw in txn.scan(Space.HELD)):
+    """Compare the rows in Space.LENT with the retained copies."""
+    if any(is_encrypted(raw) for _, raw in txn.scan(Space.HELD)):
         return
     lent = {(key[8:], key[:8]) for key, _ in txn.scan(Space.LENT) if len(key) > 8}
     borrowed = {

@@ -48,12 +48,12 @@ class Log(Protocol):
         """The next records, of any member; [] = it has no more. Raises StoreUnavailable."""
         ...
 
-    async def beat(self, beat: bytes) -> None:
+    async def heartbeat(self, heartbeat: bytes) -> None:
         """Say something to all nodes that listen now."""
         ...
 
     async def listen(self, heard: Callable[[bytes], None]) -> None:
-        """Have ``heard`` called with each beat, those of this node too."""
+        """Have ``heard`` called with each heartbeat, those of this node too."""
         ...
 
     async def close(self) -> None:

@@ -19,7 +19,8 @@ from storage.rows import meta
 from storage.rows.meta import Applied
 
 UNFIT_LOOKS: Final = 50
-"""How often a log may seem to end before a copy does, while its engine chooses another leader."""
+"""How often a log may seem to end before a replica does, while its engine chooses another
+leader."""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -40,14 +41,14 @@ class LogFollower:
         disk: DurableStore,
         shared: Log,
         node: str,
-        beat_s: float,
+        heartbeat_s: float,
         saw: Callable[[Head, int], None],
         report: Callable[[str], None],
     ) -> None:
         self.disk = disk
         self.node = node
         self._log = shared
-        self._beat_s = beat_s
+        self._heartbeat_s = heartbeat_s
         self._saw = saw
         self._report = report
         self._opened_at = 0
@@ -57,17 +58,17 @@ class LogFollower:
         """The last record is of an older store format."""
         self.at = Applied()
         """The last record that was read, while another node writes."""
-        self._pieces: list[bytes] = []
+        self._fragments: list[bytes] = []
         """Of a batch whose last record was not read yet."""
         self._batches: list[tuple[Batch, Applied]] = []
         """That were read to their last record, which stands beside them, and are not applied."""
 
     async def open(self) -> None:
         """Open the replica, or create an empty one."""
-        self.at, state = await self.disk.open_copy()
+        self.at, state = await self.disk.open_replica()
         snapshot.clean_up(self.disk.directory)
         self.store, self._opened_at = store_of(state), self.at.sequence
-        self._pieces.clear()
+        self._fragments.clear()
         self._batches.clear()
 
     async def compare(self) -> None:
@@ -102,7 +103,7 @@ class LogFollower:
     async def peek(self) -> None:
         """Read once beyond what was announced, unless a large batch is being written: the owner
         may have died, and its last records should not delay the takeover."""
-        if not self._pieces:
+        if not self._fragments:
             await self._read_on(self.at.sequence + 1)
 
     async def _read_on(self, through: float = math.inf) -> None:
@@ -127,7 +128,7 @@ class LogFollower:
                 looks += 1
                 if looks == UNFIT_LOOKS:
                     raise self.unfit(f"it has record {at}, and the log ends with {last}")
-                await asyncio.sleep(self._beat_s)
+                await asyncio.sleep(self._heartbeat_s)
             elif (record := await self._log.entry(at + 1)) is not None:
                 await self._take(record)
                 await self._apply()
@@ -154,20 +155,20 @@ class LogFollower:
             raise self.too_old(f"{found}, and it knows {meta.FORMAT}")
         if head.before != self.at.digest:
             raise self.unfit(f"record {at.sequence} of the log follows another one than it has")
-        if self._pieces and read_head(self._pieces[0]).mark != head.mark:
-            self._pieces.clear()  # their writer did not finish
-        self._pieces.append(record)
+        if self._fragments and read_head(self._fragments[0]).mark != head.mark:
+            self._fragments.clear()  # their writer did not finish
+        self._fragments.append(record)
         self.at = at
         self._saw(head, 0)
         if not head.goes_on:
-            pieces, self._pieces = self._pieces, []
-            await self._gather(await self._unpack(pieces, at.sequence), at, head)
+            fragments, self._fragments = self._fragments, []
+            await self._gather(await self._unpack(fragments, at.sequence), at, head)
 
-    async def _unpack(self, pieces: list[bytes], number: int) -> Batch:
+    async def _unpack(self, fragments: list[bytes], number: int) -> Batch:
         """The batch that ends with a record. If this node lacks its key, wait until it has it."""
         while True:
             try:
-                return unpack(pieces, self.disk.keyring)
+                return unpack(fragments, self.disk.keyring)
             except ValueError as error:
                 raise self.too_old(f"record {number} has what it does not know") from error
             except SealKeyMissing as error:

@@ -11,13 +11,13 @@ import msgspec
 VERSION: Final = 2
 """Of heartbeats, and of everything that nodes send to each other directly."""
 
-SILENT_BEATS: Final = 6
+SILENT_HEARTBEATS: Final = 6
 """An owner that was not heard for so long, and wrote nothing, is taken to be gone. If it is not, it
 is ousted. A broker writes something every second."""
-GONE_BEATS: Final = 300
+GONE_HEARTBEATS: Final = 300
 """How long a node that is silent is remembered."""
 NODES_MAX: Final = 100
-NAMESAKE_BEATS: Final = 20
+NAMESAKE_HEARTBEATS: Final = 20
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -84,7 +84,7 @@ _read_envelope: Final = msgspec.msgpack.Decoder(_Envelope).decode
 _read_whole: Final = msgspec.msgpack.Decoder(Heartbeat).decode
 
 
-def read_beat(said: bytes) -> Heartbeat:
+def read_heartbeat(said: bytes) -> Heartbeat:
     """Read a heartbeat; of another version, only its envelope. Raises msgspec.DecodeError."""
     envelope = _read_envelope(said)
     if envelope.version == VERSION:
@@ -96,7 +96,7 @@ def read_beat(said: bytes) -> Heartbeat:
 class Node:
     """A node as it was heard last. silent: beats since then."""
 
-    beat: Heartbeat
+    heartbeat: Heartbeat
     silent: int = 0
 
 
@@ -110,29 +110,29 @@ class PeerNodes:
         self._namesakes = 0
         """Beats of other runs of this node, or of another one with its name."""
 
-    def is_new(self, beat: Heartbeat) -> bool:
+    def is_new(self, heartbeat: Heartbeat) -> bool:
         """Whether a heartbeat is neither a repetition nor overtaken by a later one."""
-        if not beat.serial:
+        if not heartbeat.serial:
             return True
-        last = self._serials.pop(beat.mark, 0)
-        self._serials[beat.mark] = max(last, beat.serial)
+        last = self._serials.pop(heartbeat.mark, 0)
+        self._serials[heartbeat.mark] = max(last, heartbeat.serial)
         if len(self._serials) > NODES_MAX:
             del self._serials[next(iter(self._serials))]
-        return beat.serial > last
+        return heartbeat.serial > last
 
     def age(self) -> None:
         """This node has heard itself."""
         for node in self._nodes.values():
             node.silent += 1
 
-    def hear(self, beat: Heartbeat) -> None:
+    def hear(self, heartbeat: Heartbeat) -> None:
         """Another node, or another run of this one, says something."""
-        if beat.node == self._name:
+        if heartbeat.node == self._name:
             self._namesakes += 1
-            if self._namesakes == NAMESAKE_BEATS:
+            if self._namesakes == NAMESAKE_HEARTBEATS:
                 log.error("another node is called %r, too: each needs its own name", self._name)
-        if beat.node in self._nodes or len(self._nodes) < NODES_MAX:
-            self._nodes[beat.node] = Node(beat)
+        if heartbeat.node in self._nodes or len(self._nodes) < NODES_MAX:
+            self._nodes[heartbeat.node] = Node(heartbeat)
 
     def near(self) -> list[Node]:
         """Those that are there, were a moment ago, or have left in trouble."""
@@ -140,15 +140,15 @@ class PeerNodes:
             node
             for name, node in self._nodes.items()
             if name != self._name
-            and node.silent < GONE_BEATS
-            and (node.beat.trouble or not node.beat.leaves)
+            and node.silent < GONE_HEARTBEATS
+            and (node.heartbeat.trouble or not node.heartbeat.leaves)
         ]
 
     def owner(self) -> Heartbeat | None:
-        """The last beat of the node that owns the log, if it is heard."""
+        """The last heartbeat of the node that owns the log, if it is heard."""
         owners = [
-            node.beat
+            node.heartbeat
             for node in self._nodes.values()
-            if node.beat.owns and not node.beat.leaves and node.silent < SILENT_BEATS
+            if node.heartbeat.owns and not node.heartbeat.leaves and node.silent < SILENT_HEARTBEATS
         ]
-        return max(owners, key=lambda beat: beat.owns, default=None)
+        return max(owners, key=lambda heartbeat: heartbeat.owns, default=None)

@@ -109,7 +109,7 @@ class Subjects:
 
     def __init__(self, name: str) -> None:
         stream = self.stream = f"CELL-{name}"
-        self.log, self.beat = f"cell.{name}.log", f"cell.{name}.beat"
+        self.log, self.heartbeat = f"cell.{name}.log", f"cell.{name}.beat"
         self.info = f"$JS.API.STREAM.INFO.{stream}"
         self.get = f"$JS.API.STREAM.MSG.GET.{stream}"
         self.direct = f"$JS.API.DIRECT.GET.{stream}"
@@ -117,9 +117,9 @@ class Subjects:
         self.update = f"$JS.API.STREAM.UPDATE.{stream}"
         self.purge = f"$JS.API.STREAM.PURGE.{stream}"
         self.optional = [self.update, self.purge, QUESTION]
-        needed = [self.log, self.beat, self.info, self.get, self.direct, self.create]
+        needed = [self.log, self.heartbeat, self.info, self.get, self.direct, self.create]
         self.published = needed + self.optional
-        self.subscribed = [self.beat, "_INBOX.>"]
+        self.subscribed = [self.heartbeat, "_INBOX.>"]
 
 
 class LogServer(NamedTuple):
@@ -174,10 +174,10 @@ class JetStream:
                 answer.set_result(message.data)
 
         subjects = self._subjects
-        await client.subscribe(subjects.beat, cb=told)
+        await client.subscribe(subjects.heartbeat, cb=told)
         client.inbox = client.new_inbox()
         await client.subscribe(f"{client.inbox}.*", cb=acknowledged)
-        for subject in (subjects.beat, subjects.info, subjects.get, subjects.direct):
+        for subject in (subjects.heartbeat, subjects.info, subjects.get, subjects.direct):
             await client.publish(subject)
         await client.publish(subjects.log, headers={_EXPECTED: str(1 << 59)})  # never stored
 
@@ -448,9 +448,9 @@ class JetStream:
 
     # ------------------------------------------------------------------------- heartbeats
 
-    async def beat(self, beat: bytes) -> None:
+    async def heartbeat(self, heartbeat: bytes) -> None:
         for client in self.links.clients():
-            await _publish(client, self._subjects.beat, beat)
+            await _publish(client, self._subjects.heartbeat, heartbeat)
 
     async def listen(self, heard: Callable[[bytes], None]) -> None:
         self._heard = heard

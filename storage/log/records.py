@@ -1,32 +1,33 @@
 """A batch as a record of the log, and back.
 
     u8   FORMAT
-    u8   flags: 1 = the batch goes on in the next record, 2 = it is sealed, 4 = rule 6
+    u8   flags: 1 = the batch goes on in the next record, 2 = it is encrypted, 4 = rule 6
     16s  digest of the record before
     8s   mark of the node that wrote it, a new one for each of its runs
     16s  digest of everything else in this record (the first ones of SHA-256)
     u16  format of the store, which is the layout of the blocks and the meaning of the operations.
          Records of FORMAT 1 lack it, and are of store format 12
-    ...  its piece of the batch: in MessagePack, [stored_ms, blocks, [[kind, fields], ..]], and that
-         compressed (LZ4), because many messages of one device are much alike
+    ...  its fragment of the batch: in MessagePack, [stored_ms, blocks, [[kind, fields], ..]], and
+         that compressed (LZ4), because many messages of one device are much alike
 
-A batch is sealed as a whole, if the store is: then its pieces are those of
+A batch is encrypted as a whole, if the store is: then its fragments are those of
 
     u8   length of the id of the key
     ...  id of the key
-    ...  the batch, sealed as a row is (storage.encryption.cipher); the number of the key is 0
+    ...  the batch, encrypted as a row is (storage.encryption.cipher); the number of the key is 0
 
 Rule 1. A batch that does not fit in one record goes into several. It counts when the last one is
         there; if another node writes before that, it never happened.
-Rule 2. The digests make a chain: a copy that has record n, and finds another digest in record
+Rule 2. The digests make a chain: a replica that has record n, and finds another digest in record
         n + 1, is no copy of this log.
 Rule 3. Nodes of the version before have written records, and are still there during an upgrade.
         Numbers of kinds are never given again; a new field has a default, and stands behind the
         others in what has no names (Entry, Claim, ...). What is new is refused by who does not know
         it.
-Rule 4. The owner has made the blocks of history, and every copy stores the same bytes.
-Rule 5. A sealed batch is bound to the digest of the record before: in another place it does not
-        open. A node with keys takes batches that are not sealed, too: they may be older than they.
+Rule 4. The owner has made the blocks of history, and every replica stores the same bytes.
+Rule 5. An encrypted batch is bound to the digest of the record before: in another place it does not
+        open. A node with keys takes batches that are not encrypted, too: they may be older than
+        they.
 Rule 6. Replicas that were upgraded at different records hold the same messages in different rows.
         So the first takeover in a new store format is marked, and the others fetch a snapshot.
 """
@@ -57,12 +58,12 @@ FORMAT: Final = 2
 _HEAD: Final = Struct(">BB16s8s")
 _DIGEST_BYTES: Final = 16
 _GOES_ON: Final = 1
-_SEALED: Final = 2
+_ENCRYPTED: Final = 2
 _UPGRADES: Final = 4
 _STORE_FORMAT_OF_1: Final = 12
 _LOG: Final = "the log of the cluster"
 HEAD_BYTES: Final = _HEAD.size + _DIGEST_BYTES
-_PIECE_AT: Final = HEAD_BYTES + 2
+_FRAGMENT_AT: Final = HEAD_BYTES + 2
 
 NUMBERED: Final = (
     "TakeOver",
@@ -145,9 +146,9 @@ _decode: Final = msgspec.msgpack.Decoder(
 ).decode
 
 
-def _digest(head: bytes, piece: bytes) -> bytes:
+def _digest(head: bytes, fragment: bytes) -> bytes:
     digest = sha256(head)
-    digest.update(piece)
+    digest.update(fragment)
     return digest.digest()[:_DIGEST_BYTES]
 
 
@@ -164,25 +165,27 @@ class _RecordCipher:
         self._ciphers: dict[str, Xaes] = {}
         self._last = b"", b"", b""
 
-    def seal(self, body: bytes, bound: bytes) -> bytes:
+    def encrypt(self, body: bytes, bound: bytes) -> bytes:
         """A batch that is tried again is the same record again, since the log may have it."""
         if self._last[:2] != (body, bound):
             key = self._keyring.current
             key_id = key.id.encode("ascii")
-            sealed = b"".join((bytes((len(key_id),)), key_id, self._cipher(key).seal(body, bound)))
-            self._last = body, bound, sealed
+            encrypted = b"".join(
+                (bytes((len(key_id),)), key_id, self._cipher(key).encrypt(body, bound))
+            )
+            self._last = body, bound, encrypted
         return self._last[2]
 
-    def open(self, sealed: bytes, bound: bytes) -> bytes:
+    def open(self, encrypted: bytes, bound: bytes) -> bytes:
         """Raises SealKeyMissing, SealKeyWrong."""
-        key_id, value = _split(sealed)
+        key_id, value = _split(encrypted)
         key = self._keyring.get(key_id)
         if key is None:
             raise _missing(
                 key_id, "add it to the keys of this node, then run `amqtt-durable rekey`"
             )
         try:
-            return self._cipher(key).open(value, bound)
+            return self._cipher(key).decrypt(value, bound)
         except InvalidTag:
             raise SealKeyWrong(_LOG, "other nodes have another key of this id", key_id) from None
 
@@ -196,10 +199,10 @@ _seals_of: Final = lru_cache(maxsize=4)(_RecordCipher)
 """The ciphers of a ring are made once."""
 
 
-def _split(sealed: bytes) -> tuple[str, bytes]:
-    """Id of the key, and the sealed value."""
-    end = 1 + sealed[0]
-    return sealed[1:end].decode("ascii", "replace"), sealed[end:]
+def _split(encrypted: bytes) -> tuple[str, bytes]:
+    """Id of the key, and the encrypted value."""
+    end = 1 + encrypted[0]
+    return encrypted[1:end].decode("ascii", "replace"), encrypted[end:]
 
 
 def _missing(key_id: str, reason: str) -> SealKeyMissing:
@@ -223,14 +226,14 @@ def pack(
     body: bytes = lz4.block.compress(_encode((batch.stored_ms, batch.blocks, ops)))
     flags = _UPGRADES if upgrades else 0
     if keyring is not None:
-        body, flags = _seals_of(keyring).seal(body, before), flags | _SEALED
-    room = bytes_max - _PIECE_AT
-    for begin in range(0, len(body), room):
-        end = begin + room
+        body, flags = _seals_of(keyring).encrypt(body, before), flags | _ENCRYPTED
+    capacity = bytes_max - _FRAGMENT_AT
+    for begin in range(0, len(body), capacity):
+        end = begin + capacity
         head = _HEAD.pack(FORMAT, flags | (end < len(body)), before, mark)
-        piece = meta.FORMAT.to_bytes(2, "big") + body[begin:end]
-        before = _digest(head, piece)
-        yield b"".join((head, before, piece))
+        fragment = meta.FORMAT.to_bytes(2, "big") + body[begin:end]
+        before = _digest(head, fragment)
+        yield b"".join((head, before, fragment))
 
 
 def read_head(record: bytes) -> Head:
@@ -238,19 +241,19 @@ def read_head(record: bytes) -> Head:
     if digest(record) != _digest(record[: _HEAD.size], record[HEAD_BYTES:]):
         raise ValueError("it is damaged")
     number, flags, before, mark = _HEAD.unpack_from(record)
-    store_format = int.from_bytes(record[HEAD_BYTES:_PIECE_AT], "big")
+    store_format = int.from_bytes(record[HEAD_BYTES:_FRAGMENT_AT], "big")
     if number == 1:
         store_format = _STORE_FORMAT_OF_1
     return Head(number, bool(flags & _GOES_ON), before, mark, store_format, bool(flags & _UPGRADES))
 
 
-def unpack(pieces: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
+def unpack(fragments: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
     """The batch that these records hold. Raises ValueError: a newer version wrote them;
     SealKeyMissing, SealKeyWrong."""
-    number, flags, before, _ = _HEAD.unpack_from(pieces[0])
-    begin = HEAD_BYTES if number == 1 else _PIECE_AT
-    body = b"".join(piece[begin:] for piece in pieces)
-    if flags & _SEALED:
+    number, flags, before, _ = _HEAD.unpack_from(fragments[0])
+    begin = HEAD_BYTES if number == 1 else _FRAGMENT_AT
+    body = b"".join(fragment[begin:] for fragment in fragments)
+    if flags & _ENCRYPTED:
         if keyring is None:
             raise _missing(_split(body)[0], "name the keys with seal_key_file or seal_key_env")
         body = _seals_of(keyring).open(body, before)

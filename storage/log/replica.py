@@ -2,8 +2,8 @@
 
 A commit of the owner::
 
-    apply the batch to the own copy, in a transaction        what cannot be applied is never logged
-    append it to the log behind the last record applied      a majority has it, on disk
+    apply the batch to the own replica, in a transaction        what cannot be applied is never
+    logged append it to the log behind the last record applied      a majority has it, on disk
     commit the transaction, with the number of the record    no fsync: the log has it
     give out the outcomes                                    now a PUBACK may leave
 
@@ -45,13 +45,13 @@ from storage.disk.store import DurableStore
 from storage.log.api import Log
 from storage.log.follower import UNFIT_LOOKS, LogFollower, Outdated, store_of
 from storage.log.heartbeats import (
-    SILENT_BEATS,
+    SILENT_HEARTBEATS,
     VERSION,
     Heartbeat,
     Node,
     PeerNodes,
     Profile,
-    read_beat,
+    read_heartbeat,
 )
 from storage.log.records import Head, digest, pack, read_head
 from storage.log.tasks import Tasks
@@ -62,11 +62,12 @@ from storage.system.clock import Clock
 
 T = TypeVar("T")
 
-BEAT_S: Final = 0.2
+HEARTBEAT_S: Final = 0.2
 CUT_OFF_LOOKS: Final = 3
 """An owner that gets no answer of the log for so many looks, and hears none of the other nodes, is
-cut off: they may have taken over, so it lets go of its clients. A look comes every SILENT_BEATS."""
-WROTE_BEATS: Final = 2
+cut off: they may have taken over, so it lets go of its clients. A look comes every
+SILENT_HEARTBEATS."""
+WROTE_HEARTBEATS: Final = 2
 """An owner that is not heard gets so many more beats when a record of it turns up. They are few,
 because after an election in NATS the last records of a dead owner turn up late."""
 FETCH_AGAIN_S_MAX: Final = 60.0
@@ -100,7 +101,7 @@ class ReplicatedStore:
         took_over: Callable[[Opened], None] = lambda _: None,
         fetch: Callable[[Heartbeat], Awaitable[None]] | None = None,
         address: tuple[str, int] = ("", 0),
-        beat_s: float = BEAT_S,
+        heartbeat_s: float = HEARTBEAT_S,
     ) -> None:
         self.disk, self.name = disk, disk.name
         self.node = node
@@ -125,13 +126,13 @@ class ReplicatedStore:
         self._move = Heartbeat("", b"", 0)
         """The operator's request that this owner follows."""
         self._trouble = STARTING
-        self._beat_trouble = ""
+        self._heartbeat_trouble = ""
         self._unheard = 0
         """Heartbeats that this node has sent since it last heard itself."""
         self._serials = count(1)
-        self.replica = LogFollower(disk, shared, node, beat_s, self._saw, self._report)
+        self.follower = LogFollower(disk, shared, node, heartbeat_s, self._saw, self._report)
         self._address = address
-        self._beat_s = beat_s
+        self._heartbeat_s = heartbeat_s
         self._mark = os.urandom(8)
         self._logged = 0
         """Number of the last record that this node appended."""
@@ -158,14 +159,14 @@ class ReplicatedStore:
     @property
     def trouble(self) -> str:
         """Why this node cannot take over or, as the owner, cannot write; "" = it can."""
-        if self._unheard > SILENT_BEATS:
-            return self._beat_trouble or "NATS does not answer"
+        if self._unheard > SILENT_HEARTBEATS:
+            return self._heartbeat_trouble or "NATS does not answer"
         return self._trouble
 
     @property
     def applied(self) -> int:
         """Number of the last record that this node has."""
-        return max(self.replica.at.sequence, self._committed)
+        return max(self.follower.at.sequence, self._committed)
 
     @property
     def is_standby(self) -> bool:
@@ -178,13 +179,13 @@ class ReplicatedStore:
         """Follow the log until nobody owns it, and take over: that may take for ever.
 
         now_ms: is not used, since nobody knows how long ago it was.
-        Raises CopyUnfit, and what opening the copy raises.
+        Raises CopyUnfit, and what opening the replica raises.
         """
         del now_ms
-        await self.replica.open()
+        await self.follower.open()
         try:
             await self._log.listen(self._hear)
-            self._tasks.spawn(self._beat_on())
+            self._tasks.spawn(self._send_heartbeats())
             opened = await self._succeed()
         except BaseException as error:
             self._trouble = str(error)
@@ -202,7 +203,7 @@ class ReplicatedStore:
         await self._tasks.cancel()
         await self.disk.close()
         with suppress(StoreUnavailable):
-            await self._log.beat(msgspec.msgpack.encode(self._beat(leaves=True)))
+            await self._log.heartbeat(msgspec.msgpack.encode(self._heartbeat(leaves=True)))
         self.owns = 0
         await self._log.close()
 
@@ -215,13 +216,13 @@ class ReplicatedStore:
             self._heard.clear()
             try:
                 if not is_compared:
-                    await self.replica.compare()
+                    await self.follower.compare()
                     is_compared = True
                 owner = self.others.owner()
-                await self.replica.catch_up(owner.applied if owner else None)
-                if owner is not None and self._silence >= WROTE_BEATS:
-                    await self.replica.peek()
-                if self._silence >= SILENT_BEATS:
+                await self.follower.catch_up(owner.applied if owner else None)
+                if owner is not None and self._silence >= WROTE_HEARTBEATS:
+                    await self.follower.peek()
+                if self._silence >= SILENT_HEARTBEATS:
                     return await self._take_over()
                 self._trouble = ""
             except Ousted:
@@ -245,12 +246,14 @@ class ReplicatedStore:
             if self.predecessor is not None and self.predecessor.owns < taken_over_at:
                 self.predecessor = None
         if head.mark != self._left:
-            self._silence = min(self._silence, 0 if taken_over_at else SILENT_BEATS - WROTE_BEATS)
+            self._silence = min(
+                self._silence, 0 if taken_over_at else SILENT_HEARTBEATS - WROTE_HEARTBEATS
+            )
 
     async def _replace(self, why: str) -> None:
         """Fetch a snapshot, however long it takes (rule 4). Raises CopyUnfit."""
         if self._fetch is None:
-            raise self.replica.unfit(why)
+            raise self.follower.unfit(why)
         self._report(f"the replica waits for a snapshot from an owner: {why}")
         pause_s = 1.0
         while True:
@@ -260,11 +263,11 @@ class ReplicatedStore:
                 await self._heard.wait()
                 continue
             if owner.store_format > meta.FORMAT:
-                raise self.replica.too_old(
+                raise self.follower.too_old(
                     f"the store format is {meta.FORMAT}, not {owner.store_format}"
                 )
-            if self.replica.store not in ("", owner.store):
-                raise self.replica.unfit("the cluster began with another store")
+            if self.follower.store not in ("", owner.store):
+                raise self.follower.unfit("the cluster began with another store")
             try:
                 await self._fetch(owner)
                 break
@@ -272,22 +275,22 @@ class ReplicatedStore:
                 self._report(str(error))
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, FETCH_AGAIN_S_MAX)
-        await self.replica.open()
+        await self.follower.open()
 
     # ------------------------------------------------------------------------- taking over
 
     async def _take_over(self) -> Opened:
         """Raises Ousted if another node was faster."""
-        await self.replica.read_to_the_end()
-        if self._silence < SILENT_BEATS:
+        await self.follower.read_to_the_end()
+        if self._silence < SILENT_HEARTBEATS:
             raise Ousted("another node was faster")
         # the log may have lost a record, and got another one in its place
-        await self.replica.compare()
+        await self.follower.compare()
         state = await self.disk.log()
         generation, minted = state.generation, ""
-        if self.replica.at.sequence == 0:
-            is_store_near = any(node.beat.store for node in self.others.near())
-            if not self.replica.store and (is_store_near or not self.may_bootstrap):
+        if self.follower.at.sequence == 0:
+            is_store_near = any(node.heartbeat.store for node in self.others.near())
+            if not self.follower.store and (is_store_near or not self.may_bootstrap):
                 raise StoreUnavailable(
                     "it is empty; the node with the store or `bootstrap` begins it"
                 )
@@ -309,12 +312,12 @@ class ReplicatedStore:
         self.disk.submit(
             Batch([], [op]),
             partial(_settle, done),
-            partial(self._log_behind, self.replica.at, upgrades=self.replica.upgrades),
+            partial(self._log_behind, self.follower.at, upgrades=self.follower.upgrades),
         )
         result = await done
         if isinstance(result, BaseException):
             raise result
-        self.owns, self.replica.store, self._trouble = self._logged, store_of(op), ""
+        self.owns, self.follower.store, self._trouble = self._logged, store_of(op), ""
         return cast("Opened", result[0])
 
     # ----------------------------------------------------------------------------- writing
@@ -386,7 +389,7 @@ class ReplicatedStore:
 
     # ------------------------------------------------------------------------------- beats
 
-    def _beat(self, *, leaves: bool = False) -> Heartbeat:
+    def _heartbeat(self, *, leaves: bool = False) -> Heartbeat:
         return Heartbeat(
             self.node,
             self._mark,
@@ -400,68 +403,72 @@ class ReplicatedStore:
             now_ms=self._clock.now_ms(),
             version=VERSION,
             serial=next(self._serials),
-            store=self.replica.store,
+            store=self.follower.store,
             store_format=meta.FORMAT,
             applies_limits=self._move.applies_limits,
             profile=self.profile,
         )
 
-    async def _beat_on(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             self._unheard += 1
             try:
-                await self._log.beat(msgspec.msgpack.encode(self._beat()))
-                self._beat_trouble = ""
+                await self._log.heartbeat(msgspec.msgpack.encode(self._heartbeat()))
+                self._heartbeat_trouble = ""
             except StoreUnavailable as error:
-                self._beat_trouble = str(error)
-            await asyncio.sleep(self._beat_s)
+                self._heartbeat_trouble = str(error)
+            await asyncio.sleep(self._heartbeat_s)
 
     def _hear(self, said: bytes) -> None:
-        """A beat of any node."""
+        """A heartbeat of any node."""
         try:
-            beat = read_beat(said)
+            heartbeat = read_heartbeat(said)
         except (msgspec.DecodeError, ValueError):
             return
-        if not self.others.is_new(beat):
+        if not self.others.is_new(heartbeat):
             return
-        if beat.mark == self._mark:
+        if heartbeat.mark == self._mark:
             self._unheard = 0
             self._silence += 1
             self.others.age()
             self._heard.set()
             return
-        if not beat.node:
-            is_meant = self.owns and beat.owns in (0, self.owns)  # or it comes late
-            if is_meant and not self._move.heir and beat.heir != self.node:
-                self._move = beat
+        if not heartbeat.node:
+            is_meant = self.owns and heartbeat.owns in (0, self.owns)  # or it comes late
+            if is_meant and not self._move.heir and heartbeat.heir != self.node:
+                self._move = heartbeat
                 self._moved()
             return
-        self.others.hear(beat)
+        self.others.hear(heartbeat)
         self._is_alone = False
-        if 0 < self.owns < beat.owns and beat.store == self.replica.store:
+        if 0 < self.owns < heartbeat.owns and heartbeat.store == self.follower.store:
             # the log would say so too, but only after a write on a dead connection has timed out
-            self._oust(Ousted(f"node {beat.node} has taken over"))
-        if beat.owns and beat.owns >= self._owned:  # a former owner may not know that it is none
-            self._silence = SILENT_BEATS if beat.leaves and beat.heir in ("", self.node) else 0
-            self.predecessor = beat
-            owner_ms = beat.now_ms - int(self._clock.monotonic() * 1000)
-            self._owner_ms = max(self._owner_ms, owner_ms)  # of the beat that came fastest
-            if beat.leaves:
-                self._left = beat.mark
+            self._oust(Ousted(f"node {heartbeat.node} has taken over"))
+        if (
+            heartbeat.owns and heartbeat.owns >= self._owned
+        ):  # a former owner may not know that it is none
+            self._silence = (
+                SILENT_HEARTBEATS if heartbeat.leaves and heartbeat.heir in ("", self.node) else 0
+            )
+            self.predecessor = heartbeat
+            owner_ms = heartbeat.now_ms - int(self._clock.monotonic() * 1000)
+            self._owner_ms = max(self._owner_ms, owner_ms)  # of the heartbeat that came fastest
+            if heartbeat.leaves:
+                self._left = heartbeat.mark
             self._heard.set()
 
     async def move(self, node: str, *, applies_limits: bool = False) -> None:
         """Ask the owner to hand over to a node. Raises StoreUnavailable."""
-        owns = max(one.beat.owns for one in self.known())
+        owns = max(one.heartbeat.owns for one in self.known())
         request = Heartbeat(
             "", b"", 0, owns, heir=node, version=VERSION, applies_limits=applies_limits
         )
-        await self._log.beat(msgspec.msgpack.encode(request))
+        await self._log.heartbeat(msgspec.msgpack.encode(request))
 
     def known(self) -> list[Node]:
         """This node, the others that are there or were a moment ago, and those in trouble."""
-        others = [Node(one.beat, max(one.silent, self._unheard)) for one in self.others.near()]
-        return [Node(self._beat()), *others]
+        others = [Node(one.heartbeat, max(one.silent, self._unheard)) for one in self.others.near()]
+        return [Node(self._heartbeat()), *others]
 
     async def _watch(self) -> None:
         """As the owner: look whether this node still is, and whether it can know."""
@@ -469,7 +476,7 @@ class ReplicatedStore:
         while True:
             self._is_alone = True
             logged = self._logged
-            await asyncio.sleep(self._beat_s * SILENT_BEATS)
+            await asyncio.sleep(self._heartbeat_s * SILENT_HEARTBEATS)
             is_stuck = self._is_appending and self._logged == logged
             logged = self._logged
             try:
@@ -479,11 +486,11 @@ class ReplicatedStore:
                 last, found, is_stuck = logged, None, True
             # an answer alone proves nothing: a member that is cut off, too, may have given it
             unanswered = unanswered + 1 if is_stuck and self._is_alone else 0
-            has_others = any(not node.beat.leaves for node in self.others.near())
+            has_others = any(not node.heartbeat.leaves for node in self.others.near())
             if unanswered >= CUT_OFF_LOOKS and has_others:
                 self._oust(Ousted("this node is cut off from the log, and from all others"))
             lost = lost + 1 if last < logged else 0
-            if lost * SILENT_BEATS >= UNFIT_LOOKS:
+            if lost * SILENT_HEARTBEATS >= UNFIT_LOOKS:
                 self._oust(Ousted(f"the log ends with record {last}, and {logged} was in it"))
             if found is not None and not self._is_ours(found):
                 self._oust(Ousted("another node has taken over"))

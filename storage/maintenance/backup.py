@@ -116,7 +116,7 @@ def back_up(
 ) -> tuple[Manifest, list[str]]:
     """Copy the database in ``data`` to a new directory, as it was at one moment.
 
-    keyring: of a sealed database, so that the check sees what is in it; it is copied as it is.
+    keyring: of an encrypted database, so that the check sees what is in it; it is copied as it is.
     summarize_old: for a database of an older format (storage.upgrade.backups), which is copied
         without a check. None = refuse one.
     Returns the manifest, and what the check found in the copy.

@@ -1,8 +1,8 @@
 """Fills an empty database from values, for a repair or an upgrade.
 
-The engine's own functions derive the index, the accounts and the other rows that lead to these.
-Transactions are bounded, and memory grows only with the number of distinct filters. The same calls
-give the same rows.
+The engine's own functions derive the index, the filter states and the other rows that lead to
+these. Transactions are bounded, and memory grows only with the number of distinct filters. The same
+calls give the same rows.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from storage.engine.consumers import restore
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
 from storage.outbox.reads import backlog
-from storage.outbox.rows import FIGURES_PREFIX, MessageRow
+from storage.outbox.rows import COUNTS_PREFIX, MessageRow
 from storage.outbox.tables import Tables
 from storage.rows.blocks import Block, encode_message, encode_sparse
 from storage.rows.kv import U64, U64_U64, Database, Space, WriteTxn
@@ -40,7 +40,7 @@ class Builder:
 
     def __init__(self, database: Database, identity: Identity, ends: Ends) -> None:
         self._database = database
-        self._history = WriterState(identity, replace(ends.primary(), judged=ends.head))
+        self._history = WriterState(identity, replace(ends.primary(), watermark=ends.head))
         self._pending: list[Callable[[WriteTxn], object]] = [identity.write]
         self._bytes = 0
         self._marks: marks.Marks = {}
@@ -77,7 +77,7 @@ class Builder:
         consumer: Consumer,
         subs: Sequence[Subscription],
         claims: Sequence[Claim],
-        held: Mapping[int, Entry],
+        copies: Mapping[int, Entry],
         inbound: Iterable[int],
     ) -> None:
         """Add a consumer under its id."""
@@ -85,7 +85,7 @@ class Builder:
         progress = ConsumerProgress.of(record)
         progress.change(claims, (), list(inbound), ())
         self.ends.next_consumer = max(self.ends.next_consumer, record.id + 1)
-        for number, message in held.items():
+        for number, message in copies.items():
             self.row(Space.HELD, U64_U64.pack(record.id, number), encode_message(message))
         rows = len(subs) + sum(len(claim.deliveries) for claim in claims)
         self.defer(
@@ -138,7 +138,7 @@ class Builder:
 
         def put(txn: WriteTxn) -> None:
             tables = Tables(txn, self.ends)
-            if txn.get(Space.OUTBOX_QUEUE, FIGURES_PREFIX + U64.pack(row.queue)) is None:
+            if txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + U64.pack(row.queue)) is None:
                 tables.make(row.queue, queue)
             tables.put(row, None)
             tables.close()
@@ -180,18 +180,18 @@ class Builder:
         self._database.write(partial(write_headroom, headroom))
 
     def _losses(self) -> dict[bytes, Loss]:
-        match = self._history.accounts.match
-        found = {account.filter: Loss(b"", self.ends.coarse) for account in match(b"")}
+        match = self._history.filter_states.match
+        found = {filter_state.filter: Loss(b"", self.ends.coarse) for filter_state in match(b"")}
 
         def collect(losses: Iterable[Loss]) -> None:
             for loss in losses:
-                for account in match(loss.topic):
-                    if loss.pruned_through > found[account.filter].pruned_through:
-                        found[account.filter] = loss
+                for filter_state in match(loss.topic):
+                    if loss.pruned_through > found[filter_state.filter].pruned_through:
+                        found[filter_state.filter] = loss
 
         self._database.read(lambda txn: collect(marks.losses(txn)))
         return found
 
     def _lose(self, topic_filter: bytes, loss: Loss, txn: WriteTxn) -> None:
-        if account := self._history.accounts.get(topic_filter):
-            account.lose(txn, loss)
+        if filter_state := self._history.filter_states.get(topic_filter):
+            filter_state.lose(txn, loss)

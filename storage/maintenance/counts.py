@@ -36,7 +36,9 @@ _COUNTED: Final = {
 """Figure -> the kind of row that it counts."""
 
 
-def figures(data: Path, found: Inspection, keyring: Keyring | None) -> dict[str, int | str] | None:
+def store_counts(
+    data: Path, found: Inspection, keyring: Keyring | None
+) -> dict[str, int | str] | None:
     """Complete the counts of an inspection, None = the store is too damaged. Raises StoreError."""
     rows, file = found.rows, database_file(data, found.kind)
     if not rows or found.log is None:

@@ -32,7 +32,7 @@ from storage.disk.identity import Sidecar
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.store import FILES, SIDECAR
-from storage.encryption.database import guarded, unlock
+from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring
 from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, Identity, MetaDamaged, read_ends, read_identity
@@ -202,17 +202,17 @@ def identity_of(database: Database, directory: Path) -> tuple[Identity, Ends]:
 
 
 def opened_with(keyring: Keyring | None, database: Database, data: Path) -> Database:
-    """Return the database as it is read with its keys. Without keys, sealed rows stay sealed.
+    """Return the database as it is read with its keys. Without keys, encrypted rows stay encrypted.
 
     Raises SealKeyMissing, SealKeyWrong, StoreCorrupt.
     """
     if keyring is None:
         return database
     try:
-        seals = unlock(database, keyring, path=str(data), is_readonly=True)
+        database_keys = unlock(database, keyring, path=str(data), is_readonly=True)
     except MetaDamaged as error:
         raise StoreCorrupt(str(data), f"the database cannot be used: {error}") from error
-    return guarded(database, seals)
+    return with_encryption(database, database_keys)
 
 
 def batches(rows: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list[T]]:

@@ -12,7 +12,7 @@ from typing import TypeVar
 from storage.api import LogState
 from storage.api.errors import StoreCorrupt, StoreFull
 from storage.disk.identity import Sidecar, changed
-from storage.encryption.cipher import is_sealed
+from storage.encryption.cipher import is_encrypted
 from storage.encryption.database import key_ids
 from storage.encryption.keys import Keyring
 from storage.engine.check import findings
@@ -37,7 +37,7 @@ class Inspection:
 
     log: identity and ends of the history, None = they are damaged. rows: kind -> their number and
     bytes. mints: why the next opening will mint a generation, "" = it will not. key_ids: of the
-    keys that the database is sealed with. unseen: sealed rows whose keys were not given.
+    keys that the database is encrypted with. unseen: encrypted rows whose keys were not given.
     applied: of a copy (storage.log), the number of its last record; 0 = it is none. content: digest
     of all that it has, which is the same in each copy that has the same last record.
     """
@@ -56,7 +56,7 @@ class Inspection:
 def inspect(data: Path, keyring: Keyring | None = None) -> Inspection:
     """Check every invariant. Changes nothing.
 
-    keyring: of a sealed database. Without it, the contents of sealed rows are not checked.
+    keyring: of an encrypted database. Without it, the contents of encrypted rows are not checked.
     Raises StoreLocked if a broker serves the directory, StoreUnusable if there is no database,
     StoreOfOtherVersion, SealKeyMissing, SealKeyWrong.
     """
@@ -111,7 +111,7 @@ def _count(txn: ReadTxn) -> tuple[dict[str, tuple[int, int]], int]:
         for key, raw in txn.scan(space):
             rows += 1
             size += len(key) + len(raw)
-            unseen += space in MESSAGE_SPACES and is_sealed(raw)
+            unseen += space in MESSAGE_SPACES and is_encrypted(raw)
         found[space.name.lower()] = rows, size
     return found, unseen
 

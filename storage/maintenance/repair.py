@@ -32,7 +32,7 @@ from storage.encryption.database import key_rows
 from storage.encryption.keys import Keyring
 from storage.engine import marks
 from storage.engine.check import SINGLE, check, consumer_faults, entry_faults
-from storage.engine.filter_state import FilterState, read_account
+from storage.engine.filter_state import FilterState, read_filter_state
 from storage.engine.journal import Journal
 from storage.engine.records import OWN_ROWS, progress_of, read_snapshot, subscriptions_of
 from storage.maintenance.builder import Builder
@@ -50,7 +50,7 @@ from storage.maintenance.files import (
 from storage.maintenance.inspect import Inspection, inspect_locked, read_sidecar
 from storage.maintenance.salvage import Salvage
 from storage.outbox.check import message_faults
-from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, MessageRow, Queue, decode_audit
+from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, Queue, decode_audit
 from storage.rows.blocks import Block, Damage
 from storage.rows.checksum import is_sound
 from storage.rows.kv import U64, Database, ReadTxn, Space
@@ -194,7 +194,7 @@ class _Rebuild:
                 continue
             self.head = max(self.head, found.consumer.cursor)
             self.builder.consumer(
-                found.consumer, found.subscriptions, found.claims, found.held, found.inbound
+                found.consumer, found.subscriptions, found.claims, found.copies, found.inbound
             )
 
     def _incomplete(self) -> set[int]:
@@ -221,7 +221,7 @@ class _Rebuild:
         for packed_id, raw in txn.scan(Space.CONSUMER):
             record = ConsumerRow.unpack(int.from_bytes(packed_id, "big"), raw)
             progress = progress_of(txn, Journal(), record)
-            if loss := read_snapshot(txn, record, progress, partial(read_account, txn)).loss:
+            if loss := read_snapshot(txn, record, progress, partial(read_filter_state, txn)).loss:
                 reason = f"messages that it had not received are gone, up to {loss.pruned_through}"
                 resets[_text(record.client_id)] = reason
 
@@ -241,7 +241,7 @@ class _Rebuild:
             after = block.first - 1
             if not damaged and any(entry_faults(block)):
                 damaged = block.last
-        ends.head = ends.judged = self.report.head = self.head
+        ends.head = ends.watermark = self.report.head = self.head
         unknown = after if after > floor else 0
         ends.floor = max(floor, after)
         self.builder.lose(b"", unknown)
@@ -271,16 +271,17 @@ class _Rebuild:
                 self.builder.lose(topic, min(offset, self.head))
         if self.old is not None and count != self.old.marks:
             has_holes = self.old.messages < self.old.head - self.old.floor
-            self.builder.lose(b"", self.old.judged if has_holes else self.old.floor)
+            self.builder.lose(b"", self.old.watermark if has_holes else self.old.floor)
 
     def _known_losses(self, unknown: int) -> dict[bytes, Loss]:
-        """Return what the sound accounts have lost. unknown: any entry up to here may be lost."""
+        """Return what the sound filter states have lost. unknown: any entry up to here may be
+        lost."""
         found: dict[bytes, Loss] = {}
         for _, raw in self.source.all(Space.FILTER):
             with suppress(MetaDamaged):  # the marks answer for it
-                account = FilterState.unpack(raw)
-                is_higher = account.lost.pruned_through >= unknown
-                found[account.filter] = account.lost if is_higher else Loss(b"", unknown)
+                filter_state = FilterState.unpack(raw)
+                is_higher = filter_state.lost.pruned_through >= unknown
+                found[filter_state.filter] = filter_state.lost if is_higher else Loss(b"", unknown)
         return found
 
     # ------------------------------------------------------------------------ single messages
@@ -322,7 +323,7 @@ class _Rebuild:
         for key, raw in self.source.all(Space.OUTBOX_QUEUE):
             if key.startswith(NAME_PREFIX):
                 names[int.from_bytes(raw, "big")] = key[1:]
-            elif key.startswith(FIGURES_PREFIX):
+            elif key.startswith(COUNTS_PREFIX):
                 number = int.from_bytes(key[1:], "big")
                 with suppress(MetaDamaged):
                     names[number] = Queue.unpack(number, raw).name

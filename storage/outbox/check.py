@@ -12,9 +12,9 @@ from typing import Final
 
 from storage.api.errors import MessageDamaged
 from storage.api.outbox import LIVE, State
-from storage.encryption.cipher import is_sealed
+from storage.encryption.cipher import is_encrypted
 from storage.outbox.rows import (
-    FIGURES_PREFIX,
+    COUNTS_PREFIX,
     NAME_PREFIX,
     NO_KEY,
     MessageRow,
@@ -89,7 +89,7 @@ def message_faults(txn: ReadTxn, row: MessageRow) -> Iterator[str]:
     if row.key != NO_KEY and row.state is State.REISSUED:
         yield "it was reissued and has a key"
     try:
-        if not is_sealed(txn.get(Space.OUTBOX_BODY, U64.pack(row.id)) or b""):
+        if not is_encrypted(txn.get(Space.OUTBOX_BODY, U64.pack(row.id)) or b""):
             body_of(txn, row)
     except MessageDamaged:
         yield "its body is damaged"
@@ -104,11 +104,11 @@ def _index_faults(txn: ReadTxn, row: MessageRow, ends: Ends) -> Iterator[str]:
 
 
 def _queue_faults(txn: ReadTxn, ends: Ends, counted: dict[int, Queue] | None) -> Iterator[str]:
-    """counted: the figures as the messages have them, None = some messages are damaged."""
-    for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, FIGURES_PREFIX):
-        if txn.get(Space.OUTBOX_QUEUE, FIGURES_PREFIX + packed) is None:
+    """counted: the counts as the messages have them, None = some messages are damaged."""
+    for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX):
+        if txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + packed) is None:
             yield f"queue {int.from_bytes(packed, 'big')} of the outbox has no figures"
-    for key, raw in txn.scan(Space.OUTBOX_QUEUE, FIGURES_PREFIX):
+    for key, raw in txn.scan(Space.OUTBOX_QUEUE, COUNTS_PREFIX):
         number = int.from_bytes(key[1:], "big")
         expected = Queue(b"", 0) if counted is None else counted.pop(number, Queue(b"", 0))
         try:
@@ -120,8 +120,8 @@ def _queue_faults(txn: ReadTxn, ends: Ends, counted: dict[int, Queue] | None) ->
             yield f"the number of queue {number} would be used again"
         if txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue.name) != key[1:]:
             yield f"queue {number} of the outbox is not found by its name"
-        figures = expected.counts, expected.dead_bytes
-        if counted is not None and (queue.counts, queue.dead_bytes) != figures:
+        counts = expected.counts, expected.dead_bytes
+        if counted is not None and (queue.counts, queue.dead_bytes) != counts:
             yield f"the figures of queue {number} are not those of its messages"
     if counted:
         yield f"messages of the outbox are in queues that do not exist: {sorted(counted)}"

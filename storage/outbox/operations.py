@@ -142,7 +142,7 @@ def _add(tables: Tables, queue: Queue, body: Entry, now_ms: int, **fields: Any) 
     return row
 
 
-def _holder(txn: ReadTxn, queue: int, kind: bytes, key: bytes) -> MessageRow | None:
+def _row_with_key(txn: ReadTxn, queue: int, kind: bytes, key: bytes) -> MessageRow | None:
     """Return the message that has a key. A damaged one does not count: ``check`` reports it."""
     if key == NO_KEY:
         return None
@@ -156,9 +156,9 @@ def _holder(txn: ReadTxn, queue: int, kind: bytes, key: bytes) -> MessageRow | N
 def enqueue(tables: Tables, op: Enqueue) -> Enqueued:
     queue = tables.find_or_make(op.queue)
     key, supersede = (filter_hash(name) if name else NO_KEY for name in (op.key, op.supersede_key))
-    if (known := _holder(tables.txn, queue.number, b"i", key)) is not None:
+    if (known := _row_with_key(tables.txn, queue.number, b"i", key)) is not None:
         return Enqueued(known.id, is_new=False)
-    older = _holder(tables.txn, queue.number, b"s", supersede)
+    older = _row_with_key(tables.txn, queue.number, b"s", supersede)
     if older is not None:
         tables.put(_end(older, MessageEvent.SUPERSEDE, op.now_ms), older)
     row = _add(
@@ -192,7 +192,7 @@ def claim_next(tables: Tables, op: ClaimNext) -> Claimed:
     messages: list[Message] = []
     expired: list[int] = []
     unreadable: list[int] = []
-    room, is_alone, more = op.bytes_max, False, len(keys) == op.limit
+    capacity, is_alone, more = op.bytes_max, False, len(keys) == op.limit
     for row in _rows(tables, Space.OUTBOX_DUE, keys):
         if is_alone:
             more = True
@@ -202,9 +202,9 @@ def claim_next(tables: Tables, op: ClaimNext) -> Claimed:
             tables.put(_end(row, SETTLED_BY[body], op.now_ms, failure=body), row)
             (expired if body is Failure.EXPIRED else unreadable).append(row.id)
             continue
-        room -= len(body.payload)
+        capacity -= len(body.payload)
         is_alone = row.failure is Failure.LAPSED
-        if messages and (room < 0 or is_alone):
+        if messages and (capacity < 0 or is_alone):
             more = True
             break
         claimed = _move(row, MessageEvent.CLAIM, until_ms=op.until_ms, claim=claim)
@@ -224,7 +224,7 @@ def _body_to_send(txn: ReadTxn, row: MessageRow, now_ms: int) -> Entry | Failure
     return Failure.UNREADABLE if body is None else body
 
 
-def _held(txn: ReadTxn, credential: Credential, now_ms: int) -> MessageRow:
+def _leased(txn: ReadTxn, credential: Credential, now_ms: int) -> MessageRow:
     """Return the message of a credential. Raises ClaimNotHeld unless the credential holds."""
     row = row_of(txn, credential.message_id)
     if row is None:
@@ -241,17 +241,17 @@ def _held(txn: ReadTxn, credential: Credential, now_ms: int) -> MessageRow:
 
 
 def extend(tables: Tables, op: Extend) -> None:
-    row = _held(tables.txn, op.credential, op.now_ms)
+    row = _leased(tables.txn, op.credential, op.now_ms)
     tables.put(_move(row, MessageEvent.EXTEND, until_ms=max(row.until_ms, op.until_ms)), row)
 
 
 def release(tables: Tables, op: Release) -> None:
-    row = _held(tables.txn, op.credential, op.now_ms)
+    row = _leased(tables.txn, op.credential, op.now_ms)
     tables.put(_move(row, MessageEvent.RELEASE, until_ms=0), row)
 
 
 def settle(tables: Tables, op: Settle) -> State:
-    row = _held(tables.txn, op.credential, op.now_ms)
+    row = _leased(tables.txn, op.credential, op.now_ms)
     event = SETTLED_BY[op.failure]
     if event is MessageEvent.RETRY:
         after = _fail(row, op.now_ms, max(op.due_ms, op.now_ms), op.failure)
@@ -319,7 +319,7 @@ def trim(tables: Tables, op: Trim) -> Trimmed:
             return Trimmed(tuple(sorted(deleted.items())), more=True)
         oldest = [key for one in beyond for key in _oldest_dead(tables.txn, queues[one.queue])]
         if not oldest:
-            break  # the figures count damaged ones, too
+            break  # the counts count damaged ones, too
         for row in _rows(tables, Space.OUTBOX_ENDED, [min(oldest, key=_ENDED_MS_AND_ID)]):
             tables.delete(row)
             deleted[tables.queue(row.queue).name] += 1
@@ -337,7 +337,7 @@ def _oldest_dead(txn: ReadTxn, queue: Queue) -> list[bytes]:
 
 def reissue(tables: Tables, op: Reissue) -> ReissueOutcome:
     old = _dead_letter(tables.txn, op.message_id)
-    live = _holder(tables.txn, old.queue, b"s", old.supersede)
+    live = _row_with_key(tables.txn, old.queue, b"s", old.supersede)
     if live is not None:
         raise ReissueRefused(op.message_id, "live", live.id)
     body = body_of(tables.txn, old)

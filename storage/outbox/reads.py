@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
 from storage.api.outbox import AuditRecord, Backlog, Message
-from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, MessageRow, decode_audit
+from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
 
@@ -19,7 +19,7 @@ T = TypeVar("T")
 def backlog(txn: ReadTxn) -> list[Backlog]:
     """See OutboxReads."""
     found: list[Backlog] = []
-    for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, FIGURES_PREFIX):
+    for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX):
         number = int.from_bytes(packed, "big")
         rows = txn.scan(Space.OUTBOX_DUE, packed, U64.pack(number + 1))
         first = next(iter(rows), None)

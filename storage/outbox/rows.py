@@ -37,7 +37,7 @@ NO_KEY: Final = bytes(16)
 """Stands for a key that is not there."""
 
 NAME_PREFIX: Final = b"n"
-FIGURES_PREFIX: Final = b"q"
+COUNTS_PREFIX: Final = b"q"
 """Of Space.OUTBOX_QUEUE."""
 
 
@@ -117,7 +117,7 @@ def indexes(row: MessageRow) -> Rows:
 
 @dataclass(slots=True)
 class Queue:
-    """The figures of a queue. counts: of its messages in each State. dead_bytes: of Backlog."""
+    """The counts of a queue. counts: of its messages in each State. dead_bytes: of Backlog."""
 
     name: bytes
     number: int
@@ -143,7 +143,7 @@ class Queue:
         return cls(packed[_QUEUE.size :], number, counts, dead_bytes)
 
     def backlog(self, oldest_due_ms: int) -> Backlog:
-        """Return the figures as callers see them."""
+        """Return the counts as callers see them."""
         return Backlog._make((self.name, *self.counts, oldest_due_ms, self.dead_bytes))
 
 

@@ -1,8 +1,8 @@
 """Reading and changing the rows of the outbox.
 
 Rule 1. ``Tables.put`` and ``Tables.delete`` are the only ways to change a message. They bring the
-        rows by which it is found (rows.indexes), its body and the figures of its queue in line.
-Rule 2. The operations of a batch share one ``Tables``. Figures are read once, and ``close``
+        rows by which it is found (rows.indexes), its body and the counts of its queue in line.
+Rule 2. The operations of a batch share one ``Tables``. Counts are read once, and ``close``
         writes them. Damaged ones (MetaDamaged) fail the batch.
 """
 
@@ -13,7 +13,7 @@ from contextlib import suppress
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
 from storage.api.outbox import QUEUE_BYTES_MAX, State
-from storage.outbox.rows import FIGURES_PREFIX, NAME_PREFIX, MessageRow, Queue, indexes
+from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, Queue, indexes
 from storage.rows.blocks import Damage, decode_message, decode_note, encode_message
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn, replace_rows
 from storage.rows.meta import Ends
@@ -47,7 +47,7 @@ def said_of(txn: ReadTxn, row: MessageRow) -> bytes:
 
 def read_queue(txn: ReadTxn, number: int) -> Queue:
     """Raises MetaDamaged."""
-    raw = txn.get(Space.OUTBOX_QUEUE, FIGURES_PREFIX + U64.pack(number))
+    raw = txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + U64.pack(number))
     return Queue.unpack(number, raw or b"")
 
 
@@ -63,7 +63,7 @@ class Tables:
         self._changed: set[int] = set()
 
     def queue(self, number: int) -> Queue:
-        """Return the figures of a queue."""
+        """Return the counts of a queue."""
         found = self._queues.get(number)
         if found is None:
             found = self._queues[number] = read_queue(self.txn, number)
@@ -120,7 +120,7 @@ class Tables:
         self._changed.add(row.queue)
 
     def close(self) -> None:
-        """Write the figures that changed."""
+        """Write the counts that changed."""
         for number in self._changed:
-            key = FIGURES_PREFIX + U64.pack(number)
+            key = COUNTS_PREFIX + U64.pack(number)
             self.txn.put(Space.OUTBOX_QUEUE, key, self._queues[number].pack())

@@ -126,8 +126,10 @@ def encode_sparse(first: int, last: int, entries: Sequence[Entry], stored_ms: in
     return _joined(first, stored_ms, *_columns(entries, sys.maxsize), offsets)
 
 
-def _columns(entries: Iterable[Entry], room: int) -> tuple[Iterable[bytes], list[int], list[bytes]]:
-    """Return the names, table and bodies of as many entries as fit in ``room``, at least one.
+def _columns(
+    entries: Iterable[Entry], capacity: int
+) -> tuple[Iterable[bytes], list[int], list[bytes]]:
+    """Return the names, table and bodies of as many entries as fit in ``capacity``, at least one.
 
     Every append calls it. Names are not looked up again while they are those of the entry before.
     """
@@ -143,8 +145,8 @@ def _columns(entries: Iterable[Entry], room: int) -> tuple[Iterable[bytes], list
         if expires_ms or properties:
             body, bits = _body(entry)
         size = len(body)
-        room -= size
-        if room < 0 and bodies:
+        capacity -= size
+        if capacity < 0 and bodies:
             break
         if name is not last_topic or client is not last_origin:
             topic = names.setdefault(name, len(names))

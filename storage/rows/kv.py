@@ -42,11 +42,11 @@ class Space(IntEnum):
     HISTORY = 1
     """first offset u64 -> block (storage.rows.blocks)"""
     FILTER_INDEX = 2
-    """account id u64, last offset u64 -> its entries in that block (storage.engine.index)"""
+    """filter id u64, last offset u64 -> its entries in that block (storage.engine.index)"""
     IN_FLIGHT = 3
-    """deliveries of consumers at rest, by offset (storage.engine.filter_state)"""
+    """deliveries of offline consumers, by offset (storage.engine.filter_state)"""
     JOURNAL = 4
-    """number u64 -> progress of active consumers (storage.engine.journal)"""
+    """number u64 -> progress of online consumers (storage.engine.journal)"""
     MARK = 5
     """offset u64 -> last deleted offsets of some topics (storage.engine.marks)"""
     CHORE = 6
@@ -58,7 +58,7 @@ class Space(IntEnum):
     SUBSCRIPTION = 9
     """consumer id u64, hash of the filter -> subscription"""
     FILTER = 10
-    """name -> account of a filter with QoS >= 1 (storage.engine.filter_state)"""
+    """name -> filter state of a filter with QoS >= 1 (storage.engine.filter_state)"""
     CLAIM = 11
     """consumer id u64, claim number u64 -> deliveries"""
     HELD = 12
@@ -66,7 +66,7 @@ class Space(IntEnum):
     INBOUND = 13
     """consumer id u64, packet id u16 -> nothing"""
     POSITION = 14
-    """account id u64, position u64, consumer id u64 -> nothing: subscribers at rest"""
+    """filter id u64, position u64, consumer id u64 -> nothing: offline subscribers"""
     EXPIRY = 15
     """deadline_ms u64, consumer id u64 -> nothing: detached consumers that expire"""
     ATTACHED = 16
@@ -80,7 +80,7 @@ class Space(IntEnum):
     OUTBOX_BODY = 20
     """message id u64 -> message, while it may be sent or reissued"""
     OUTBOX_QUEUE = 21
-    """b"n", name of a queue -> its number u64; b"q", number u64 -> its figures"""
+    """b"n", name of a queue -> its number u64; b"q", number u64 -> its counts"""
     OUTBOX_DUE = 22
     """queue u64, due_ms u64, message id u64 -> nothing: waiting"""
     OUTBOX_LEASE = 23
@@ -110,7 +110,7 @@ MESSAGE_SPACES: Final = frozenset(
         Space.LOSS,
     }
 )
-"""Spaces whose rows hold messages, or many topics. These rows are large, and they are sealed."""
+"""Spaces whose rows hold messages, or many topics. These rows are large, and they are encrypted."""
 
 TOPIC_SPACES: Final = {Space.RETAINED: 0, Space.FILTER: 0, Space.SUBSCRIPTION: 8}
 """Spaces whose keys are made of a topic or a filter, from this byte on. See ``blinded``."""

@@ -82,11 +82,11 @@ class Ends:
     head: the last offset. floor: every entry up to here is deleted.
     coarse, marks, marks_merged: see storage.engine.marks; the last is the count after a merge.
     seen_ms: the latest time of a batch, to about SEEN_MS. bytes_max: see Opened, 0 = not known yet.
-    next_...: the next ids of consumers and accounts; in the outbox, those of messages, claims,
+    next_...: the next ids of consumers and filter states; in the outbox, those of messages, claims,
         queues and audit records.
     blocks, bytes, messages: of the history. journal_...: see storage.engine.journal.
-    indexed, cleaned: see storage.engine.compaction. judged: retention has never touched a later
-        entry. released, revisited: where it continues the chores RELEASE and PINNED.
+    indexed, cleaned: see storage.engine.compaction. watermark: retention has never touched a later
+        entry. released, revisited: where it continues the compaction tasks RELEASE and PINNED.
     """
 
     head: int = 0
@@ -99,7 +99,7 @@ class Ends:
     next_claim: int = 1
     next_queue: int = 1
     next_audit: int = 1
-    next_account: int = 1
+    next_filter: int = 1
     blocks: int = 0
     bytes: int = 0
     messages: int = 0
@@ -107,19 +107,19 @@ class Ends:
     marks_merged: int = 0
     indexed: int = 0
     cleaned: int = 0
-    judged: int = 0
+    watermark: int = 0
     released: int = 0
     revisited: int = 0
     journal_first: int = 1
     journal_next: int = 1
-    journal_room: int = 0
+    journal_capacity: int = 0
 
     def primary(self) -> Ends:
         """Return the numbers that a rebuilt database cannot derive: those up to next_audit."""
         return Ends(*self.values()[:10])
 
     def take(
-        self, kind: Literal["account", "consumer", "message", "claim", "queue", "audit"]
+        self, kind: Literal["filter", "consumer", "message", "claim", "queue", "audit"]
     ) -> int:
         """Return the next id of a kind, and count on. No id is used again."""
         number: int = getattr(self, f"next_{kind}")

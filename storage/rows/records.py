@@ -1,7 +1,7 @@
 """The rows of consumers and wills, as bytes. All numbers are big-endian.
 
     CONSUMER      16s generation, u64 expiry_s, u16 user_bytes, u16 login_bytes, 16s incarnation,
-                  u64 cursor, u64 next_claim, u64 next_held, u16 next_packet_id, u64 detached_ms,
+                  u64 cursor, u64 next_claim, u64 next_copy, u16 next_packet_id, u64 detached_ms,
                   u64 created_ms, u8 version, u64 qos0_after, u32 subscriptions, user, login,
                   client id
     CLAIM         u64 member; for each delivery u64 offset, u16 packet id, u8 qos, u8 state,
@@ -81,7 +81,7 @@ class ConsumerRow:
     incarnation: bytes
     cursor: int
     next_claim: int = 1
-    next_held: int = 1
+    next_copy: int = 1
     next_packet_id: int = 1
     detached_ms: int = 0
     created_ms: int = 0

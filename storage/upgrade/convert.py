@@ -14,7 +14,7 @@ from typing import Final
 
 from storage.api.errors import StoreCorrupt, StoreFull, StoreOfOtherVersion
 from storage.api.outbox import Failure, State
-from storage.encryption.database import guarded, unlock
+from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring
 from storage.engine.check import check
 from storage.maintenance.builder import Builder
@@ -86,9 +86,11 @@ def convert(
         database.write(identity.write)
         if applied := old.applied():
             database.write(Applied(*applied).write)
-        seal_topics |= "topic_name" in old.sealed
-        seals = unlock(database, keyring, path=str(file), is_new=True, seal_topics=seal_topics)
-        builder = Builder(guarded(database, seals), identity, Ends(**old.ends))
+        seal_topics |= "topic_name" in old.encrypted
+        database_keys = unlock(
+            database, keyring, path=str(file), is_new=True, seal_topics=seal_topics
+        )
+        builder = Builder(with_encryption(database, database_keys), identity, Ends(**old.ends))
         step("copying sessions, retained messages and the outbox")
         _copy_sessions(old, builder)
         _copy_outbox(old, builder)
@@ -119,8 +121,8 @@ def _copy_sessions(old: OldStore, builder: Builder) -> None:
         claims = list(old.claims(owner))
         builder.consumer(consumer, old.subscriptions(owner), claims, {}, old.inbound(owner))
     # as rows, so that a large payload that many sessions hold stays stored once
-    for owner, number, held in old.held():
-        builder.row(Space.HELD, U64_U64.pack(owner, number), encode_message(held, held.offset))
+    for owner, number, copy in old.copies():
+        builder.row(Space.HELD, U64_U64.pack(owner, number), encode_message(copy, copy.offset))
     for key, lender in old.lent():
         builder.row(Space.LENT, key, encode_message(lender, lender.offset) if lender else b"")
     for message in old.retained():

@@ -88,7 +88,7 @@ class Format12(OldStore):
         for key, packed in self._key_rows():
             self._bound_id = packed[:16]
             has_plain |= self._add_key(key, packed[16:], keyring, path) != b"\x00"
-            self.sealed = dict.fromkeys(MESSAGE_SPACES, has_plain)
+            self.encrypted = dict.fromkeys(MESSAGE_SPACES, has_plain)
 
     def applied(self) -> tuple[int, bytes] | None:
         if not self._get("meta", b"applied"):

@@ -100,13 +100,15 @@ class Format3(OldStore):
         rows = self._key_rows()
         if not rows:
             return
-        for key, sealed in rows:
-            self._add_key(key, sealed, keyring, path)
-        sealed = checked(self._get("meta", b"seal"), crc32(b"seal"), "the list of its keys")
-        _, flags, *topic_key = self._decrypt("meta", b"seal", sealed)
-        self.sealed = dict.fromkeys(MESSAGE_SPACES, bool(flags & _PLAIN_MESSAGES))
+        for key, encrypted in rows:
+            self._add_key(key, encrypted, keyring, path)
+        encrypted = checked(self._get("meta", b"seal"), crc32(b"seal"), "the list of its keys")
+        _, flags, *topic_key = self._decrypt("meta", b"seal", encrypted)
+        self.encrypted = dict.fromkeys(MESSAGE_SPACES, bool(flags & _PLAIN_MESSAGES))
         if topic_key:
-            self.sealed |= dict.fromkeys(("topic_name", "subscription"), bool(flags & _PLAIN_NAMES))
+            self.encrypted |= dict.fromkeys(
+                ("topic_name", "subscription"), bool(flags & _PLAIN_NAMES)
+            )
 
     def consumers(self) -> Iterator[Consumer]:
         """Every record began with next_packet_id 0, which now marks a session that was reset."""

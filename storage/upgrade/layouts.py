@@ -26,7 +26,7 @@ from cryptography.exceptions import InvalidTag
 from storage.api import Claim, Consumer, Delivery, Entry, Subscription, Will
 from storage.api.errors import SealKeyMissing, SealKeyWrong
 from storage.api.outbox import AuditRecord
-from storage.encryption.cipher import Xaes, is_sealed, number_in
+from storage.encryption.cipher import Xaes, is_encrypted, number_in
 from storage.encryption.keys import Keyring
 from storage.upgrade.trees import Damaged, Trees
 
@@ -146,7 +146,7 @@ def decode_entries(
 class OldStore(ABC):
     """Reads a store of a released format. Every method may raise Damaged.
 
-    ends: counters, by their names in storage.rows.meta.Ends. sealed: the encrypted spaces, and
+    ends: counters, by their names in storage.rows.meta.Ends. encrypted: the encrypted spaces, and
     whether each may have plain rows, too. It is known after ``unlock``.
     """
 
@@ -156,7 +156,7 @@ class OldStore(ABC):
 
     def __init__(self, trees: Trees) -> None:
         self.trees = trees
-        self.sealed: dict[str, bool] = {}
+        self.encrypted: dict[str, bool] = {}
         self._ciphers: dict[int, Xaes] = {}
         db_id, generation, boot = IDENTITY.unpack(self._meta(b"identity"))
         self.identity: tuple[str, str, int] = db_id.hex(), generation.hex(), boot
@@ -196,7 +196,7 @@ class OldStore(ABC):
         return None
 
     def lent(self) -> Iterator[tuple[bytes, Entry | None]]:
-        """Return the rows about payloads that held messages share
+        """Return the rows about payloads that retained copies share
         (storage.engine.retained_copies)."""
         return iter(())
 
@@ -206,7 +206,9 @@ class OldStore(ABC):
         tree, before = self._place(space)
         for stored_key, raw in self.trees.scan(tree, before + prefix):
             key = stored_key[len(before) :]
-            is_plain = space not in self.sealed or (self.sealed[space] and not is_sealed(raw))
+            is_plain = space not in self.encrypted or (
+                self.encrypted[space] and not is_encrypted(raw)
+            )
             yield key, raw if is_plain else self._decrypt(space, key, raw)
 
     def _get(self, space: str, key: bytes) -> bytes:
@@ -219,7 +221,7 @@ class OldStore(ABC):
     def _decrypt(self, space: str, key: bytes, raw: bytes) -> bytes:
         bound = self._bound_id + bytes((SPACES[space],)) + key
         try:
-            return self._ciphers[number_in(raw)].open(raw, bound)
+            return self._ciphers[number_in(raw)].decrypt(raw, bound)
         except (KeyError, InvalidTag):
             raise Damaged(f"a row of kind {space} cannot be decrypted") from None
 
@@ -232,7 +234,7 @@ class OldStore(ABC):
         rows = self._rows("meta", b"key/")
         return [(key, checked(raw, crc32(key), "the list of its keys")) for key, raw in rows]
 
-    def _add_key(self, key: bytes, sealed: bytes, keyring: Keyring | None, path: str) -> bytes:
+    def _add_key(self, key: bytes, encrypted: bytes, keyring: Keyring | None, path: str) -> bytes:
         """Find the key that a key row names. Returns the decrypted row."""
         key_id = key.removeprefix(b"key/").decode("ascii", "replace")
         known = keyring and keyring.get(key_id)
@@ -242,9 +244,9 @@ class OldStore(ABC):
                 " with seal_key_file or seal_key_env, for a command with --key-file or --key-env"
             )
             raise SealKeyMissing(path, reason, key_id)
-        self._ciphers[number_in(sealed)] = Xaes(known, number_in(sealed))
+        self._ciphers[number_in(encrypted)] = Xaes(known, number_in(encrypted))
         try:
-            return self._decrypt("meta", key, sealed)
+            return self._decrypt("meta", key, encrypted)
         except Damaged:
             reason = "the store was encrypted with another key of this id"
             raise SealKeyWrong(path, reason, key_id) from None
@@ -306,7 +308,7 @@ class OldStore(ABC):
             deliveries = tuple(Delivery(*fields) for fields in _DELIVERY.iter_unpack(packed))
             yield Claim(number, deliveries, member)
 
-    def held(self) -> Iterator[tuple[int, int, Entry]]:
+    def copies(self) -> Iterator[tuple[int, int, Entry]]:
         """Return (consumer id, number, retained message in flight)."""
         for key, raw in self._rows("held"):
             yield int.from_bytes(key[:8]), int.from_bytes(key[8:]), self._message(raw)

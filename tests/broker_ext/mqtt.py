@@ -2,7 +2,7 @@
 
 The broker is the real ``Core`` with the real ``Connection``; only amqtt is not there: a ``Guard``
 that permits everything, unless it is told otherwise, stands in its place. Time stands still
-unless a test moves it, and what the hub does by the clock is done when a test calls for it.
+unless a test moves it, and what the broker does by the clock is done when a test calls for it.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ class Guard:
 
 
 class Broker:
-    """A hub over a store that fails when it is told to, behind a socket."""
+    """A broker over a store that fails when it is told to, behind a socket."""
 
     def __init__(self, backend: Backend | None = None, **settings: Any) -> None:
         self.backend = backend or Memory(None)  # type: ignore[arg-type]
@@ -163,9 +163,9 @@ class Broker:
         self.methods: dict[bytes, Callable[[bytes], Exchange]] = {}
         self.ends: list[tuple[bytes, str]] = []
         self.clients: list[Client] = []
-        self.guards: dict[str, Guard] = {}
+        self.hooks_by_name: dict[str, Guard] = {}
         self.store: FaultyStore
-        self.hub: Core
+        self.core: Core
         self._server: asyncio.Server
         self._names = count(1)
 
@@ -173,10 +173,10 @@ class Broker:
         if settings:
             self.settings = Settings(**settings)
         self.store = FaultyStore(self.backend.start())
-        self.hub = Core(self.store, self.settings, self.clock)
-        await self.hub.start()
-        self.hub.router.guarded = Variant.has_plugin
-        await self.hub.load()
+        self.core = Core(self.store, self.settings, self.clock)
+        await self.core.start()
+        self.core.router.checks_acl = Variant.has_plugin
+        await self.core.load()
         if not self.timers:
             await self._stop_timers()
         loop = asyncio.get_running_loop()
@@ -184,25 +184,25 @@ class Broker:
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def _stop_timers(self) -> None:
-        for task in self.hub._timers:
+        for task in self.core._timers:
             task.cancel()
-        await asyncio.gather(*self.hub._timers, return_exceptions=True)
-        self.hub._timers.clear()
+        await asyncio.gather(*self.core._timers, return_exceptions=True)
+        self.core._timers.clear()
 
     async def stop(self) -> None:
         """In good order."""
         self._server.close()
-        await self.hub.stop()
+        await self.core.stop()
         await self._all_gone()
 
     async def crash(self) -> None:
         """As SIGKILL: what is not committed is lost, and nothing is written any more."""
         await self._stop_timers()
         self._server.close()
-        for sink in self.hub.sinks.sinks:
+        for sink in self.core.sinks.sinks:
             await sink.dispatcher.abandon()
             await sink.sender.close()
-        self.hub.committer.close()
+        self.core.committer.close()
         if self.store._pump is not None:
             self.store._pump.cancel()
         if isinstance(self.store.inner, MemoryStore):
@@ -211,21 +211,21 @@ class Broker:
             await self.store.inner.close()
         for gate in self.store._read_gates.values():
             gate.release()
-        for connection in list(self.hub.reception.connections):
+        for connection in list(self.core.connection_set.connections):
             connection.transport.abort()
         await self._all_gone()
 
     async def _all_gone(self) -> None:
-        for connection in list(self.hub.reception.connections):
+        for connection in list(self.core.connection_set.connections):
             connection.transport.abort()
-        for guard in list(self.guards.values()):
-            await asyncio.wait_for(guard.gone.wait(), PATIENCE_S)
-        self.guards.clear()
+        for hooks in list(self.hooks_by_name.values()):
+            await asyncio.wait_for(hooks.gone.wait(), PATIENCE_S)
+        self.hooks_by_name.clear()
 
     def recover_wills(self) -> None:
         """The clients of wills that a crash left had time to return."""
         self.clock.advance(ms=int(self.settings.will_recovery_delay_s * 1000))
-        self.hub.wills.publish_due()
+        self.core.wills.publish_due()
 
     async def restart(self, **settings: Any) -> None:
         await self.stop()
@@ -262,7 +262,7 @@ class Broker:
         return client
 
     async def sleeper(self, client_id: bytes, *filters: bytes | tuple[bytes, int]) -> None:
-        """A durable session at rest."""
+        """A durable offline session."""
         client = await self.subscriber(client_id, *filters)
         await client.disconnect()
 
@@ -275,11 +275,11 @@ class Broker:
                 await asyncio.sleep(0)
 
     def session(self, client_id: bytes) -> Session:
-        return self.hub.registry.owners[client_id]
+        return self.core.registry.owners[client_id]
 
     async def snapshot(self, client_id: bytes) -> Snapshot | None:
         """What is stored of a session. None: there is none, but maybe a record that says so."""
-        await self.hub.committer.drain()
+        await self.core.committer.drain()
         found = await self.store.inner.snapshot(client_id)
         return None if found is None or is_blank(found) else found
 
@@ -288,7 +288,7 @@ class Broker:
         session = self.session(client_id)
         return (
             session.cursor.live
-            and not session.out.flights
+            and not session.window.inflights
             and session.cursor.reading is None
             and session.record is not None
             and session.record._reading is None
@@ -302,8 +302,8 @@ class Broker:
 
     async def history(self) -> list[bytes]:
         """Payloads of what is stored, in order."""
-        await self.hub.wills.settle()
-        await self.hub.committer.drain()
+        await self.core.wills.settle()
+        await self.core.committer.drain()
         chunk = await self.store.inner.read(
             0, lambda _: 2, entries_max=1_000_000, bytes_max=1 << 30
         )
@@ -320,11 +320,11 @@ class _Accepted(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         host, port = transport.get_extra_info("peername")[:2]
-        guard = Guard(self._broker, self._broker.slow)
+        hooks = Guard(self._broker, self._broker.slow)
         name = f"{host}:{port}"
-        self._broker.guards[name] = guard
+        self._broker.hooks_by_name[name] = hooks
         transport.set_protocol(
-            Connection(self._broker.hub.reception, transport, guard, peername=name)
+            Connection(self._broker.core.connection_set, transport, hooks, peername=name)
         )
 
 
@@ -472,9 +472,9 @@ class Client:
 
     async def gone(self) -> None:
         """Wait until the broker has noticed that we are gone."""
-        guard = self.broker.guards.get(self._name)
-        if guard is not None:
-            await asyncio.wait_for(guard.gone.wait(), PATIENCE_S)
+        hooks = self.broker.hooks_by_name.get(self._name)
+        if hooks is not None:
+            await asyncio.wait_for(hooks.gone.wait(), PATIENCE_S)
 
     # ---------------------------------------------------------------------------- exchanges
 
@@ -579,11 +579,11 @@ async def running(
     try:
         yield broker
         broker.store.heal()
-        await asyncio.wait_for(broker.hub.committer.drain(), PATIENCE_S)
+        await asyncio.wait_for(broker.core.committer.drain(), PATIENCE_S)
         assert await broker.store.check() == []
     finally:
         broker.store.heal()
         for client in broker.clients:
             client.abort()
         await broker.stop()
-        assert not broker.hub.reception.connections
+        assert not broker.core.connection_set.connections

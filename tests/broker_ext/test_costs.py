@@ -98,7 +98,7 @@ async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
             await subscribe(client, names)
             client.send(Unsubscribe(1, tuple(names)))
             await until(client, Unsuback)
-            await broker.hub.committer.drain()
+            await broker.core.committer.drain()
         await client.cut()
         return steps.count
 
@@ -146,7 +146,7 @@ async def test_filters_that_come_one_by_one_beside_traffic_cost_the_same_each(
                     for _ in range(10):
                         await client.next(Suback)
                     await publisher.next(Puback)
-                await broker.hub.committer.drain()
+                await broker.core.committer.drain()
             await client.cut()
             return steps.count
 
@@ -190,8 +190,8 @@ async def test_others_have_their_turn_while_retained_messages_are_searched_for(
 async def report(broker, devices):
     """Each device publishes to its own topic, all in one commit."""
     for n in range(devices):
-        broker.hub.router.publish(b"f/%d/up" % n, b"x", 1)
-    await broker.hub.committer.drain()
+        broker.core.router.publish(b"f/%d/up" % n, b"x", 1)
+    await broker.core.committer.drain()
 
 
 async def wake(broker, topic_filter):
@@ -199,7 +199,7 @@ async def wake(broker, topic_filter):
     assert await device.subscribe(topic_filter) == b"\x01"
     await device.deliver(b"f/0/up", b"x")
     await device.disconnect()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
 
 
 @pytest.mark.parametrize("topic_filter", [b"f/0/cmd", b"f/0/cmd/#", b"+/0/cmd"])
@@ -283,7 +283,7 @@ async def test_clients_of_one_filter_receive_and_drop_at_the_same_cost_each(dura
             for client in clients:
                 await client.publishes(1)
                 await client.cut()
-                await broker.hub.committer.drain()
+                await broker.core.committer.drain()
         return steps.count
 
     assert await growth(work, 20) <= GROWTH_MAX
@@ -296,7 +296,7 @@ async def test_only_a_session_that_passed_over_a_message_saves_its_position(dura
     await no_local.deliver(b"t", b"its own")
     before = len(broker.store.batches)
     for _ in range(2):
-        broker.hub._checkpoint()
-        await broker.hub.committer.drain()
+        broker.core._checkpoint()
+        await broker.core.committer.drain()
     (op,) = [op for batch in broker.store.batches[before:] for op in batch.ops]
     assert (op.consumer_id, op.cursor) == (broker.session(b"c").consumer_id, 1)

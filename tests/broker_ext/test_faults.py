@@ -60,13 +60,13 @@ async def test_a_full_disk_has_room_again_when_history_is_old_enough_to_be_prune
         broker.store.fill()
         publisher.publish(b"a", b"2")
         await publisher.quiet()
-        await broker.turns(lambda: broker.hub.committer.full)
-        await broker.hub.retention.prune()
-        assert broker.hub.figures.pruned_blocks == 0
-        assert broker.hub.committer.full
+        await broker.turns(lambda: broker.core.committer.full)
+        await broker.core.retention.prune()
+        assert broker.core.metrics.pruned_blocks == 0
+        assert broker.core.committer.full
         broker.clock.advance(ms=61_000)
-        await broker.hub.retention.prune()
-        assert broker.hub.figures.pruned_blocks == 1
+        await broker.core.retention.prune()
+        assert broker.core.metrics.pruned_blocks == 1
         assert await publisher.next(Puback)
         assert await broker.history() == [b"2"]
 
@@ -79,10 +79,10 @@ async def test_a_full_disk_has_room_again_when_a_session_has_expired() -> None:
         broker.store.fill()
         publisher.publish(b"a", b"1")
         await publisher.quiet()
-        await broker.turns(lambda: broker.hub.committer.full)
+        await broker.turns(lambda: broker.core.committer.full)
         broker.clock.advance(ms=61_000)
-        await broker.hub._expire()
-        assert broker.hub.figures.expired == 1
+        await broker.core._expire()
+        assert broker.core.metrics.expired == 1
         assert await publisher.next(Puback)
         assert await stays.payloads(1) == [b"1"]
 
@@ -90,7 +90,7 @@ async def test_a_full_disk_has_room_again_when_a_session_has_expired() -> None:
 async def test_a_full_disk_has_room_again_when_what_ended_in_the_outbox_is_purged() -> None:
     async with running(keep_done_s=60.0) as broker:
         await broker.sleeper(b"s", b"#")
-        committer = broker.hub.committer
+        committer = broker.core.committer
         await Producer(committer, b"q").enqueue(Entry(0, b"t", b"x", 1))
         worker = Worker(committer, b"q")
         (message,) = (await worker.claim()).messages
@@ -99,9 +99,9 @@ async def test_a_full_disk_has_room_again_when_what_ended_in_the_outbox_is_purge
         broker.store.fill()
         publisher.publish(b"a", b"1")
         await publisher.quiet()
-        await broker.turns(lambda: broker.hub.committer.full)
+        await broker.turns(lambda: broker.core.committer.full)
         broker.clock.advance(ms=61_000)
-        await broker.hub.sinks.purge()
+        await broker.core.sinks.purge()
         assert await publisher.next(Puback)
 
 
@@ -162,7 +162,7 @@ async def test_acknowledgements_of_a_subscriber_are_kept_while_the_disk_is_full(
     for packet in packets:
         subscriber.send(Puback(packet.packet_id))
     await subscriber.quiet()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     assert await broker.unsettled(b"s") == []
 
 
@@ -177,7 +177,7 @@ async def test_a_session_that_leaves_while_the_disk_is_full_is_saved_when_it_can
     subscriber.send(Puback(first.packet_id))
     await subscriber.quiet()
     await subscriber.cut()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     again = await broker.connect(b"s")
     (packet,) = await again.publishes(1)
     assert (packet.payload, packet.packet_id) == (b"2", second.packet_id)
@@ -215,14 +215,14 @@ async def test_pings_are_answered_while_a_commit_hangs_and_a_big_backlog_is_queu
         for n in range(80):
             publisher.publish(b"a", b"%04d" % n + bytes(100_000))
         await gate.reached.wait()
-        await broker.turns(lambda: broker.hub.committer.is_crowded)
+        await broker.turns(lambda: broker.core.committer.is_crowded)
         for client in (subscriber, bystander):
             for _ in range(3):  # each time: one that is not a feeder must not be paused either
                 client.send(Pingreq())
                 await client.next(Pingresp)
         bystander.publish(b"live", b"x", 0)
         assert (await bystander.next(Publish)).payload == b"x"
-        assert broker.hub.committer.waiting_bytes < 5 << 20  # P12: the publisher is not read
+        assert broker.core.committer.waiting_bytes < 5 << 20  # P12: the publisher is not read
         gate.release()
         assert [p[:4] for p in await subscriber.payloads(80)] == [b"%04d" % n for n in range(80)]
         for _ in range(80):
@@ -236,7 +236,7 @@ async def test_a_client_whose_lane_was_full_when_the_disk_hung_is_read_again() -
         first = await broker.connect(b"1", clean=True)
         second = await broker.connect(b"2", clean=True)
         lane: Any = broker.session(b"2").peer
-        lane.guard.slow = True
+        lane.hooks.slow = True
         second.send_bytes(_subscribe(b"slow"))
         for _ in range(6):
             second.publish(b"nobody", bytes(60_000), 0)
@@ -245,7 +245,7 @@ async def test_a_client_whose_lane_was_full_when_the_disk_hung_is_read_again() -
         for _ in range(20):
             first.publish(b"a", bytes(100_000))
         await gate.reached.wait()
-        await broker.turns(lambda: broker.hub.committer.is_crowded)
+        await broker.turns(lambda: broker.core.committer.is_crowded)
         broker.slow_filters[b"slow"].set()
         await second.next(Suback)
         await broker.turns(lambda: lane.inbound.inbox is None)
@@ -267,7 +267,7 @@ async def test_while_another_process_holds_the_write_lock_acknowledgements_are_l
             publisher = await broker.connect(b"p", clean=True)
             await publisher.deliver(b"a", b"0")
             assert await subscriber.payloads(1) == [b"0"]
-            await broker.hub.committer.drain()
+            await broker.core.committer.drain()
             other = sqlite3.connect(_database(path), isolation_level=None)
             other.execute("BEGIN IMMEDIATE")
             for n in range(1, 30):
@@ -328,7 +328,7 @@ async def test_a_disk_that_cannot_be_read_closes_the_connection_and_the_client_r
     assert await again.payloads(5) == [b"%d" % n for n in range(5)]
 
 
-async def test_deliveries_under_way_that_cannot_be_read_now_are_resumed_later(
+async def test_deliveries_in_flight_that_cannot_be_read_now_are_resumed_later(
     broker: Broker,
 ) -> None:
     subscriber = await broker.subscriber(b"s", b"a")
@@ -349,7 +349,7 @@ async def test_a_damaged_entry_resets_the_session_that_needs_it_and_others_go_on
     broker: Broker, error: EntryDamaged | EntryGone, caplog: pytest.LogCaptureFixture
 ) -> None:
     if isinstance(error, EntryGone):
-        await _under_way(broker)
+        await _in_flight(broker)
     else:
         await backlog(broker, b"s", b"other")
     other = await broker.connect(b"other")
@@ -360,7 +360,7 @@ async def test_a_damaged_entry_resets_the_session_that_needs_it_and_others_go_on
     assert not [p for p in client._packets if type(p) is Publish]
     await other.quiet()
     assert await broker.snapshot(b"s") is None
-    assert sum(broker.hub.figures.resets.values()) == 1
+    assert sum(broker.core.metrics.resets.values()) == 1
     assert "reset client=" in caplog.text
     again = await broker.dial()
     assert not (await again.connect(b"s")).session_present
@@ -371,7 +371,7 @@ async def test_a_damaged_entry_resets_the_session_that_needs_it_and_others_go_on
     assert await other.payloads(1) == [b"new"]
 
 
-async def _under_way(broker: Broker) -> None:
+async def _in_flight(broker: Broker) -> None:
     """As ``backlog``, but "s" had got everything before, and not acknowledged it."""
     await broker.sleeper(b"other", b"a")
     subscriber = await broker.subscriber(b"s", b"a")

@@ -31,12 +31,12 @@ async def test_a_client_that_does_not_read_costs_a_cursor_and_catches_up() -> No
             await publisher.flushed()
             await publisher.next(Puback)
         session = broker.session(b"s")
-        out = session.out
+        window = session.window
         assert session.peer.congested
         assert not session.cursor.live
         assert session.cursor.at < total
-        assert out.unsent_bytes < AHEAD_BYTES_MAX + 100_000
-        kept = sum(len(f.entry.payload) for f in out.flights.values() if f.entry is not None)
+        assert window.unsent_bytes < AHEAD_BYTES_MAX + 100_000
+        kept = sum(len(f.entry.payload) for f in window.inflights.values() if f.entry is not None)
         assert kept < AHEAD_BYTES_MAX + 100_000
         got = await subscriber.publishes(total)
         assert [p.payload[:5] for p in got] == [b"%05d" % n for n in range(total)]
@@ -51,7 +51,7 @@ async def test_qos_0_for_a_client_that_does_not_read_is_dropped_and_counted(
     await subscriber.subscribe((b"a", 0))
     publisher = await broker.connect(b"p", clean=True)
     sent = 0
-    while not broker.hub.figures.dropped_qos0:
+    while not broker.core.metrics.dropped_qos0:
         for _ in range(20):
             publisher.publish(b"a", bytes(50_000), 0)
         sent += 20
@@ -59,7 +59,7 @@ async def test_qos_0_for_a_client_that_does_not_read_is_dropped_and_counted(
     transport = broker.session(b"s").peer.transport  # type: ignore[attr-defined]
     assert transport.get_write_buffer_size() < 2 << 20
     got = [p for p in await subscriber.until_ping() if type(p) is Publish]
-    assert len(got) == sent - broker.hub.figures.dropped_qos0
+    assert len(got) == sent - broker.core.metrics.dropped_qos0
 
 
 async def test_retained_messages_for_a_client_that_does_not_read_wait(broker: Broker) -> None:
@@ -89,7 +89,7 @@ async def test_a_publisher_is_read_no_faster_than_the_store_commits() -> None:
         await gate.reached.wait()
         peer = broker.session(b"p").peer
         await broker.turns(lambda: peer.channel.paused)  # type: ignore[attr-defined]
-        assert broker.hub.committer.waiting_bytes < 2 << 20
+        assert broker.core.committer.waiting_bytes < 2 << 20
         gate.release()
         for _ in range(200):
             await publisher.next(Puback)
@@ -102,7 +102,7 @@ async def test_a_transient_session_s_full_queue_drops_the_newest_and_counts_it()
         await subscriber.subscribe((b"a", 1))
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", *(b"%d" % n for n in range(10)))
-        assert broker.hub.figures.dropped_queue == 5
+        assert broker.core.metrics.dropped_queue == 5
         assert await subscriber.payloads(5) == [b"0", b"1", b"2", b"3", b"4"]
         await subscriber.quiet()
         await publisher.deliver(b"a", b"10")
@@ -116,14 +116,14 @@ async def test_a_transient_session_s_queue_is_bounded_in_bytes_too() -> None:
         await subscriber.subscribe((b"a", 1))
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", *[bytes(600)] * 5)
-        assert broker.hub.figures.dropped_queue == 2
+        assert broker.core.metrics.dropped_queue == 2
         assert len(await subscriber.publishes(3)) == 3
         talkative = await broker.connect(b"t", clean=True, version=5)
         for _ in range(5):
             words = Properties(((Property.USER_PROPERTY, (b"k", b"v" * 600)),))
             talkative.publish(b"a", b"", 1, properties=words)
             await talkative.next(Puback)
-        assert broker.hub.figures.dropped_queue == 4
+        assert broker.core.metrics.dropped_queue == 4
         assert len(await subscriber.publishes(3)) == 3
 
 
@@ -134,7 +134,7 @@ async def test_a_durable_session_s_queue_is_the_history_and_drops_nothing() -> N
         publisher = await broker.connect(b"p", clean=True)
         payloads = [b"%d" % n for n in range(1000)]
         await publisher.deliver(b"a", *payloads)
-        assert broker.hub.figures.dropped_queue == 0
+        assert broker.core.metrics.dropped_queue == 0
         assert await subscriber.payloads(1000) == payloads
 
 
@@ -144,17 +144,17 @@ def sessions_in_memory():
 
 
 @pytest.mark.promise("P12")
-async def test_a_session_at_rest_costs_no_memory() -> None:
+async def test_an_offline_session_costs_no_memory() -> None:
     of_other_tests = sessions_in_memory()
     async with running() as broker:
         for n in range(20):
             await broker.sleeper(b"warm%d" % n, b"a/+")
-        before = len(broker.hub.router._places.match(b"a/b"))
+        before = len(broker.core.router._places.match(b"a/b"))
         for n in range(200):
             await broker.sleeper(b"s%d" % n, b"a/+")
-        assert len(broker.hub.router._places.match(b"a/b")) == before
-        assert broker.hub.registry.owners == {}
-        assert broker.hub.reception.connections == set()
+        assert len(broker.core.router._places.match(b"a/b")) == before
+        assert broker.core.registry.owners == {}
+        assert broker.core.connection_set.connections == set()
         assert len(sessions_in_memory() - of_other_tests) <= 1  # the last may still be in a frame
 
 
@@ -162,14 +162,14 @@ async def test_a_session_at_rest_costs_no_memory() -> None:
 async def test_topics_that_are_invented_for_each_message_are_forgotten(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(broker.hub.router._routes, "_names_max", 100)
-    monkeypatch.setattr(broker.hub.reception.names, "_names_max", 100)
+    monkeypatch.setattr(broker.core.router._routes, "_names_max", 100)
+    monkeypatch.setattr(broker.core.connection_set.names, "_names_max", 100)
     await broker.sleeper(b"s", b"never")
     publisher = await broker.connect(b"p", clean=True)
     publisher.send(*(Publish(0, b"t/%d" % n, 0, b"") for n in range(1000)))
     await publisher.quiet()
-    assert len(broker.hub.router._routes) <= 100
-    assert len(broker.hub.reception.names.known) <= 100
+    assert len(broker.core.router._routes) <= 100
+    assert len(broker.core.connection_set.names.known) <= 100
 
 
 async def test_long_topics_that_are_invented_for_each_message_are_forgotten() -> None:
@@ -179,7 +179,7 @@ async def test_long_topics_that_are_invented_for_each_message_are_forgotten() ->
         for number in range(300):
             publisher.publish(b"%060000d" % number, b"", 0)
         await publisher.quiet()
-        assert 0 < sum(map(len, broker.hub.router._routes)) <= ROUTES_BYTES_MAX
+        assert 0 < sum(map(len, broker.core.router._routes)) <= ROUTES_BYTES_MAX
 
 
 # ----------------------------------------------------------------------------- the clock
@@ -188,7 +188,7 @@ async def test_long_topics_that_are_invented_for_each_message_are_forgotten() ->
 async def silence(client: Client, *, ms: int, times: int = 1) -> None:
     for _ in range(times):
         client.broker.clock.advance(ms=ms)
-        client.broker.hub._look_for_silence()
+        client.broker.core._look_for_silence()
 
 
 async def test_a_client_that_is_silent_for_one_and_a_half_keep_alives_is_closed(
@@ -220,7 +220,7 @@ async def test_a_jump_of_the_wall_clock_cuts_nobody_off_and_redelivers_nothing(
         await silence(client, ms=500)
         broker.clock.jump(ms=ms)
         await silence(client, ms=500)
-        await broker.hub._expire()
+        await broker.core._expire()
         await client.quiet()  # not cut off, and not sent again
         client.send(Puback(packet.packet_id))
         await client.quiet()
@@ -239,7 +239,7 @@ async def test_a_wall_clock_set_back_over_a_restart_expires_nothing_early() -> N
         await broker.sleeper(b"c", b"a")
         broker.clock.jump(ms=-YEAR_MS)
         await broker.restart()
-        await broker.hub._expire()
+        await broker.core._expire()
         again = await broker.connect(b"c")
         assert again.connack.session_present
 
@@ -252,10 +252,10 @@ async def test_a_wall_clock_set_back_over_a_restart_does_not_stop_expiry(disk: B
         broker.clock.jump(ms=-YEAR_MS)
         await broker.restart(session_expiry_interval_s=3600)
         broker.clock.advance(ms=3_590_000)
-        await broker.hub._expire()
+        await broker.core._expire()
         assert await broker.snapshot(b"c") is not None
         broker.clock.advance(ms=20_000)
-        await broker.hub._expire()
+        await broker.core._expire()
         assert await broker.snapshot(b"c") is None
         assert await broker.snapshot(b"here when it stops") is None
 
@@ -272,13 +272,13 @@ async def test_a_connect_that_never_comes_is_not_waited_for(broker: Broker) -> N
     dribbling.send_bytes(b"\x10")
     half = dribbling.connect_packet(b"x" * 100)
     assert half.client_id
-    await broker.turns(lambda: len(broker.hub.reception.connections) == 2)
+    await broker.turns(lambda: len(broker.core.connection_set.connections) == 2)
     for _ in range(30):
         await silence(silent, ms=500)
         dribbling.send_bytes(b"\x70" if broker.clock.monotonic() < 1 else b"")
     await silent.closed()
     await dribbling.closed()
-    assert broker.hub.figures.connects == 0
+    assert broker.core.metrics.connects == 0
 
 
 @pytest.mark.case("HK-14")
@@ -296,15 +296,15 @@ async def test_an_expired_session_is_gone_with_everything_it_had(
         await client.until_ping()
         await client.cut()
         broker.clock.advance(ms=59_000)
-        await broker.hub._expire()
+        await broker.core._expire()
         assert await broker.snapshot(b"c") is not None
         if restart:
             await broker.restart(session_expiry_interval_s=60)
         broker.clock.advance(ms=2000)
-        await broker.hub._expire()
+        await broker.core._expire()
         assert await broker.snapshot(b"c") is None
-        assert broker.hub.figures.expired == 1
-        assert len(broker.hub.router._places) == 0
+        assert broker.core.metrics.expired == 1
+        assert len(broker.core.router._places) == 0
         publisher = await broker.connect(b"p2", clean=True)
         await publisher.deliver(b"a", b"3")
         client = await broker.connect(b"c")
@@ -317,7 +317,7 @@ async def test_a_connected_session_does_not_expire() -> None:
     async with running(session_expiry_interval_s=60) as broker:
         client = await broker.subscriber(b"c", b"a")
         broker.clock.advance(ms=1_000_000)
-        await broker.hub._expire()
+        await broker.core._expire()
         await client.quiet()
         assert await broker.snapshot(b"c") is not None
 
@@ -333,9 +333,9 @@ async def test_a_subscriber_that_never_acknowledges_is_sent_each_message_once(
     await client.publishes(2, ack=False)
     for _ in range(20):
         broker.clock.advance(ms=3_600_000)
-        broker.hub._checkpoint()
-        await broker.hub.retention.prune()
-        await broker.hub._expire()
+        broker.core._checkpoint()
+        await broker.core.retention.prune()
+        await broker.core._expire()
         await client.quiet()
     assert len(await broker.unsettled(b"c")) == 2
 
@@ -352,12 +352,12 @@ async def test_history_that_a_connected_session_has_settled_is_pruned(disk: Back
             await publisher.deliver(b"a", bytes(300_000))  # a block each
             await client.publishes(1)
             await client.quiet()
-            await broker.hub.committer.drain()
+            await broker.core.committer.drain()
         broker.clock.advance(ms=10_000)
-        broker.hub._checkpoint()
-        await broker.hub.committer.drain()
-        await broker.hub.retention.prune()
-        assert broker.hub.figures.pruned_blocks == 5
+        broker.core._checkpoint()
+        await broker.core.committer.drain()
+        await broker.core.retention.prune()
+        assert broker.core.metrics.pruned_blocks == 5
         await client.quiet()
         await client.cut()
         again = await broker.connect(b"c")
@@ -374,10 +374,10 @@ async def test_history_that_a_sleeping_session_needs_is_kept(disk: Backend) -> N
         await client.publishes(5)
         await client.quiet()
         broker.clock.advance(ms=10_000)
-        broker.hub._checkpoint()
-        await broker.hub.committer.drain()
-        await broker.hub.retention.prune()
-        assert broker.hub.figures.pruned_blocks == 0
+        broker.core._checkpoint()
+        await broker.core.committer.drain()
+        await broker.core.retention.prune()
+        assert broker.core.metrics.pruned_blocks == 0
         again = await broker.connect(b"c")
         assert len(await again.publishes(5)) == 5
 
@@ -390,14 +390,14 @@ async def test_a_session_that_lags_for_ever_holds_only_what_it_has_not_settled(
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", *[bytes(300_000)] * 20)
         await client.publishes(6)
-        await client.any()  # the seventh is under way
-        await broker.hub.committer.drain()
+        await client.any()  # the seventh is in flight
+        await broker.core.committer.drain()
         assert not broker.session(b"c").cursor.live
         broker.clock.advance(ms=10_000)
-        broker.hub._checkpoint()
-        await broker.hub.committer.drain()
-        await broker.hub.retention.prune()
-        assert 5 <= broker.hub.figures.pruned_blocks <= 6
+        broker.core._checkpoint()
+        await broker.core.committer.drain()
+        await broker.core.retention.prune()
+        assert 5 <= broker.core.metrics.pruned_blocks <= 6
 
 
 async def test_what_is_done_by_the_clock_goes_on_beside_traffic() -> None:
@@ -413,5 +413,5 @@ async def test_what_is_done_by_the_clock_goes_on_beside_traffic() -> None:
             await publisher.deliver(b"a", b"%d" % n)
             assert await client.payloads(1) == [b"%d" % n]
             broker.clock.advance(ms=10)
-        await broker.turns(lambda: broker.hub.figures.pruned_blocks)
+        await broker.turns(lambda: broker.core.metrics.pruned_blocks)
         await client.quiet()

@@ -37,7 +37,7 @@ async def test_a_nested_shared_subscription_is_refused(broker, version, refusal)
 
 async def store_as_0_2_0(broker, name, qos):
     """Write the rows of a SUBSCRIBE of the offline client "dev": its own, and its group's."""
-    committer = broker.hub.committer
+    committer = broker.core.committer
     member = (await broker.snapshot(b"dev")).consumer
     await committer.apply(Subscribe(member.id, member.incarnation, (Subscription(name, qos, 0),)))
     if qos:
@@ -63,14 +63,14 @@ async def test_a_stored_nested_subscription_is_named_and_costs_nothing(tmp_path,
         await broker.restart()
         (finding,) = await broker.store.check()
         assert name.decode() in finding
-        assert list(broker.hub.groups.groups) == [b"$share/g/jobs"]
+        assert list(broker.core.groups.groups) == [b"$share/g/jobs"]
         for client_id, payload in ((b"dev", b"1"), (b"worker", b"2")):
             client = await broker.connect(client_id)
             assert client.connack.session_present
             assert await client.payloads(1) == [payload]
             await client.disconnect()
         await broker.connect(b"dev", clean=True)
-        assert broker.hub.groups.counts == {b"$share/g/jobs": 1}
+        assert broker.core.groups.counts == {b"$share/g/jobs": 1}
 
 
 async def test_a_repair_names_and_removes_a_nested_subscription(tmp_path):
@@ -176,19 +176,19 @@ async def test_whatever_clients_get_stored_survives_a_restart(disk, seed):
         }
         sent = await publish_anything(broker, chance)
         forgotten, _ = users.popitem()
-        await broker.hub.forget(forgotten)
+        await broker.core.forget(forgotten)
         wills = []
         for number in range(3):
             topic, payload = any_topic(chance), any_payload(chance)
             last = ConnectWill(topic, payload, 1, False, any_properties(chance))
             await broker.connect(b"%d" % number + text(chance), version=5, will=last)
             wills.append(content(last))
-        await broker.hub.committer.drain()
-        losses = list(broker.hub.losses.recent)
+        await broker.core.committer.drain()
+        losses = list(broker.core.losses.recent)
 
         await (broker.crash_and_restart() if seed % 2 else broker.restart())
 
-        assert [loss[:7] for loss in broker.hub.losses.recent] == [loss[:7] for loss in losses]
+        assert [loss[:7] for loss in broker.core.losses.recent] == [loss[:7] for loss in losses]
         witness = await broker.connect(b"witness", version=5)
         assert [content(one) for one in await witness.publishes(len(sent))] == sent
         retained = {message[0]: message for message in sent}
@@ -234,11 +234,11 @@ async def fill(files):
         publisher = await broker.connect(b"p", clean=True, will=will(b"state"))
         publisher.publish(b"a", b"1", retain=True)
         await publisher.next(Puback)
-        await broker.hub.forget(b"forgotten")
+        await broker.core.forget(b"forgotten")
         client = await broker.subscriber(b"dev", b"a")
         await client.next(Publish)
         await client.cut()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await broker.stop()
         copytree(files.directory, files.directory.with_name("full"))
         await broker.start()
@@ -258,8 +258,8 @@ async def test_one_bad_record_does_not_stop_the_start(tmp_path, kind, space):
         await broker.start()
         try:
             assert await broker.store.check()
-            await broker.hub.sinks.look()
-            broker.hub.sinks.checkpoint()
+            await broker.core.sinks.look()
+            broker.core.sinks.checkpoint()
             client = await broker.subscriber(b"new", b"b")
             await (await broker.connect(b"q", clean=True)).deliver(b"b", b"2")
             assert await client.payloads(1) == [b"2"]
@@ -270,16 +270,16 @@ async def test_one_bad_record_does_not_stop_the_start(tmp_path, kind, space):
 async def test_a_sink_with_a_damaged_position_stays_paused(tmp_path):
     files = Files("sqlite", tmp_path / "data")
     async with running(files, **settings("hook")) as broker:
-        number = (await broker.store.snapshot(broker.hub.sinks.sinks[0].client_id)).consumer.id
+        number = (await broker.store.snapshot(broker.core.sinks.sinks[0].client_id)).consumer.id
     files.flip(Space.CONSUMER, number.to_bytes(8, "big"), -1)
     await broker.start()
     try:
         await (await broker.connect(b"p", clean=True)).deliver(b"alerts", b"1")
-        await broker.hub.sinks.look()
-        (sink,) = broker.hub.sinks.sinks
+        await broker.core.sinks.look()
+        (sink,) = broker.core.sinks.sinks
         assert "damaged" in sink.trouble
-        assert sink.figures.fed == 0
+        assert sink.metrics.fed == 0
         assert await broker.history() == [b"1"]
-        assert (await report_losses(broker.hub))["dropped"]["damaged"] == 0
+        assert (await report_losses(broker.core))["dropped"]["damaged"] == 0
     finally:
         await broker.stop()

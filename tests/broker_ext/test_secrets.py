@@ -37,13 +37,13 @@ async def scenario(broker: Broker) -> None:
     special = await broker.connect(b"$", user=b"m", password=SECRET)
     special.publish(b"$SYS/x", SECRET)
     await special.any()
-    for thing in (*broker.hub.reception.connections, *broker.hub.registry.owners.values()):
+    for thing in (*broker.core.connection_set.connections, *broker.core.registry.owners.values()):
         assert SECRET.decode() not in repr(thing)
     for batch in broker.store.batches:
         assert SECRET.decode() not in repr(batch)
     snapshot = await broker.snapshot(b"c")
     assert SECRET.decode() not in repr(snapshot)
-    assert SECRET.decode() not in repr(broker.hub.opened)
+    assert SECRET.decode() not in repr(broker.core.opened)
     newer = await broker.connect(b"c", user=b"alice", password=SECRET)
     await newer.any()
     await newer.cut()
@@ -56,8 +56,8 @@ async def scenario(broker: Broker) -> None:
     late.send(late.connect_packet(b"late", user=b"m", password=SECRET, will=will(b"w", SECRET)))
     await late.closed()
     unknown_to_the_store: object = Publish(2, b"a", 1, SECRET)
-    broker.hub.committer.submit(unknown_to_the_store, lambda _: None)  # type: ignore[arg-type]
-    await broker.hub.committer.drain()
+    broker.core.committer.submit(unknown_to_the_store, lambda _: None)  # type: ignore[arg-type]
+    await broker.core.committer.drain()
 
 
 @pytest.mark.promise("P13")

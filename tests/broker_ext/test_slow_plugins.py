@@ -19,7 +19,7 @@ def answers(monkeypatch):
 async def test_a_qos_2_message_that_is_resent_on_a_timeout_arrives_once(broker, answers):
     reader = await broker.subscriber(b"reader", (b"t", 0), clean=True)
     device = await broker.connect(b"device")
-    broker.session(b"device").peer.guard.slow = True
+    broker.session(b"device").peer.hooks.slow = True
     device.send(Publish(4, b"t", 1, b"once"), Publish(12, b"t", 1, b"once"))
     answers.release()
     await device.next(Pubrec)
@@ -36,7 +36,7 @@ async def test_a_takeover_waits_for_a_client_that_left_behind_a_full_inbox(broke
     reader = await broker.subscriber(b"reader", (b"t/#", 0), clean=True)
     camera = await broker.connect(b"camera", will=will(b"t/will", qos=0))
     older = broker.session(b"camera").peer
-    older.guard.slow = True
+    older.hooks.slow = True
     camera.send(Publish(0, b"t/image", 0, bytes(300_000)))
     await broker.turns(lambda: older.channel.paused)
     camera.send(Disconnect())
@@ -46,5 +46,5 @@ async def test_a_takeover_waits_for_a_client_that_left_behind_a_full_inbox(broke
     got = [packet for _ in range(5) for packet in await reader.until_ping()]
     answers.release()
     await again.next(Connack)
-    await broker.hub.wills.settle()
+    await broker.core.wills.settle()
     assert [packet.topic for packet in got + await reader.until_ping()] == [b"t/image"]

@@ -53,7 +53,7 @@ async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
     publishing = asyncio.ensure_future(publish())
     await publisher.next(Puback)
     transport.pause_reading()  # it is slow, and goes on sending
-    await broker.turns(lambda: broker.hub.committer.head > 100)
+    await broker.turns(lambda: broker.core.committer.head > 100)
     stopping = asyncio.ensure_future(broker.stop())
     await broker.turns(lambda: peer.ended is not None)
     before = len(sent)
@@ -70,11 +70,11 @@ async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
 
 async def stop_up_to_the_last_commit(broker):
     """Returns the stop, and the gate at which the commit that ends the sessions hangs."""
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     gate = broker.store.hang_submit()
     stopping = asyncio.ensure_future(broker.stop())
     await gate.reached.wait()
-    assert not broker.hub.registry.owners
+    assert not broker.core.registry.owners
     return stopping, gate
 
 
@@ -108,7 +108,7 @@ async def test_a_socket_that_is_lost_during_the_stop_is_not_closed_again(broker)
     lost = broker.session(b"c1").peer
     stopping, gate = await stop_up_to_the_last_commit(broker)
     lost.transport.abort()
-    await broker.turns(lambda: lost not in broker.hub.reception.connections)
+    await broker.turns(lambda: lost not in broker.core.connection_set.connections)
     calls = []
     lost.transport.write_eof = lambda: calls.append("write_eof")
     gate.release()
@@ -121,10 +121,10 @@ async def test_a_socket_that_is_lost_during_the_stop_is_not_closed_again(broker)
 
 async def test_a_stop_refuses_who_comes_now(broker: Broker) -> None:
     client = await broker.dial()
-    broker.hub.registry.stopping = True
+    broker.core.registry.stopping = True
     assert (await client.connect(b"c")).reason == 3
     await client.closed()
-    broker.hub.registry.stopping = False
+    broker.core.registry.stopping = False
 
 
 async def test_a_stop_during_a_drain_loses_nothing_and_sends_nothing_twice_without_dup(

@@ -42,7 +42,7 @@ def main() -> int:
                 options.seed,
                 options.kills,
                 None if options.quiet else say,
-                is_sealed=options.sealed,
+                is_encrypted=options.sealed,
                 is_short=options.full,
             )
         )

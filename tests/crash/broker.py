@@ -41,14 +41,14 @@ def _serve(data: str, port: int, store: str, fate: Fate, log: str, keys: str) ->
     points.arm(fate.point, fate.nth)
     if fate.is_short:
         points.fill_the_disk_now_and_then(Path(data), port)
-    sealed = ["--key-file", keys, "--seal-topics"] if keys else []
-    app(["serve", "--data", data, "--bind", f"{HOST}:{port}", "--store", store, *sealed])
+    encrypted = ["--key-file", keys, "--seal-topics"] if keys else []
+    app(["serve", "--data", data, "--bind", f"{HOST}:{port}", "--store", store, *encrypted])
 
 
 class Broker:
     """As many processes as it takes, one at a time.
 
-    keys: what the data is sealed with, None = it is not.
+    keys: what the data is encrypted with, None = it is not.
     """
 
     def __init__(self, folder: Path, store: str, port: int, keys: Path | None = None) -> None:

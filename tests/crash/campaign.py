@@ -4,8 +4,8 @@ A seed decides who does what, how each process dies and when; the operating syst
 threads of clients and broker interleave. So a seed replays a run's decisions, not its every race;
 a run that failed is worth repeating a few times.
 
-It may be on a sealed store, whose keys are rotated while brokers die (``--sealed``), and on a disk
-that is full now and then (``--full``).
+It may be on an encrypted store, whose keys are rotated while brokers die (``--sealed``), and on a
+disk that is full now and then (``--full``).
 """
 
 from __future__ import annotations
@@ -62,14 +62,14 @@ def _clients(world: World) -> tuple[list[Publisher], list[Subscriber]]:
     end = {"end": 1}
     subscribers = [
         Subscriber(world, "auditor", {"#": 2}),
-        Subscriber(world, "overlap", {"t/#": 1, "t/+": 2, "t/1": 1, **end}, away=0.03),
+        Subscriber(world, "overlap", {"t/#": 1, "t/+": 2, "t/1": 1, **end}, offline=0.03),
         Subscriber(world, "churn", {"u/#": 1, **end}, ("t/0", "t/+", "+/1", "u/2", "t/kept/#")),
-        Subscriber(world, "sleeper", {"t/+": 2, **end}, away=0.4),
+        Subscriber(world, "sleeper", {"t/+": 2, **end}, offline=0.4),
         Subscriber(world, "forgetful", {"+/2": 1, **end}, ("u/#",), forgetful=True),
-        Member(world, "crew-1", away=0.03),
-        Member(world, "crew-2", away=0.1),
-        Subscriber(world, "brief", {"t/+": 1, **end}, away=0.2, expiry_s=1),
-        Subscriber(world, "passing", {"+/1": 2, **end}, ("u/#",), away=0.1, expiry_s=2),
+        Member(world, "crew-1", offline=0.03),
+        Member(world, "crew-2", offline=0.1),
+        Subscriber(world, "brief", {"t/+": 1, **end}, offline=0.2, expiry_s=1),
+        Subscriber(world, "passing", {"+/1": 2, **end}, ("u/#",), offline=0.1, expiry_s=2),
     ]
     return publishers, subscribers
 
@@ -85,14 +85,14 @@ class Campaign:
         seed: int,
         kills: int,
         *,
-        is_sealed: bool = False,
+        is_encrypted: bool = False,
         is_short: bool = False,
     ) -> None:
         self.rng = random.Random(f"{seed}/{store}")  # noqa: S311 - no secret
         self.store: Kind = store
         self.kills = kills
         self._sealing = random.Random(f"{seed}/{store}/sealing")  # noqa: S311 - no secret
-        keys = folder / "keys" if is_sealed else None
+        keys = folder / "keys" if is_encrypted else None
         if keys is not None:
             add_key(keys, "k0")
         self._keys = 1
@@ -174,7 +174,7 @@ class Campaign:
                 await client.leave()
 
     def _rotate(self, keys: Path) -> None:
-        """Put a new key first, and have everything sealed with it, as far as it gets."""
+        """Put a new key first, and have everything encrypted with it, as far as it gets."""
         add_key(keys, f"k{self._keys}")
         self._keys += 1
         with contextlib.suppress(CannotOperate):  # it is dead, or dies now
@@ -302,7 +302,7 @@ async def run(
     kills: int,
     tell: Callable[[str], None] | None = None,
     *,
-    is_sealed: bool = False,
+    is_encrypted: bool = False,
     is_short: bool = False,
 ) -> Verdict:
     """Run a campaign and judge it.
@@ -310,7 +310,7 @@ async def run(
     folder: an empty one that exists; a history that breaks a promise is left there, as
         ``history.txt``, a fact in each line. tell: gets a line for each death.
     """
-    campaign = Campaign(folder, store, seed, kills, is_sealed=is_sealed, is_short=is_short)
+    campaign = Campaign(folder, store, seed, kills, is_encrypted=is_encrypted, is_short=is_short)
     if tell is not None:
         campaign.tell = tell
     history = await campaign.run()

@@ -48,7 +48,7 @@ ANSWER_S: Final = 20.0
 END: Final = "end"
 """Topic of the marker that is published when everything else is accepted."""
 WINDOW: Final = 40
-"""Messages a publisher has under way."""
+"""Messages a publisher has in flight."""
 PACKET_IDS: Final = 60
 """Packet ids a publisher has: it uses them again soon."""
 FOR_EVER: Final = 0xFFFF_FFFF
@@ -110,7 +110,7 @@ class Link:
     """One connection of a client. number: its own in the history.
 
     answered: the CONNACK, or None when the connection ended without one. expiry_s: how long the
-    session is kept after it, None = for ever. window: deliveries that may be under way, 0 = any.
+    session is kept after it, None = for ever. window: deliveries that may be in flight, 0 = any.
     told: the reason of the broker's DISCONNECT, -1 = none came.
     """
 
@@ -123,7 +123,7 @@ class Link:
         self.expiry_s = expiry_s
         self.window = window
         self.told = -1
-        self.under_way: set[int] = set()
+        self.in_flight: set[int] = set()
         self.aliases_max = 0
         self.aliases: dict[bytes, int] = {}
         self.number = client.world.next_link()
@@ -358,9 +358,9 @@ class Client:
     async def live(self) -> None:
         """Misbehave until cancelled."""
         while True:
-            away_s = self.back_at - asyncio.get_running_loop().time()
-            if away_s > 0:
-                await asyncio.sleep(away_s)
+            offline_s = self.back_at - asyncio.get_running_loop().time()
+            if offline_s > 0:
+                await asyncio.sleep(offline_s)
             if not self.is_connected and not await self.connect():
                 continue
             await self.act()
@@ -370,7 +370,7 @@ class Client:
         raise NotImplementedError
 
     async def change_connection(self) -> None:
-        """Disconnect, be cut, or take over from oneself; then perhaps stay away."""
+        """Disconnect, be cut, or take over from oneself; then perhaps stay offline."""
         link = self.link
         if link is None:
             return
@@ -383,9 +383,9 @@ class Client:
             if await self.connect():
                 await self.must_be_taken_over(link)
             return
-        self.stay_away()
+        self.stay_offline()
 
-    def stay_away(self) -> None:
+    def stay_offline(self) -> None:
         """Come back later."""
         self.back_at = asyncio.get_running_loop().time() + self.rng.choice((0.0, 0.0, 0.02, 0.2))
 
@@ -400,7 +400,7 @@ class _Pending:
 class Publisher(Client):
     """Publishes at QoS 1 and 2, and finishes its handshakes late, or after a reconnect.
 
-    clean: it forgets what was under way when its connection ends. versed: it speaks MQTT 5 only,
+    clean: it forgets what was in flight when its connection ends. versed: it speaks MQTT 5 only,
     and uses it: some of its messages expire, and all have their id in a User Property.
     """
 
@@ -552,7 +552,7 @@ class Publisher(Client):
             await self.change_connection()
 
     async def finish(self) -> bool:
-        """Have everything accepted that is under way. False: it is not, in time."""
+        """Have everything accepted that is in flight. False: it is not, in time."""
         end = asyncio.get_running_loop().time() + 3 * ANSWER_S
         while asyncio.get_running_loop().time() < end:
             if self.is_connected or await self.connect():
@@ -565,9 +565,9 @@ class Publisher(Client):
 class Subscriber(Client):
     """A durable session that acknowledges late, out of order, or not before the next connection.
 
-    stable: filters it never gives up. churn: filters it takes and leaves. away: likes to be
+    stable: filters it never gives up. churn: filters it takes and leaves. offline: likes to be
     disconnected. forgetful: sometimes throws its session away. expiry_s: its session expires, and
-    it stays away for about as long; it speaks MQTT 5 only.
+    it stays offline for about as long; it speaks MQTT 5 only.
     """
 
     def __init__(
@@ -577,7 +577,7 @@ class Subscriber(Client):
         stable: dict[str, int],
         churn: tuple[str, ...] = (),
         *,
-        away: float = 0.01,
+        offline: float = 0.01,
         forgetful: bool = False,
         expiry_s: int | None = None,
     ) -> None:
@@ -585,7 +585,7 @@ class Subscriber(Client):
         self.expiry_s = expiry_s
         self.stable = stable
         self.churn = churn
-        self.away = away
+        self.offline = offline
         self.forgetful = forgetful
         self.saw_end = asyncio.Event()
         self._granted: set[str] = set()
@@ -603,8 +603,8 @@ class Subscriber(Client):
         clean = clean or self._may_be_told_again
         return Link(self, clean=clean, version=5, expiry_s=self.expiry_s, window=link.window)
 
-    def stay_away(self) -> None:
-        super().stay_away()
+    def stay_offline(self) -> None:
+        super().stay_offline()
         if self.expiry_s is not None and self.world.is_wild:
             self.back_at += self.rng.choice((0, 0, 0.2, 0.5, self.expiry_s + 1.2))
 
@@ -676,9 +676,9 @@ class Subscriber(Client):
             text = f"{self.name}: {message_id} came as {named}"
             self.world.note(facts.Failed("properties", text))
         if packet.qos:
-            link.under_way.add(packet.packet_id)
-            if link.window and len(link.under_way) > link.window:
-                text = f"{self.name}: {len(link.under_way)} under way of {link.window}"
+            link.in_flight.add(packet.packet_id)
+            if link.window and len(link.in_flight) > link.window:
+                text = f"{self.name}: {len(link.in_flight)} under way of {link.window}"
                 self.world.note(facts.Failed("window", text))
 
     def _answer(self, link: Link, packet: Puback | Pubrec | Pubcomp) -> None:
@@ -696,7 +696,7 @@ class Subscriber(Client):
         kind = type(packet).__name__.lower()
         self.world.note(facts.Acknowledged(self.name, link.number, packet.packet_id, kind))
         if not isinstance(packet, Pubrec):
-            link.under_way.discard(packet.packet_id)
+            link.in_flight.discard(packet.packet_id)
         link.send(packet)
 
     def _subscribe(self, link: Link, filters: dict[str, int]) -> None:
@@ -735,7 +735,7 @@ class Subscriber(Client):
             self._change_subscriptions(link)
         elif chance < 0.75:
             await self._stall(link)
-        if rng.random() < self.away:
+        if rng.random() < self.offline:
             await self.change_connection()
         elif self.forgetful and rng.random() < 0.01:
             await self._forget()
@@ -804,8 +804,8 @@ class Subscriber(Client):
 class Member(Subscriber):
     """A durable session that shares a subscription with others, and has the marker of its own."""
 
-    def __init__(self, world: World, name: str, *, away: float) -> None:
-        super().__init__(world, name, {SHARED: 2, END: 1}, away=away)
+    def __init__(self, world: World, name: str, *, offline: float) -> None:
+        super().__init__(world, name, {SHARED: 2, END: 1}, offline=offline)
         self._heard_at = 0.0
 
     def arrived(self, link: Link, packet: Packet) -> None:

@@ -68,7 +68,7 @@ PROMISES: Final = {
 }
 EXAMPLES_MAX: Final = 20
 EARLY_MS: Final = 500
-"""What was heard of the broker may have been under way for so long."""
+"""What was heard of the broker may have been in flight for so long."""
 NOTICED_MS: Final = 1000
 """A broker that lives knows after so long that a client has gone."""
 REFUSED: Final = 0x80

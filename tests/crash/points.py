@@ -53,7 +53,7 @@ class _Fuse:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def soon(self) -> None:
-        """Kill within two milliseconds: while what comes next is under way."""
+        """Kill within two milliseconds: while what comes next is in flight."""
         self._left -= 1
         if self._left == 0:
             delay_s = random.random() * 0.002  # noqa: S311 - no secret
@@ -184,7 +184,7 @@ def make_small(window: int) -> None:
     outbound.PACKET_IDS = 500  # type: ignore[misc]
     outbound.ROW_FLIGHTS_MAX = 16  # type: ignore[misc]
     subscriber.AHEAD_MIN = 2 * window  # type: ignore[misc]
-    journal.ROOM_BYTES_MIN = 4 << 10
+    journal.CAPACITY_BYTES_MIN = 4 << 10
     journal.ROW_CONSUMERS = 2
     compaction.YOUNG_BLOCKS_MAX = 2
     marks.ROW_MARKS = marks.MERGE_MARKS = marks.OPEN_BYTES = 2

@@ -342,7 +342,7 @@ def _message_expired(story: Story) -> None:
     story.send(story.message(expiry_s=1))
 
 
-def _under_way_when_it_expired(story: Story) -> None:
+def _in_flight_when_it_expired(story: Story) -> None:
     message = story.message(expiry_s=1)
     story.send(message)
     story.die()
@@ -424,7 +424,7 @@ def _retained_until_it_expired(story: Story) -> None:
         _not_noticed_before_the_broker_was_back,
         _ended_by_its_disconnect,
         _message_expired,
-        _under_way_when_it_expired,
+        _in_flight_when_it_expired,
         _expired_when_it_was_to_be_sent,
         _expired_when_it_was_to_be_sent_and_came_again_twice,
         _first_copy_expired,

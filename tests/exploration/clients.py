@@ -174,7 +174,7 @@ class FakeGuard:
     def __init__(self, world: World, link: Link) -> None:
         self.world = world
         self.link = link
-        self.slow = world.guarded
+        self.slow = world.checks_acl
 
     async def authenticate(self, connect: Connect) -> bytes | None:
         del connect
@@ -218,7 +218,7 @@ class FakeGuard:
     def connected(self, session: Session) -> None:
         self.link.session = session
         if self.link.claims_max and session.durable:
-            session.out.limit = self.link.claims_max
+            session.window.limit = self.link.claims_max
 
     def disconnected(self, session: Session, end: End) -> None: ...
 
@@ -352,7 +352,7 @@ class Link:
 
     def dial(self) -> None:
         self.connection = _Watched(
-            self.world.hub.reception, self, FakeGuard(self.world, self), peername=self.name
+            self.world.core.connection_set, self, FakeGuard(self.world, self), peername=self.name
         )
         properties = None
         if self.version == 5 and not self.clean:

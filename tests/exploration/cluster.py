@@ -162,10 +162,10 @@ class Node:
         """By the others."""
         self.rows = Rows()
         self.disk = Disk(self.rows)
-        self.copy = ReplicatedStore(self.disk, self, world.clock, name, ousted=lambda _: None)
-        self.copy._closing = _Closing()
+        self.replica = ReplicatedStore(self.disk, self, world.clock, name, ousted=lambda _: None)
+        self.replica._closing = _Closing()
         self.heard: Callable[[bytes], None] = lambda _: None
-        self.opening = asyncio.ensure_future(self.copy.open())
+        self.opening = asyncio.ensure_future(self.replica.open())
         self.opening.add_done_callback(self._opened)
         self.left = [b"%s-%d" % (name.encode(), number) for number in range(MESSAGES)]
         """Messages that it has to store yet."""
@@ -194,14 +194,14 @@ class Node:
             if isinstance(result, Ousted):
                 self.left.clear()
             elif isinstance(result, StoreUnavailable):
-                self.copy.submit(batch, done)
+                self.replica.submit(batch, done)
             elif isinstance(result, BaseException):
                 raise result
             else:
                 self.world.acknowledged.append(self.left.pop(0))
                 self.store(head + len(entries))
 
-        self.copy.submit(batch, done)
+        self.replica.submit(batch, done)
 
     # ------------------------------------------------------------------------ as the log
 
@@ -237,11 +237,11 @@ class Node:
         self._must_live()
         return self.world.records[after : after + 1]
 
-    async def beat(self, beat: bytes) -> None:
+    async def heartbeat(self, heartbeat: bytes) -> None:
         self._must_live()
         for node in self.world.nodes:
             if node is self or self.is_heard:
-                node.heard(beat)
+                node.heard(heartbeat)
 
     async def listen(self, heard: Callable[[bytes], None]) -> None:
         self.heard = heard
@@ -262,7 +262,7 @@ class Cluster:
         self.lost: list[bytes] = []
         """Records that the engine has lost although a majority had them."""
         self.late: list[tuple[int, bytes]] = []
-        """Appends that are under way after their sender has given up."""
+        """Appends that are in flight after their sender has given up."""
         self.reads: dict[Node, asyncio.Future[None]] = {}
         self.nodes: list[Node] = []
         self.events: list[tuple[str, Callable[[], bool], Callable[[], None]]] = []
@@ -402,14 +402,16 @@ class Cluster:
         """Let go of what waits."""
         for node in self.nodes:
             node.opening.cancel()
-            self.loop.create_task(node.copy.close())
+            self.loop.create_task(node.replica.close())
         while self.loop.ready:
             self.loop.run_next()
 
     def _is_over(self) -> bool:
         if any(when() for _, when, _ in self.events):
             return False
-        owners = [node for node in self.nodes if node.copy.owns and not (node.left or node.is_dead)]
+        owners = [
+            node for node in self.nodes if node.replica.owns and not (node.left or node.is_dead)
+        ]
         return any(node.is_heard for node in owners) and all(map(self._has_read_all, self.nodes))
 
     def _has_read_all(self, node: Node) -> bool:
@@ -418,7 +420,7 @@ class Cluster:
         return (
             node.is_dead
             or node.opening.done()
-            or (node.copy.replica.at.sequence == len(self.records) and not is_busy)
+            or (node.replica.follower.at.sequence == len(self.records) and not is_busy)
         )
 
     def _look(self) -> None:
@@ -426,7 +428,7 @@ class Cluster:
         for number, (before, record) in enumerate(pairwise(self.records), 2):
             if read_head(record).before != digest(before):
                 self._broken(f"record {number} is of a node that has another record {number - 1}")
-        owner = max(self.nodes, key=lambda node: node.copy.owns)
+        owner = max(self.nodes, key=lambda node: node.replica.owns)
         for node in self.nodes:
             if not node.opening.done() and node.rows.spaces != owner.rows.spaces:
                 self._broken(f"{node.name} has other rows than {owner.name}, and does not say so")

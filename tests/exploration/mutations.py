@@ -276,7 +276,7 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "session: dispatch is not held while subscriptions change",
         "messages_while_subscriptions_change",
-        source(Cursor, "hold", "self.live = False", "pass"),
+        source(Cursor, "pause", "self.live = False", "pass"),
     )
     yield Mutation(
         "session: subscription changes do not wait for each other",
@@ -311,7 +311,7 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "session: PUBLISH does not wait for the commit of its claim",
         "takeover_while_messages_flow",
-        source(Ledger, "claim", "flight.is_due = False", "pass"),
+        source(Ledger, "claim", "inflight.is_due = False", "pass"),
     )
     yield Mutation(
         "session: PUBREL does not wait for the commit of 'received'",
@@ -330,7 +330,7 @@ def _table() -> Iterator[Mutation]:
     )
     yield Mutation(
         "session: the cursor passes an entry for which there is no room",
-        "a_slow_client_with_no_room",
+        "a_slow_client_with_no_send_quota",
         source(Cursor, "fall_behind", "entry.offset - 1", "entry.offset"),
     )
     yield Mutation(
@@ -370,12 +370,12 @@ def _table() -> Iterator[Mutation]:
     )
     yield Mutation(
         "session: what it was given with QoS 0 is not noted at its end",
-        "qos_0_for_who_is_away",
+        "qos_0_for_an_offline_client",
         source(Session, "_save", "self.cursor.qos0_through", "None"),
     )
     yield Mutation(
         "router: who catches up is handed QoS 0 that is logged, too",
-        "qos_0_for_who_is_away",
+        "qos_0_for_an_offline_client",
         source(Router, "_publish_qos0", "not (logged and session.catches_up)", "True"),
     )
     yield Mutation(
@@ -407,7 +407,7 @@ def _of_order_and_denials() -> Iterator[Mutation]:
     yield Mutation(
         "order: QoS 0 passes the send queue",
         "order_across_qos",
-        source(Sender, "send_at_once", "out.ready", "False"),
+        source(Sender, "send_at_once", "window.ready", "False"),
     )
     yield Mutation(
         "order: QoS 0 passes what a lagging cursor has still to read",
@@ -462,12 +462,12 @@ def _of_retained_messages() -> Iterator[Mutation]:
     yield Mutation(
         "retained: they do not wait until older entries are sent",
         "a_retained_message_behind_a_backlog",
-        source(RetainedBacklog, "claim", "or self._out.has_unsent", ""),
+        source(RetainedBacklog, "claim", "or self._window.has_unsent", ""),
     )
     yield Mutation(
         "retained: those that were never sent are not marked",
         scenario,
-        source(Window, "mark_unsent", "flight.state |= UNSENT", "pass"),
+        source(Window, "mark_unsent", "inflight.state |= UNSENT", "pass"),
     )
 
 
@@ -478,33 +478,33 @@ def _of_groups() -> Iterator[Mutation]:
         source(
             Group,
             "assign",
-            "self.record.claim(flight)",
-            "self.record.claim(flight); flight.is_due = True; member.sender.send()",
+            "self.record.claim(inflight)",
+            "self.record.claim(inflight); inflight.is_due = True; member.sender.send()",
         ),
     )
     yield Mutation(
         "group: PUBREL does not wait for the commit of 'received'",
         "a_group_whose_members_come_and_go",
-        source(Group, "receive", "return self.record.receive(flight)", "return False"),
+        source(Group, "receive", "return self.record.receive(inflight)", "return False"),
     )
     yield Mutation(
         "group: QoS 2 that was sent is handed to another member",
         "a_group_whose_members_come_and_go",
-        source(Group, "return_delivery", "flight.begun and flight.qos == QOS", "False"),
+        source(Group, "return_delivery", "inflight.begun and inflight.qos == QOS", "False"),
     )
     yield Mutation(
         "group: what its member did not acknowledge is forgotten",
-        "a_group_with_no_room",
-        source(Group, "return_delivery", "self.unassigned.put(flight)", "self.settle(flight)"),
+        "a_group_with_no_send_quota",
+        source(Group, "return_delivery", "self.unassigned.put(inflight)", "self.settle(inflight)"),
     )
     yield Mutation(
         "group: a packet id that goes back stays in its row",
         "the_last_one_here_unsubscribes",
-        source(Group, "return_delivery", "self.record.claim(flight)", "pass"),
+        source(Group, "return_delivery", "self.record.claim(inflight)", "pass"),
     )
     yield Mutation(
         "group: the cursor passes an entry for which nobody has room",
-        "a_group_with_no_room",
+        "a_group_with_no_send_quota",
         source(Cursor, "_offer", "self._at = entry.offset - 1", "self._at = entry.offset"),
     )
     yield Mutation(
@@ -530,7 +530,7 @@ def _of_groups() -> Iterator[Mutation]:
     yield Mutation(
         "group: what is with a session that ended stays with it",
         "two_who_make_one_group",
-        source(Groups, "ended", "flight.group.give_up(flight)", "pass"),
+        source(Groups, "ended", "inflight.group.give_up(inflight)", "pass"),
     )
     yield Mutation(
         "log: an append does not state the record before it",
@@ -555,7 +555,7 @@ def _of_groups() -> Iterator[Mutation]:
     yield Mutation(
         "log: a node takes over without a look at the last record",
         "the_log_loses_a_record",
-        source(ReplicatedStore, "_take_over", "await self.replica.compare()", "pass"),
+        source(ReplicatedStore, "_take_over", "await self.follower.compare()", "pass"),
     )
 
 

@@ -29,8 +29,8 @@ from broker_ext.wire import (
 from broker_ext.wire.properties import Property
 from storage.api import (
     GROUP,
-    HELD,
     RECEIVED,
+    RETAINED_COPY,
     UNRECORDED,
     Acquire,
     Acquired,
@@ -163,9 +163,9 @@ class Ledger:
     def belief(self, client_id: bytes) -> _Belief:
         return self._beliefs.setdefault(client_id, _Belief())
 
-    def watch(self, hub: Core) -> None:
+    def watch(self, core: Core) -> None:
         """Learn which messages are routed, and which get an offset, before they are stored."""
-        append = hub.committer.append
+        append = core.committer.append
 
         def watched(topic: bytes, payload: bytes, *rest: object) -> Entry:
             entry = append(topic, payload, *rest)  # type: ignore[arg-type]
@@ -173,7 +173,7 @@ class Ledger:
             self._offsets[entry.offset] = payload
             return entry
 
-        publish = hub.router.publish
+        publish = core.router.publish
 
         def published(topic: bytes, payload: bytes, *rest: object, **more: object) -> bool:
             self._published[payload] = self._published.get(payload, 0) + 1
@@ -185,8 +185,8 @@ class Ledger:
             self._first_appended.setdefault(payload, self._appended.get(payload, 0))
             return stored
 
-        setattr(hub.committer, "append", watched)  # noqa: B010 - a method is not assigned to
-        setattr(hub.router, "publish", published)  # noqa: B010
+        setattr(core.committer, "append", watched)  # noqa: B010 - a method is not assigned to
+        setattr(core.router, "publish", published)  # noqa: B010
 
     # --------------------------------------------------------------- what clients have done
 
@@ -341,7 +341,7 @@ class Ledger:
             self.broken(f"P3: cursor {cursor} is ahead of the head {memory.head}")
         record.claimed = {o for o in record.claimed if o <= cursor}
         record.claimed |= {
-            d.offset for c in after.claims for d in c.deliveries if not d.state & HELD
+            d.offset for c in after.claims for d in c.deliveries if not d.state & RETAINED_COPY
         }
         for entry in memory.entries:
             if (
@@ -392,7 +392,7 @@ class Ledger:
         record = self._record(link)
         if link.will is not None and session.incarnation not in self.world.store.memory.wills:
             self.broken(f"P9: {link} was accepted before its will was stored")
-        if link.clean and not self.world.guarded:
+        if link.clean and not self.world.checks_acl:
             self._look_at_wills_before(link)
         if not session.durable:
             if record is not None:
@@ -519,8 +519,8 @@ class Ledger:
             self.broken(f"P2: {link}: {payload!r} was sent before its claim was saved")
             return
         delivery = found[0]
-        if delivery.state & HELD:
-            stored = record.held.get(delivery.offset)
+        if delivery.state & RETAINED_COPY:
+            stored = record.copies.get(delivery.offset)
             right = stored is not None and stored.payload == payload
         else:  # by what it was appended as: it may have been pruned since
             right = self._offsets.get(delivery.offset) == payload
@@ -584,7 +584,7 @@ class Ledger:
     def _serves_in_memory(self, packet: Publish) -> bool:
         return any(
             matches(group.filter, packet.topic) and not group.durable
-            for group in self.world.hub.groups.groups.values()
+            for group in self.world.core.groups.groups.values()
         )
 
     def begins(self, link: Link, payload: bytes) -> None:
@@ -619,7 +619,7 @@ class Ledger:
     def _is_superseded(self, payload: bytes) -> bool:
         """Whether only the newest message of its topic is wanted, and a newer one is stored."""
         topic, _ = self._topics.get(payload, (b"", 0))
-        rules = self.world.hub.settings.filters
+        rules = self.world.core.settings.filters
         if not any(rule.keep_latest and matches(rule.filter, topic) for rule in rules):
             return False
         offset = self._appended.get(payload, 0)
@@ -673,12 +673,12 @@ class Ledger:
 
     def look(self) -> None:
         """One owner for each client id, and it is the one whose connection stands."""
-        owners = self.world.hub.registry.owners
+        owners = self.world.core.registry.owners
         for session in self.sessions:
-            if not session.sealed and owners.get(session.client_id) is not session:
+            if not session.has_ended and owners.get(session.client_id) is not session:
                 self.broken(f"P7: {session!r} is not sealed and not the owner")
         for session in owners.values():
-            if session.sealed:
+            if session.has_ended:
                 self.broken(f"P7: {session!r} is sealed and still the owner")
         for link in self.world.links:
             if link.connection is not None and link.connection.ended and not link.ended_ms:
@@ -686,13 +686,13 @@ class Ledger:
         if self.world.loop.errors:
             self.violations += [f"loop: {error}" for error in self.world.loop.errors]
 
-    def look_at_rest(self) -> None:
+    def look_when_idle(self) -> None:
         """Nothing can happen any more: what is stored, what is told and what is counted agree."""
-        world, hub = self.world, self.world.hub
+        world, core = self.world, self.world.core
         memory = world.store.memory
         self._look_for_leftovers()
         for session in {id(s): s for s in self.sessions}.values():
-            if not session.sealed and session.durable:
+            if not session.has_ended and session.durable:
                 record = memory.record(session.consumer_id)
                 fenced = record is None or record.consumer.incarnation != session.incarnation
                 if fenced and not world.outsiders:
@@ -708,7 +708,7 @@ class Ledger:
             if (
                 record is not None
                 and not record.consumer.detached_ms
-                and client_id not in hub.registry.owners
+                and client_id not in core.registry.owners
                 and not world.outsiders
             ):
                 self.broken(f"P7: the record of {client_id!r} is attached to nobody")
@@ -716,12 +716,12 @@ class Ledger:
         self._look_at_wills()
 
     def _look_for_leftovers(self) -> None:
-        world, hub = self.world, self.world.hub
+        world, core = self.world, self.world.core
         if pending := world.loop.pending_tasks():
             self.broken(f"P7: tasks are left behind: {pending}")
-        if hub.registry._lines:
+        if core.registry._lines:
             self.broken("P7: somebody is still in line")
-        if hub.committer._committing is not None or hub.committer.open_batch.ops:
+        if core.committer._committing is not None or core.committer.open_batch.ops:
             self.broken("P7: something is still to be written")
         for link in world.links:
             if link.up and not (link.accepted and not link.asked):
@@ -731,13 +731,13 @@ class Ledger:
         self.violations += [f"store: {wrong}" for wrong in memory_check(world)]
 
     def _look_at_filters(self) -> None:
-        hub = self.world.hub
+        core = self.world.core
         counts = self.world.store.memory.counts()
         names = set(counts) | {f for b in self._beliefs.values() for f in b.filters()}
         names |= {f for s in self.sessions for f in s.subscriptions}
         self._look_at_groups({name for name in names if is_shared(name)}, counts)
         for name in sorted(name for name in names if not is_shared(name)):
-            place = hub.router._places.get(name)
+            place = core.router._places.get(name)
             counted = 0 if place is None else place.durable
             stored = counts.get(name, 0)
             if counted != stored:
@@ -751,12 +751,12 @@ class Ledger:
 
     def _served(self, name: bytes) -> set[object]:
         """The connected sessions that have a subscription, and are not denied it."""
-        having = (s for s in self.sessions if not s.sealed and name in s.subscriptions)
+        having = (s for s in self.sessions if not s.has_ended and name in s.subscriptions)
         return {s.subscriber for s in having if not s.subscriptions[name].denied_ms}
 
     def _look_at_groups(self, names: set[bytes], counts: dict[bytes, int]) -> None:
         """P15: each group has the members it should have, and a record as long as it is needed."""
-        shared = self.world.hub.groups
+        shared = self.world.core.groups
         records = {
             sub.filter: record
             for record in self.world.store.memory.records
@@ -785,12 +785,14 @@ class Ledger:
 
     def _look_at_claims(self, record: Snapshot) -> None:
         """What is stored as with somebody is with them, or waits for them."""
-        here = {s.consumer_id: s for s in self.sessions if not s.sealed and s.durable}
+        here = {s.consumer_id: s for s in self.sessions if not s.has_ended and s.durable}
         known = {s.consumer.id for s in self.world.store.memory.records} | {0}
         for claim in record.claims:
             session = here.get(claim.member)
             member = session.subscriber.member if session is not None else None
-            held = {flight.packet_id for flight in member.flights} if member is not None else ()
+            held = (
+                {inflight.packet_id for inflight in member.inflights} if member is not None else ()
+            )
             for delivery in claim.deliveries:
                 if delivery.qos == 2 and claim.member not in known:
                     self.broken(f"P15: {delivery} is with a member that is gone")
@@ -925,16 +927,16 @@ class Ledger:
         if pending := world.loop.pending_tasks():
             self.broken(f"P7: tasks are left behind: {pending}")
         for session in self.sessions:
-            if not session.sealed:
+            if not session.has_ended:
                 self.broken(f"P7: {session!r} is not sealed")
         world.do(world.store.open(now_ms=world.clock.now_ms()))
         self.violations += [f"store: {wrong}" for wrong in memory_check(world)]
 
     def look_at_end(self) -> None:
         """Everybody has left."""
-        if self.world.hub.registry.owners:
+        if self.world.core.registry.owners:
             self.broken("P7: an owner is left")
-        if self.world.hub.reception.connections:
+        if self.world.core.connection_set.connections:
             self.broken("P7: a connection is left")
 
 

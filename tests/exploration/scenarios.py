@@ -108,7 +108,7 @@ def acknowledgements_in_the_turn_of_the_takeover(world: World) -> None:
     world.link("dev/3", until("delivered", lambda w: bool(_link(w, "dev/1").received)))
 
 
-@scenario(faults=1, guarded=True, slow=frozenset({"may_subscribe"}))
+@scenario(faults=1, checks_acl=True, slow=frozenset({"may_subscribe"}))
 def late_subscribe(world: World) -> None:
     """An old connection's late SUBSCRIBE, waiting on a slow topic plugin, would write its record
     back."""
@@ -162,14 +162,14 @@ def wills_of_two_connections(world: World) -> None:
     world.link("dev/3", accepted("dev/1"), drop(), will=b"will/3")
 
 
-@scenario(faults=1, guarded=True, slow=frozenset({"may_publish_will", "authenticate"}))
+@scenario(faults=1, checks_acl=True, slow=frozenset({"may_publish_will", "authenticate"}))
 def wills_that_wait_for_a_plugin(world: World) -> None:
     world.link("watch/1", subscribe((b"will/#", 1)), settled())
     world.link("dev/1", asked("watch/1"), will=b"will/1", droppable=True)
     world.link("dev/2", accepted("dev/1"), will=b"will/2", clean=True)
 
 
-@scenario(faults=1, guarded=True, slow=frozenset({"may_publish_will"}))
+@scenario(faults=1, checks_acl=True, slow=frozenset({"may_publish_will"}))
 def wills_after_a_crash(world: World) -> None:
     """The will of a connection that died with the broker, and its client that comes back."""
     world.link("watch/1", subscribe((b"will/#", 1)), settled())
@@ -233,7 +233,7 @@ def kicked_while_busy(world: World) -> None:
     dev = _link(world, "dev/1")
     world.event("dev/1 is kicked", lambda _: dev.accepted, lambda w: w.kick(dev))
     for n in range(2):
-        world.event(f"checkpoint {n}", lambda _: True, lambda w: w.hub._checkpoint())
+        world.event(f"checkpoint {n}", lambda _: True, lambda w: w.core._checkpoint())
     world.link("dev/2", over("dev/1"))
 
 
@@ -250,7 +250,7 @@ def expiry_beside_a_connect(world: World) -> None:
 
 @scenario(faults=1)
 def history_is_lost_under_a_session(world: World) -> None:
-    """410 at CONNECT and after it, with subscription changes under way."""
+    """410 at CONNECT and after it, with subscription changes in flight."""
     world.forgets = True
     world.link("dev/1", subscribe((b"t", 1), (b"u", 1)), settled(), drop())
     world.link("pub/1", over("dev/1"), publish(b"t", 1), publish(b"u", 1), settled())
@@ -307,7 +307,7 @@ def a_slow_client_with_a_small_window(world: World) -> None:
 
 
 @scenario()
-def a_slow_client_with_no_room(world: World) -> None:
+def a_slow_client_with_no_send_quota(world: World) -> None:
     """More messages than may be claimed ahead."""
     world.link("dev/1", subscribe((b"t", 1)), settled(), claims_max=2)
     world.link("pub/1", asked("dev/1"), *(publish(b"t", 1) for _ in range(6)))
@@ -355,7 +355,7 @@ def retained_messages_of_a_new_subscription(world: World) -> None:
 
 @scenario(settings=Settings(max_inflight=1), faults=1)
 def a_retained_message_behind_a_backlog(world: World) -> None:
-    """A client that was away subscribes again, and is cut off."""
+    """A client that was offline subscribes again, and is cut off."""
     world.link("dev/1", subscribe((b"t", 1)), settled(), drop())
     world.link("pub/1", over("dev/1"), *(publish(b"t", 1, retain=True) for _ in range(3)))
     world.link("dev/2", asked("pub/1"), subscribe((b"t", 2)), settled(), droppable=True)
@@ -378,7 +378,7 @@ def wills_with_a_delay(world: World) -> None:
     _time_passes(world, 2.5)
 
 
-@scenario(faults=1, guarded=True, slow=frozenset({"may_publish_will"}))
+@scenario(faults=1, checks_acl=True, slow=frozenset({"may_publish_will"}))
 def wills_with_a_delay_that_wait_for_a_plugin(world: World) -> None:
     delayed: dict[str, Any] = {"version": 5, "will_delay_s": 2}
     world.link("dev/1", drop(), will=b"will/1", **delayed)
@@ -387,7 +387,7 @@ def wills_with_a_delay_that_wait_for_a_plugin(world: World) -> None:
 
 
 @scenario(settings=Settings(max_inflight=1), faults=1)
-def qos_0_for_who_is_away(world: World) -> None:
+def qos_0_for_an_offline_client(world: World) -> None:
     """Before, between and after its connections, in front of and behind what is claimed."""
     world.link("other/1", subscribe((b"#", 1)), disconnect())
     world.link("dev/1", subscribe((b"t", 1)), droppable=True, claims_max=1)
@@ -447,7 +447,7 @@ def a_session_of_both_versions(world: World) -> None:
 def _time_passes(world: World, seconds: float) -> None:
     for n in range(2):
         world.event(f"time passes {n}", lambda _: True, lambda w: w.loop.pass_time(seconds))
-        world.event(f"wills {n}", lambda _: True, lambda w: w.hub.wills.publish_due())
+        world.event(f"wills {n}", lambda _: True, lambda w: w.core.wills.publish_due())
 
 
 # ------------------------------------------------------------------- shared subscriptions
@@ -461,7 +461,7 @@ def _four(qos: int) -> tuple[Step, ...]:
 
 @scenario(faults=1)
 def a_group_whose_members_come_and_go(world: World) -> None:
-    """Cuts and takeovers with deliveries of QoS 1 and 2 under way, and a commit that fails."""
+    """Cuts and takeovers with deliveries of QoS 1 and 2 in flight, and a commit that fails."""
     world.link("one/1", subscribe((JOBS, 2)), settled(), droppable=True)
     world.link("two/1", subscribe((JOBS, 2)), settled(), droppable=True)
     world.link("pub/1", subscribed("one/1"), *(publish(b"t", 1 + n % 2) for n in range(5)))
@@ -470,7 +470,7 @@ def a_group_whose_members_come_and_go(world: World) -> None:
 
 
 @scenario(settings=Settings(max_inflight=1), faults=1)
-def a_group_with_no_room(world: World) -> None:
+def a_group_with_no_send_quota(world: World) -> None:
     """It lags, reads, and hands on what came back."""
     world.link("one/1", subscribe((JOBS, 1)), settled(), droppable=True)
     world.link("two/1", asked("one/1"), subscribe((JOBS, 2)), droppable=True)
@@ -480,7 +480,7 @@ def a_group_with_no_room(world: World) -> None:
 
 @scenario(faults=1)
 def members_that_unsubscribe(world: World) -> None:
-    """With messages under way, the last one too; and somebody joins while the record goes."""
+    """With messages in flight, the last one too; and somebody joins while the record goes."""
     delivered = until("delivered", lambda w: bool(_link(w, "one/1").received))
     world.link("one/1", subscribe((JOBS, 2)), delivered, unsubscribe(JOBS), settled())
     world.link("pub/1", subscribed("one/1"), *_four(2), publish(b"t", 1))
@@ -538,7 +538,7 @@ def a_small_group_whose_members_break(world: World) -> None:
     world.link("two/3", over("two/2"))
 
 
-@scenario(guarded=True, slow=frozenset({"may_receive"}), faults=1)
+@scenario(checks_acl=True, slow=frozenset({"may_receive"}), faults=1)
 def a_group_that_asks_topic_plugins(world: World) -> None:
     world.link("one/1", subscribe((JOBS, 2)), settled(), droppable=True)
     world.link("two/1", subscribe((JOBS, 1)), settled(), droppable=True)
@@ -574,7 +574,7 @@ def fenced_by_another_node(world: World) -> None:
     world.link("pub/1", subscribed("dev/1"), publish(b"t", 1), publish(b"u", 2), publish(b"u", 2))
     dev = _link(world, "dev/1")
     world.event("another node takes dev", lambda _: dev.accepted, lambda w: w.intrude(b"dev"))
-    world.event("checkpoint", lambda _: dev.accepted, lambda w: w.hub._checkpoint())
+    world.event("checkpoint", lambda _: dev.accepted, lambda w: w.core._checkpoint())
 
 
 @scenario()
@@ -608,14 +608,14 @@ def claims_are_reaped(world: World) -> None:
     world.event("the claims are reaped", lambda _: len(dev.received) > 1, lambda w: w.reap(dev))
 
 
-@scenario(guarded=True, slow=frozenset({"may_receive", "may_publish"}), faults=1)
+@scenario(checks_acl=True, slow=frozenset({"may_receive", "may_publish"}), faults=1)
 def slow_topic_plugins(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 1)), settled(), droppable=True)
     world.link("pub/1", asked("dev/1"), publish(b"t", 1), publish(b"t", 2), publish(b"t", 0))
     world.link("dev/2", over("dev/1"), unsubscribe(b"u"), publish(b"t", 1))
 
 
-@scenario(guarded=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
+@scenario(checks_acl=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
 def slow_topic_plugins_before_each_delivery(world: World) -> None:
     """What is asked about when a connection ends was not sent; what an earlier one has sent may be
     acknowledged while it is asked about again."""
@@ -671,7 +671,11 @@ def the_log_loses_a_record(nodes: Cluster) -> None:
     one, two, three = nodes.nodes
 
     def may_lose() -> bool:
-        return two.copy.replica.at.sequence < three.copy.replica.at.sequence == len(nodes.records)
+        return (
+            two.replica.follower.at.sequence
+            < three.replica.follower.at.sequence
+            == len(nodes.records)
+        )
 
     def lose() -> None:
         nodes.lost.append(nodes.records.pop())
@@ -711,7 +715,7 @@ def a_retained_message_in_the_middle_of_a_backlog(world: World) -> None:
     world.link("dev/2", asked("pub/1"), subscribe((b"t", 1)), publish(b"t", 1), claims_max=4)
 
 
-@scenario(guarded=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
+@scenario(checks_acl=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
 def outages_of_the_access_server(world: World) -> None:
     """Two subscriptions are denied and allowed again at any moments, beside a takeover."""
     world.link("dev/1", subscribe((b"t", 2), (b"u", 2)), settled(), claims_max=3)
@@ -721,7 +725,7 @@ def outages_of_the_access_server(world: World) -> None:
     world.outage(b"u")
 
 
-@scenario(guarded=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
+@scenario(checks_acl=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
 def an_outage_under_a_group(world: World) -> None:
     world.link("a/1", subscribe((b"$share/g/t", 2)), settled(), droppable=True)
     world.link("b/1", subscribe((b"$share/g/t", 2)), settled())

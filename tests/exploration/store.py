@@ -245,10 +245,10 @@ class ControlledStore:
         found: list[int] = await self._ask("newest", lambda: self.memory.newest(topics, filters))
         return found
 
-    async def holders(
+    async def backlog_owners(
         self, after: tuple[int, int] = (0, -1), limit: int = 1000
     ) -> list[BacklogOwner]:
-        return await self.memory.holders(after, limit)
+        return await self.memory.backlog_owners(after, limit)
 
     async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
         return await self.memory.sizes(after, limit)

@@ -84,7 +84,7 @@ def change_at_the_plugin(world: World, old: Link) -> None:
 
 def checkpoint(world: World, old: Link) -> None:
     record(old).saved_at -= 1  # as if it had passed over a message since
-    world.hub._checkpoint()
+    world.core._checkpoint()
     record(old).checkpoint()
 
 
@@ -105,9 +105,9 @@ def save(world: World, old: Link) -> None:
 
 def offer(world: World, old: Link) -> None:
     """A dispatch in progress reaches it."""
-    world.hub.router.publish(b"t", b"late", 1)
-    if connected(old).sealed:
-        connected(old).subscriber.offer(Entry(world.hub.committer.last, b"t", b"late", 1), 1)
+    world.core.router.publish(b"t", b"late", 1)
+    if connected(old).has_ended:
+        connected(old).subscriber.offer(Entry(world.core.committer.last, b"t", b"late", 1), 1)
 
 
 LATE: Final[dict[str, Callable[[World, Link], None]]] = {
@@ -125,7 +125,7 @@ def furnish(kind: str) -> tuple[World, Link]:
     """An old connection with subscriptions, deliveries that are not acknowledged, and a will; and
     held at a topic plugin, if that is what is late."""
     plugin = kind == "SUBSCRIBE at a topic plugin"
-    world = World(Usual(), guarded=plugin)
+    world = World(Usual(), checks_acl=plugin)
     old = world.link("dev/1", subscribe((b"t", 1), (b"u", 2)), settled(), will=b"w")
     world.link(
         "pub/1",
@@ -179,14 +179,14 @@ def test_a_late_write_of_a_connection_that_was_taken_over_changes_nothing(kind: 
         after = rows(world, old)
         if kind == "dispatch":
             assert after.history[-1].payload == b"late"
-            assert connected(old).sealed
+            assert connected(old).has_ended
             assert after.record is not None
             claimed = sorted(d.offset for c in after.record.claims for d in c.deliveries)
             assert claimed == [1, 2, 3], "the new session claims it, once"
         else:
             assert after == before
-        assert world.hub.figures.fenced == 0, "nothing late came as far as the store"
-        assert world.hub.registry.owners[b"dev"] is new.session
+        assert world.core.metrics.fenced == 0, "nothing late came as far as the store"
+        assert world.core.registry.owners[b"dev"] is new.session
         assert new.up
     assert not world.ledger.violations
 
@@ -209,6 +209,6 @@ def test_a_late_write_past_the_registry_is_refused_by_the_store(kind: str) -> No
         assert after.record == before.record
         assert after.wills == before.wills
         if kind != "save":  # with nothing to save, nothing is refused
-            assert world.hub.figures.fenced > 0
-            assert connected(old).sealed, "it is closed, so that its client comes back"
+            assert world.core.metrics.fenced > 0
+            assert connected(old).has_ended, "it is closed, so that its client comes back"
     assert not world.ledger.violations

@@ -52,19 +52,19 @@ def test_a_thousand_connects_together_end_with_one_owner(clean: bool) -> None:
         run(world)
         last = links[-1]
         assert last.accepted
-        assert world.hub.registry.owners == {b"dev": last.session}
+        assert world.core.registry.owners == {b"dev": last.session}
         assert sum(link.accepted for link in links) == 1000, "each had its turn"
         assert all(link.closing for link in links[:-1])
         assert len(world.store.memory.wills) == 1
         assert (world.store.memory.record_of(b"dev") is None) == clean
         assert len(world.store.memory._tables.consumers) == (not clean)
         assert world.loop.pending_tasks() == []
-        assert world.hub.registry._lines == {}
+        assert world.core.registry._lines == {}
         for link in links:
             link.lose()
         run(world)
-        assert not world.hub.reception.connections
-        assert not world.hub.registry.owners
+        assert not world.core.connection_set.connections
+        assert not world.core.registry.owners
     world.ledger.look()
     assert not world.ledger.violations
 
@@ -90,7 +90,7 @@ def test_a_client_id_in_a_tight_loop_waits_in_its_own_line() -> None:
         assert {link.refused for link in refused} == {3}, "who waited too long is told so"
         assert len(refused) + sum(link.accepted for link in flapping) == 100
         assert world.loop.time() < settings.takeover_timeout_s + 0.2, "and the last task soon ends"
-        assert world.hub.figures.connects_delayed > 0
+        assert world.core.metrics.connects_delayed > 0
         assert world.loop.pending_tasks() == []
 
 
@@ -104,7 +104,7 @@ def test_four_who_fight_for_one_id_are_not_slowed() -> None:
             run(world, seconds=0.01)
             assert link.accepted
             world.loop.pass_time(0.01)
-        assert world.hub.figures.connects_delayed == 0
+        assert world.core.metrics.connects_delayed == 0
 
 
 def test_the_allowance_is_forgotten_when_it_is_full_again() -> None:
@@ -140,7 +140,7 @@ def test_a_connect_is_answered_when_the_store_hangs() -> None:
             link.lose()
         assert world.loop.time() == pytest.approx(100.0)
         assert len(asyncio.all_tasks(world.loop)) == 1, "the first one, which the store has"
-        assert len(world.hub.registry._lines) == 1
+        assert len(world.core.registry._lines) == 1
         run(world)
         assert world.loop.pending_tasks() == []
         assert not world.store.memory.wills

@@ -50,7 +50,7 @@ class _Errors(logging.Handler):
 
 
 class World:
-    """guarded: every packet is asked about. slow: questions whose answers are held back.
+    """checks_acl: every packet is asked about. slow: questions whose answers are held back.
     faults: how many commits and reads may fail. forbidden: names that topic plugins refuse."""
 
     def __init__(
@@ -58,14 +58,14 @@ class World:
         chooser: Chooser,
         *,
         settings: Settings | None = None,
-        guarded: bool = False,
+        checks_acl: bool = False,
         slow: frozenset[str] = frozenset(),
         faults: int = 0,
     ) -> None:
         self.chooser = chooser
         self.loop = ControlledLoop()  # type: ignore[abstract]
         self.clock = LoopClock(self.loop)
-        self.guarded = guarded
+        self.checks_acl = checks_acl
         self.slow = slow
         self.faults = faults
         self.forbidden: set[bytes] = set()
@@ -93,13 +93,13 @@ class World:
         self._errors = _Errors(self.ledger)
         with self.loop.running():
             settings = replace(settings or Settings(), will_recovery_delay_s=0)
-            self.hub = Core(self.store, settings, self.clock)
-            self.do(self.hub.start())
-            self.do(self.hub.losses.load(self.hub.committer, self.hub.history.generation))
-            self.hub.router.guarded = guarded
-            if guarded:
-                self.hub.wills.permits = self._permits_will
-            self.ledger.watch(self.hub)
+            self.core = Core(self.store, settings, self.clock)
+            self.do(self.core.start())
+            self.do(self.core.losses.load(self.core.committer, self.core.history.generation))
+            self.core.router.checks_acl = checks_acl
+            if checks_acl:
+                self.core.wills.permits = self._permits_will
+            self.ledger.watch(self.core)
 
     # --------------------------------------------------------------------- making a scenario
 
@@ -153,17 +153,17 @@ class World:
     async def _subscribe_for(self, client_id: bytes, topic_filter: bytes, qos: int) -> None:
         self.ledger.subscribed_for(client_id, topic_filter, qos)
         with contextlib.suppress(StoreError):
-            await subscribe(self.hub.registry, client_id, Grant(topic_filter, qos))
+            await subscribe(self.core.registry, client_id, Grant(topic_filter, qos))
 
     async def expire(self) -> None:
-        """What the hub does once a second."""
+        """What the broker does once a second."""
         with contextlib.suppress(StoreError):
-            await self.hub._expire()
+            await self.core._expire()
 
     async def prune(self) -> None:
         """The hard caps take all there is."""
         with contextlib.suppress(StoreError):
-            await self.hub.committer.apply(Prune(self.store.memory.head, 0, 1000))
+            await self.core.committer.apply(Prune(self.store.memory.head, 0, 1000))
         self.flags.add("pruned")
 
     def intrude(self, client_id: bytes) -> None:
@@ -171,20 +171,20 @@ class World:
         self._intruders += 1
         incarnation = b"intruder" + self._intruders.to_bytes(8, "big")
         acquire = Acquire(client_id, incarnation, b"", self.clock.now_ms())
-        self.hub.committer.submit(acquire, lambda _: None)
+        self.core.committer.submit(acquire, lambda _: None)
 
     def died(self, client_id: bytes, topic: bytes) -> None:
         """A connection of this client died with the broker, before it was started again."""
         will = Will(client_id, b"died with broker", b"", Entry(0, topic, b"orphan", 1))
         self.store.memory.apply_whole(Batch(ops=[StoreWill(will)]))
-        self.hub.wills.load((will.header,))
+        self.core.wills.load((will.header,))
 
     def recover(self, link: Link) -> None:
         """The wills of those who have not come back are published; of one who is about to be
         told that it has, perhaps."""
         told = link.session is not None
         self.ledger.orphans[b"orphan"] = {0} if told else {0, 1} if link.arrived else {1}
-        self.hub.wills.publish_due()
+        self.core.wills.publish_due()
 
     def reap(self, link: Link) -> None:
         """Somebody settles all claims of a connected session in its name."""
@@ -192,14 +192,14 @@ class World:
         if record is not None and record.claims:
             numbers = tuple(claim.number for claim in record.claims)
             advance = Advance(record.consumer.id, record.consumer.incarnation, settled=numbers)
-            self.hub.committer.submit(advance, lambda _: None)
+            self.core.committer.submit(advance, lambda _: None)
 
     def outage(self, *names: bytes) -> None:
         """At some moment topic plugins begin to refuse these names, and later they stop."""
 
         def end(_: World) -> None:
             self.forbidden -= set(names)
-            for session in self.hub.registry.owners.values():
+            for session in self.core.registry.owners.values():
                 session.recheck()
 
         self.event(
@@ -212,7 +212,7 @@ class World:
     def stop(self) -> None:
         """The broker stops; whatever comes after that is nobody's."""
         self.stopped = True
-        self.spawn(self.hub.stop())
+        self.spawn(self.core.stop())
 
     def kick(self, link: Link) -> None:
         """An administrator ends a connection."""
@@ -298,8 +298,8 @@ class World:
         return True
 
     def _try_wills_again(self) -> bool:
-        """What the hub's timer does for a will that could not be read, or is undecided."""
-        wills = self.hub.wills
+        """What the broker's timer does for a will that could not be read, or is undecided."""
+        wills = self.core.wills
         if wills._undecided and wills._due:
             self.loop.pass_time(max(wills._due[0].due_ms + 1 - self.clock.now_ms(), 0) / 1000)
         due = wills._due and wills._due[0].due_ms <= self.clock.now_ms()
@@ -316,7 +316,7 @@ class World:
             if ledger.violations:
                 raise Violation(self.story())
         if not self.stopped:
-            ledger.look_at_rest()
+            ledger.look_when_idle()
         if ledger.violations:
             raise Violation(self.story())
 

@@ -40,7 +40,7 @@ async def must_lose_nothing(site):
     async with started(site) as broker:
         await broker.retention.prune()
         await broker.sinks.look()
-        assert (broker.figures.resets, broker.figures.dead_letters_deleted) == ({}, 0)
+        assert (broker.metrics.resets, broker.metrics.dead_letters_deleted) == ({}, 0)
         return broker.settings
 
 

@@ -204,7 +204,7 @@ async def test_a_replica_keeps_its_generation_and_its_place_in_the_log(tmp_path)
     site.replace("meta", b"applied", with_crc((7).to_bytes(8) + applied.digest))
     site.sidecar.unlink()
     store = open_store(site.kind, site.data)
-    found, log = await store.open_copy()
+    found, log = await store.open_replica()
     await store.close()
     assert (found, log.generation) == (applied, site.generation)
 

@@ -1,8 +1,8 @@
 """A long random campaign: publishes, hostile caps, crashes, restores of older copies, reconnects.
 
 Devices and a publisher go on by themselves, whatever the broker does; the campaign starts and ends
-brokers. A *place* is where the broker is: a process that is killed with SIGKILL, or the same hub in
-this process, which dies without a last write; the latter has many more deaths a second.
+brokers. A *place* is where the broker is: a process that is killed with SIGKILL, or the same broker
+in this process, which dies without a last write; the latter has many more deaths a second.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ class InProcess:
 
 
 class InThisProcess:
-    """The hub and its connections, over any store. A crash leaves what is committed."""
+    """The broker and its connections, over any store. A crash leaves what is committed."""
 
     pace_s = 0.06
 
@@ -331,22 +331,22 @@ class Publisher:
             link.abort()
 
     async def burst(self, link: Link) -> None:
-        under_way: dict[int, int] = {}
+        in_flight: dict[int, int] = {}
         for packet_id in range(1, self.rng.choice((1, 3, 10, 40)) + 1):
             self.published += 1
             topic = self.rng.choice(TOPICS)
             self.campaign.note(Published(self.published, topic))
-            under_way[packet_id] = self.published
+            in_flight[packet_id] = self.published
             qos = self.rng.choice((1, 2))
             link.send(Publish(qos << 1, topic, packet_id, b"%d" % self.published))
-        while under_way:
+        while in_flight:
             packet = await link.next(PATIENCE_S)
             if type(packet) in (Puback, Pubrec):
-                self.campaign.note(Accepted(under_way[packet.packet_id]))  # type: ignore[union-attr]
+                self.campaign.note(Accepted(in_flight[packet.packet_id]))  # type: ignore[union-attr]
             if type(packet) is Pubrec:
                 link.send(Pubrel(packet.packet_id))
             elif type(packet) in (Puback, Pubcomp):
-                del under_way[packet.packet_id]  # type: ignore[union-attr]
+                del in_flight[packet.packet_id]  # type: ignore[union-attr]
             elif packet is None:
                 raise GoneError
 

@@ -92,7 +92,7 @@ class Site:
                 }
             )
         )
-        (self.folder / "figures.json").unlink(missing_ok=True)
+        (self.folder / "metrics.json").unlink(missing_ok=True)
         with self.log_file.open("ab") as log:
             fd = log.fileno()
             self._process = Program(AMQTT, "-c", str(config), out=fd, err=fd, folder=self.folder)
@@ -103,7 +103,7 @@ class Site:
         assert self._process is not None
         assert self._process.poll() is None, self.log()
         with contextlib.suppress(OSError), socket.create_connection((HOST, self.port), 1):
-            return (self.folder / "figures.json").exists()
+            return (self.folder / "metrics.json").exists()
         return False
 
     def stop(self) -> Self:
@@ -167,10 +167,10 @@ class Site:
         return sum(all(word in line for word in words) for line in self.log().splitlines())
 
     @property
-    def figures(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, Any]:
         """Counters of the process that runs."""
-        figures: dict[str, Any] = json.loads((self.folder / "figures.json").read_text())
-        return figures
+        metrics: dict[str, Any] = json.loads((self.folder / "metrics.json").read_text())
+        return metrics
 
     def resets(self) -> list[dict[str, Any]]:
         """What ``on_durable_session_reset`` was called with, over all processes."""
@@ -181,8 +181,8 @@ class Site:
     def counted(self, **expected: Any) -> None:
         """Wait until the counters are as expected."""
         until(
-            lambda: expected.items() <= self.figures.items(),
-            f"{self.figures} is not {expected}",
+            lambda: expected.items() <= self.metrics.items(),
+            f"{self.metrics} is not {expected}",
         )
 
     # ------------------------------------------------------------------------- the clients
@@ -193,7 +193,7 @@ class Site:
         return device
 
     def sleeper(self, client_id: str, *filters: str, qos: int = 1) -> Device:
-        """A session at rest."""
+        """An offline session."""
         device = self.device(client_id).up()
         device.subscribe(*filters, qos=qos)
         return device.down()
@@ -299,5 +299,5 @@ class Device:
         return [got.payload for got in self.got]
 
     def settled(self) -> Device:
-        """Wait for the answer to a SUBSCRIBE, so that what was under way has arrived."""
+        """Wait for the answer to a SUBSCRIBE, so that what was in flight has arrived."""
         return self.subscribe(f"settled/{self.client_id}", qos=0)

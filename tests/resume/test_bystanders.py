@@ -81,8 +81,8 @@ async def test_a_bridge_is_not_reset_for_its_own_messages(backend, option):
         await bridge.deliver(b"a", *[b"x"] * 30)
         await bridge.quiet()
         broker.clock.advance(ms=1)
-        await broker.hub.retention.prune()
-        assert not broker.hub.figures.resets
+        await broker.core.retention.prune()
+        assert not broker.core.metrics.resets
 
 
 @pytest.mark.parametrize("acknowledges", [True, False])
@@ -112,10 +112,10 @@ async def test_a_subscriber_may_catch_up_at_a_limit(backend, replies, monkeypatc
         service = await broker.subscriber(b"service", b"a")
         await publish(broker, b"a", 30)
         got = await service.publishes(30, ack=False)
-        in_grace, may_catch_up = asyncio.Event(), broker.hub.retention._may_catch_up
-        broker.hub.retention._may_catch_up = lambda holder: in_grace.set() or may_catch_up(holder)
+        in_grace, may_catch_up = asyncio.Event(), broker.core.retention._may_catch_up
+        broker.core.retention._may_catch_up = lambda holder: in_grace.set() or may_catch_up(holder)
         if replies == "before the grace":
-            broker.hub.retention._compaction.hold()
+            broker.core.retention._compaction.pause_publishers()
             await service.deliver(b"cmd", b"reply")
         pruning = asyncio.ensure_future(prune(broker))
         await in_grace.wait()
@@ -123,4 +123,4 @@ async def test_a_subscriber_may_catch_up_at_a_limit(backend, replies, monkeypatc
             await service.deliver(b"cmd", b"reply")
         service.send(*[Puback(one.packet_id) for one in got])
         await pruning
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets

@@ -67,7 +67,7 @@ async def test_nobody_is_skipped_by_a_broker_process(kind: Kind, mode: Mode, *, 
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("mode", ["reset", "resume"])
 @pytest.mark.parametrize("kind", ["memory", *KINDS])
-async def test_nobody_is_skipped_by_a_hub_that_dies_often(
+async def test_nobody_is_skipped_by_a_broker_that_dies_often(
     kind: Any, mode: Mode, *, long: bool
 ) -> None:
     seed = chosen_seed()

@@ -30,10 +30,10 @@ async def publish(broker: Broker, topic: bytes, count: int, size: int = 10) -> N
 
 async def prune(broker: Broker) -> None:
     """What the timers do."""
-    broker.hub._checkpoint()
-    await broker.hub.committer.drain()
+    broker.core._checkpoint()
+    await broker.core.committer.drain()
     broker.clock.advance(ms=1)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     assert await broker.store.inner.check() == []
 
 
@@ -68,10 +68,10 @@ async def test_a_session_that_holds_too_much_is_reset_alone(
         await publish(broker, b"flood/a", 15)
         await prune(broker)
         assert await broker.snapshot(b"hog") is not None
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets
         await publish(broker, b"flood/b", 10)
         await prune(broker)
-        assert broker.hub.figures.resets == {option: 1}
+        assert broker.core.metrics.resets == {option: 1}
         assert f"reset client='hog' code=410 reason='{option}'" in caplog.text
         await broker.restart(**limits)
         assert not await resumes(broker, b"hog", 25)
@@ -115,7 +115,7 @@ async def test_nobody_is_reset_for_what_was_not_promised(backend: Backend, cap: 
         await publisher.until_ping()
         broker.clock.advance(ms=2_000)
         await prune(broker)
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets
         device = await broker.connect(b"dev")
         assert device.connack.session_present
         assert await device.payloads(15) == [b"%d" % number for number in range(50, 65)]
@@ -155,7 +155,7 @@ async def test_a_flood_costs_whom_it_is_for_and_nobody_else(
                 broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
                 await hog.subscribe(b"flood")
             await hog.disconnect()
-        assert broker.hub.figures.resets[next(iter(cap))] >= 1
+        assert broker.core.metrics.resets[next(iter(cap))] >= 1
         assert f"reset client='hog' code=410 reason='{next(iter(cap))}'" in caplog.text
         assert await resumes(broker, b"victim", 3)
 
@@ -166,11 +166,11 @@ async def test_those_who_hold_most_go_first_and_no_more_than_must(backend: Backe
             await broker.sleeper(name, name)
             await publish(broker, name, count)
         await prune(broker)
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets
         await broker.sleeper(b"new", b"new")
         await publish(broker, b"new", 5)
         await prune(broker)
-        assert broker.hub.figures.resets == {"max_messages": 1}
+        assert broker.core.metrics.resets == {"max_messages": 1}
         assert not await resumes(broker, b"large", 30)
         for name, count in ((b"small", 10), (b"middle", 20), (b"new", 5)):
             assert await resumes(broker, name, count)
@@ -187,7 +187,7 @@ async def test_what_nobody_needs_goes_before_anybody_is_reset(backend: Backend) 
         await client.quiet()
         await prune(broker)
         assert (await broker.store.log()).messages <= 20
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets
         assert await resumes(broker, b"old", 1)
 
 
@@ -201,9 +201,9 @@ async def test_a_group_that_holds_most_loses_the_older_half(
         await broker.sleeper(b"worker", b"$share/team/jobs")
         await publish(broker, b"jobs", 30)
         await prune(broker)
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets
         assert "max_messages takes the older half of what waits for [b'jobs']" in caplog.text
-        (lost,) = broker.hub.registry.losses.recent
+        (lost,) = broker.core.registry.losses.recent
         assert (lost.kind, lost.reason, lost.after, lost.through) == (
             "skipped",
             "max_messages",
@@ -216,7 +216,7 @@ async def test_a_group_that_holds_most_loses_the_older_half(
         assert worker.connack.session_present
         jobs = await worker.payloads(27)
         assert [int(job[:3]) for job in jobs] == list(range(3, 30))
-        assert broker.hub.figures.gaps == 1
+        assert broker.core.metrics.gaps == 1
 
 
 @pytest.mark.promise("P11")
@@ -231,13 +231,13 @@ async def test_a_full_disk_costs_nobody_for_a_client_that_is_connected(backend: 
         publisher = await broker.connect(b"publisher", clean=True)
         broker.store.fill()
         publisher.publish(b"b", b"too much")
-        await broker.turns(lambda: broker.hub.committer.full)
-        await broker.hub.retention.prune()
-        assert not broker.hub.figures.resets
+        await broker.turns(lambda: broker.core.committer.full)
+        await broker.core.retention.prune()
+        assert not broker.core.metrics.resets
         broker.store.heal()
         await publisher.until_ping()
         await prune(broker)
-        assert broker.hub.figures.resets == {"max_messages": 1}
+        assert broker.core.metrics.resets == {"max_messages": 1}
         assert await resumes(broker, b"victim", 3)
 
 
@@ -249,7 +249,7 @@ async def test_many_who_hold_the_same_are_all_reset(backend: Backend) -> None:
             await broker.sleeper(b"%d" % number, b"b")
         await publish(broker, b"b", 30)
         await prune(broker)
-        assert broker.hub.figures.resets == {"max_messages": 12}
+        assert broker.core.metrics.resets == {"max_messages": 12}
         assert await resumes(broker, b"victim", 2)
 
 
@@ -269,7 +269,7 @@ async def test_who_loses_something_to_age_is_told_and_holds_nothing_more(
         broker.clock.advance(ms=20_000)
         await prune(broker)
         assert "reset client='late' code=410 reason='max_age'" in caplog.text
-        assert broker.hub.figures.resets == {"max_age": 1}
+        assert broker.core.metrics.resets == {"max_age": 1}
         await broker.restart(max_age_s=60.0)
         assert not await resumes(broker, b"late", 2)
         assert await resumes(broker, b"quiet", 0)
@@ -290,7 +290,7 @@ async def test_where_gaps_are_skipped_the_log_says_so_at_once(
         assert caplog.text.count("max_age deletes messages that sessions need") == 1
         await broker.restart(max_age_s=60.0, on_history_pruned="skip")  # it has it in memory
         assert await resumes(broker, b"late", 3)
-        assert broker.hub.figures.gaps == 1
+        assert broker.core.metrics.gaps == 1
 
 
 # ------------------------------------------------------------------------------------ at random

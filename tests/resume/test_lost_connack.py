@@ -28,7 +28,7 @@ async def broker(request):
     with scratch() as path:
         async with running(BACKENDS[request.param](path)) as broker:
             await broker.sleeper(b"c", b"cmd")
-            assert await broker.hub.forget(b"c")
+            assert await broker.core.forget(b"c")
             yield broker
 
 
@@ -57,7 +57,7 @@ async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledge
     await deaf.next(Suback)
     await deaf.cut()
     await publish(broker, b"1", b"2", qos=qos)
-    assert [row["client_id"] for row in (await sessions(broker.hub))["sessions"]].count("c") == 1
+    assert [row["client_id"] for row in (await sessions(broker.core))["sessions"]].count("c") == 1
     for restart in (broker.restart, broker.crash_and_restart):
         await restart()
         client = await broker.connect(b"c", version=version)
@@ -155,7 +155,7 @@ async def test_packet_ids_that_the_client_discarded_end_with_the_report(broker):
 
 async def test_a_report_that_outlives_its_record_is_repeated(broker):
     broker.clock.advance(ms=366 * 86_400_000)
-    await broker.hub._expire()
+    await broker.core._expire()
     assert await broker.store.inner.snapshot(b"c") is None
     for _ in range(2):
         client = await broker.connect(b"c", version=5)
@@ -166,8 +166,8 @@ async def test_a_report_that_outlives_its_record_is_repeated(broker):
 async def test_a_session_that_expires_while_its_reset_is_reported_leaves_a_notice(broker):
     await (await broker.subscriber(b"c", b"cmd", version=5, expiry=60)).cut()
     broker.clock.advance(ms=60_000)
-    await broker.hub._expire()
-    assert broker.hub.figures.expired == 1
+    await broker.core._expire()
+    assert broker.core.metrics.expired == 1
     await broker.restart()
     client = await broker.connect(b"c", version=5)
     assert not client.connack.session_present

@@ -67,14 +67,14 @@ async def prune(broker: Broker, through: int) -> None:
     """A hard cap at work."""
     more = True
     while more:
-        more = (await broker.hub.committer.apply(Prune(through, 0, 1000))).more  # type: ignore[attr-defined]
+        more = (await broker.core.committer.apply(Prune(through, 0, 1000))).more  # type: ignore[attr-defined]
 
 
 async def refused(broker: Broker, client: Client) -> None:
     """It is cut off and told when it comes back; the other topic goes on."""
     await client.closed()
     assert broker.ends[-1] == (b"c", "resume refused")
-    assert broker.hub.figures.resets == {PRUNED: 1}
+    assert broker.core.metrics.resets == {PRUNED: 1}
     assert await broker.snapshot(b"c") is None
     other = await broker.connect(b"d")
     assert other.connack.session_present
@@ -82,7 +82,7 @@ async def refused(broker: Broker, client: Client) -> None:
     again = await broker.connect(b"c")
     assert not again.connack.session_present
     await again.quiet()
-    assert broker.hub.figures.resets == {PRUNED: 1}
+    assert broker.core.metrics.resets == {PRUNED: 1}
 
 
 def in_order(got: list[Publish], first: int, last: int) -> bool:
@@ -103,7 +103,7 @@ async def test_a_prune_before_the_first_read_is_refused(backend: Backend) -> Non
         await refused(broker, client)
 
 
-async def test_a_prune_between_two_chunks_is_refused(backend: Backend) -> None:
+async def test_a_prune_between_two_ranges_is_refused(backend: Backend) -> None:
     async with behind(backend) as broker:
         client = await broker.connect(b"c")
         assert in_order(await client.publishes(100, ack=False), 1, 100)
@@ -129,7 +129,7 @@ async def test_a_prune_of_what_it_has_had_or_does_not_want_is_no_loss(backend: B
         assert in_order(await client.publishes(BACKLOG - ROOM), ROOM + 1, BACKLOG)
         await prune(broker, BACKLOG + 3)
         await client.quiet()
-        assert broker.hub.figures.resets == {}
+        assert broker.core.metrics.resets == {}
         await client.cut()
         assert (await broker.connect(b"c")).connack.session_present
         assert not (await broker.connect(b"d")).connack.session_present  # it never had them
@@ -159,14 +159,14 @@ async def test_a_prune_between_read_and_claim_resets_who_could_not_acknowledge(
         await client.cut()
         again = await broker.connect(b"c")
         assert not again.connack.session_present
-        assert broker.hub.figures.resets == {"history-pruned": 1}
+        assert broker.core.metrics.resets == {"history-pruned": 1}
 
 
 async def test_a_prune_while_a_plugin_is_asked_takes_nothing_that_was_read(
     backend: Backend,
 ) -> None:
     async with behind(backend, 50) as broker:
-        broker.hub.router.guarded = True
+        broker.core.router.checks_acl = True
         pruned = False
 
         async def asked(_: bytes) -> bool:
@@ -179,7 +179,7 @@ async def test_a_prune_while_a_plugin_is_asked_takes_nothing_that_was_read(
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
         await gate.reached.wait()
-        broker.session(b"c").peer.guard.may_receive = asked  # type: ignore[attr-defined]
+        broker.session(b"c").peer.hooks.may_receive = asked  # type: ignore[attr-defined]
         gate.release()
         assert in_order(await client.publishes(50), 1, 50)
         await client.quiet()
@@ -224,7 +224,7 @@ async def test_a_refusal_closes_the_socket_without_waiting_for_storage(backend: 
         write = broker.store.hang_submit()
         read.release()
         await client.closed()  # its record is not deleted yet
-        assert broker.hub.figures.resets == {PRUNED: 1}
+        assert broker.core.metrics.resets == {PRUNED: 1}
         stored = await broker.store.inner.snapshot(b"c")
         assert stored is not None
         # who comes back meanwhile waits behind the deletion, and is told
@@ -234,7 +234,7 @@ async def test_a_refusal_closes_the_socket_without_waiting_for_storage(backend: 
         write.release()
         connack = await early.any()
         assert not connack.session_present
-        assert b"c" in broker.hub.registry.owners
+        assert b"c" in broker.core.registry.owners
 
 
 async def test_after_a_refusal_nothing_of_the_session_is_written(backend: Backend) -> None:
@@ -248,13 +248,13 @@ async def test_after_a_refusal_nothing_of_the_session_is_written(backend: Backen
         await prune(broker, BACKLOG)
         gate.release()
         await client.closed()
-        await broker.hub.committer.drain()
-        assert session.sealed
+        await broker.core.committer.drain()
+        assert session.has_ended
         written = len(broker.store.applied)
         session.record.checkpoint()
-        session.out.puback(1)
+        session.window.puback(1)
         session.send_more()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         assert len(broker.store.applied) == written
         assert await broker.snapshot(b"c") is None
 
@@ -264,7 +264,7 @@ async def test_a_refusal_deletes_only_a_record_that_is_still_its_own(backend: Ba
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
         await gate.reached.wait()
-        taken = await broker.hub.committer.apply(Acquire(b"c", b"N" * 16, b"", 0))
+        taken = await broker.core.committer.apply(Acquire(b"c", b"N" * 16, b"", 0))
         assert isinstance(taken, Acquired)
         gate.release(EntryDamaged(5, b"a"))
         await client.closed()
@@ -272,7 +272,7 @@ async def test_a_refusal_deletes_only_a_record_that_is_still_its_own(backend: Ba
         assert snapshot is not None
         assert snapshot.consumer.incarnation == b"N" * 16
         assert [s.filter for s in snapshot.subscriptions] == [b"a"]
-        assert broker.hub.figures.fenced >= 1
+        assert broker.core.metrics.fenced >= 1
 
 
 async def test_a_refusal_that_comes_after_a_takeover_is_not_the_newer_one_s(
@@ -288,7 +288,7 @@ async def test_a_refusal_that_comes_after_a_takeover_is_not_the_newer_one_s(
         assert newer.connack.session_present
         assert in_order(await newer.publishes(10), 1, 10)
         await newer.quiet()
-        assert broker.hub.figures.resets == {}
+        assert broker.core.metrics.resets == {}
 
 
 async def test_a_will_is_published_when_the_resume_is_refused(backend: Backend) -> None:
@@ -316,7 +316,7 @@ async def test_a_damaged_message_is_a_gap_where_losses_are_skipped(
         client = await broker.connect(b"c")
         assert in_order(await client.publishes(9), 2, 10)
         await client.quiet()
-        assert broker.hub.figures.gaps == 1
+        assert broker.core.metrics.gaps == 1
         assert "history after 0 is lost through 1" in caplog.text
 
 
@@ -337,7 +337,7 @@ async def test_a_read_error_closes_and_the_client_resumes_where_it_was(backend: 
         got = await again.publishes(BACKLOG - READ_ENTRIES_MAX)
         assert in_order(got, READ_ENTRIES_MAX + 1, BACKLOG)
         assert not any(p.dup for p in got)
-        assert broker.hub.figures.resets == {}
+        assert broker.core.metrics.resets == {}
 
 
 async def test_a_fetch_error_closes_and_the_client_resumes_where_it_was(backend: Backend) -> None:
@@ -377,9 +377,9 @@ async def test_the_saved_position_never_passes_what_was_read(backend: Backend) -
         await gate.reached.wait()
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"%d" % (BACKLOG + 1))
-        broker.hub._checkpoint()
+        broker.core._checkpoint()
         await client.quiet()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         snapshot = await broker.snapshot(b"c")
         assert snapshot is not None
         assert snapshot.consumer.cursor == READ_ENTRIES_MAX

@@ -69,7 +69,7 @@ async def test_a_quiet_session_pins_nothing_without_saving(backend: Backend) -> 
             await busy.quiet()
             broker.clock.advance(ms=1)
             await prune(broker)
-            broker.hub._checkpoint()
+            broker.core._checkpoint()
             await prune(broker)
             assert (await broker.store.log()).floor == 20 * (round_ + 1)
             snapshot = await broker.snapshot(b"quiet")
@@ -112,7 +112,7 @@ async def test_nothing_is_replayed_twice_after_a_kill(backend: Backend) -> None:
         await client.quiet()
         await publisher.deliver(b"a", b"y")
         await client.publishes(1, ack=False)
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         for _ in range(3):
             await broker.crash_and_restart()
             client = await broker.connect(b"c")
@@ -122,7 +122,7 @@ async def test_nothing_is_replayed_twice_after_a_kill(backend: Backend) -> None:
             await client.quiet()
         client.send(Puback(again.packet_id))
         await client.quiet()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await broker.crash_and_restart()
         client = await broker.connect(b"c")
         assert client.connack.session_present
@@ -140,16 +140,16 @@ async def test_a_session_that_lags_checkpoints_what_it_has(backend: Backend) -> 
         client = await broker.connect(b"c")
         await client.publishes(500)
         await client.until_ping()
-        broker.hub._checkpoint()
-        await broker.hub.committer.drain()
+        broker.core._checkpoint()
+        await broker.core.committer.drain()
         broker.clock.advance(ms=1)
         await prune(broker)
         assert 480 <= (await broker.store.log()).floor <= 500
 
 
 async def prune(broker: Broker) -> None:
-    await broker.hub.committer.drain()
-    await broker.hub.retention.prune()
+    await broker.core.committer.drain()
+    await broker.core.retention.prune()
     assert await broker.store.inner.check() == []
 
 
@@ -270,13 +270,13 @@ class Model:
             await asyncio.sleep(0)
 
     async def checkpoint(self, _: Device) -> None:
-        self.broker.hub._checkpoint()
+        self.broker.core._checkpoint()
 
     async def connect(self, device: Device) -> None:
         """Also while it is connected: then it takes over from itself."""
         device.sent.clear()
         device.lately.clear()
-        await self.broker.hub.committer.drain()
+        await self.broker.core.committer.drain()
         before = await self.broker.store.inner.snapshot(device.client_id)
         device.client = await self.broker.connect(device.client_id)
         present = device.client.connack.session_present
@@ -311,14 +311,14 @@ class Model:
         """Wait until everything that was acknowledged is on disk."""
         for device in self.devices:
             await self.look(device)
-        await self.broker.hub.committer.drain()
+        await self.broker.core.committer.drain()
         for device in self.devices:
             if device.client is not None:
                 device.settled |= device.lately
 
     async def prune(self, _: Device) -> None:
         self.broker.clock.advance(ms=1)
-        await self.broker.hub.retention.prune()
+        await self.broker.core.retention.prune()
 
     async def crash(self, _: Device) -> None:
         await self.broker.crash()
@@ -376,7 +376,7 @@ class Model:
             wanted = {offset for offset, entry in self.log.items() if wants(snapshot, entry)}
             assert wanted <= device.had, f"{sorted(wanted - device.had)} never came"
             assert wanted <= device.acknowledged
-        self.broker.hub._checkpoint()
+        self.broker.core._checkpoint()
         self.broker.clock.advance(ms=1)
         await prune(self.broker)
         log = await self.broker.store.log()
@@ -394,7 +394,7 @@ async def play(seed: int, backend: Backend, patch: pytest.MonkeyPatch) -> None:
     """One random run, with small windows and chunks so that sessions lag, and read."""
     rng = random.Random(seed)  # noqa: S311 - it has to be repeatable
     patch.setattr(subscriber, "AHEAD_MIN", rng.choice((1, 3, 256)))
-    patch.setattr(replay, "STRETCHES_MAX", rng.choice((0, 5, 512)))
+    patch.setattr(replay, "RANGES_MAX", rng.choice((0, 5, 512)))
     patch.setattr(replay, "READ_ENTRIES_MAX", rng.choice((1, 3, 512)))
     window = rng.choice((1, 2, 5, 100))
     async with running(backend, max_inflight=window, max_connects_per_second=1e6) as broker:

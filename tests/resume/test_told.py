@@ -22,7 +22,7 @@ async def unheard_connect(broker: Broker, client_id: bytes) -> None:
     """The broker accepts a client, which does not get the answer before all is over."""
     client = await broker.dial()
     client.send(client.connect_packet(client_id))
-    await broker.turns(lambda: client_id in broker.hub.registry.owners)
+    await broker.turns(lambda: client_id in broker.core.registry.owners)
 
 
 @pytest.mark.case("HK-17")
@@ -33,7 +33,7 @@ async def test_a_reset_is_told_again_when_the_broker_dies_before_it_is_heard(
         await broker.sleeper(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1", b"2")
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         for _ in range(3):
             await unheard_connect(broker, b"c")
             await broker.crash_and_restart()
@@ -52,7 +52,7 @@ async def test_a_reset_is_told_again_to_who_gave_up_waiting_for_it(backend: Back
         await broker.sleeper(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1", b"2")
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         await unheard_connect(broker, b"c")
         await broker.clients[-1].disconnect()
         assert not (await broker.connect(b"c")).connack.session_present
@@ -80,7 +80,7 @@ async def test_a_refusal_in_the_replay_is_told_again_when_the_broker_dies(
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
         await gate.reached.wait()
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         gate.release()
         await client.closed()
         await unheard_connect(broker, b"c")
@@ -89,14 +89,14 @@ async def test_a_refusal_in_the_replay_is_told_again_when_the_broker_dies(
 
 
 @pytest.mark.case("HK-17")
-async def test_a_reset_is_told_again_when_the_broker_was_started_anew_in_between(
+async def test_a_reset_is_told_again_when_the_broker_was_started_again_in_between(
     backend: Backend,
 ) -> None:
     async with running(backend, max_messages=1) as broker:
         await broker.sleeper(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1", b"2")
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         for _ in range(3):
             await unheard_connect(broker, b"c")
             await broker.clients[-1].cut()
@@ -124,12 +124,12 @@ async def test_an_expiry_is_told_until_it_was_heard_over_restarts(
     async with running(backend, session_expiry_interval_s=60) as broker:
         await broker.sleeper(b"c", b"a")
         broker.clock.advance(ms=60_000)
-        await broker.hub._expire()
-        assert broker.hub.figures.expired == 1
+        await broker.core._expire()
+        assert broker.core.metrics.expired == 1
         await getattr(broker, then)()
-        assert (await sessions(broker.hub))["sessions"] == []
+        assert (await sessions(broker.core))["sessions"] == []
         broker.clock.advance(ms=500_000)
-        await broker.hub._expire()
+        await broker.core._expire()
         for _ in range(2):
             await unheard_connect(broker, b"c")
             await broker.clients[-1].cut()
@@ -152,10 +152,10 @@ async def test_a_refusal_in_the_replay_is_told_until_it_was_heard_over_restarts(
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
         await gate.reached.wait()
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         gate.release()
         await client.closed()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await broker.crash_and_restart()
         await unheard_connect(broker, b"c")
         await broker.clients[-1].cut()
@@ -194,7 +194,7 @@ async def test_a_publisher_that_was_answered_is_known_after_a_crash(backend: Bac
     async with running(backend) as broker:
         client = await broker.connect(b"c")
         await client.deliver(b"a", b"1")
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await broker.crash_and_restart()
         assert (await broker.connect(b"c")).connack.session_present
 

@@ -69,7 +69,7 @@ def test_a_session_that_lost_history_is_told(site: Sites) -> None:
         assert device.up().present is True
 
 
-def test_a_delivery_under_way_that_was_pruned_resets(site: Sites) -> None:
+def test_a_delivery_in_flight_that_was_pruned_resets(site: Sites) -> None:
     """It was sent and never acknowledged: the broker cannot send it again."""
     with site(max_age=1) as s:
         device = s.device("dev")
@@ -115,7 +115,7 @@ def test_only_who_would_have_received_what_was_pruned_is_refused(site: Sites) ->
         for name, device in resumed.items():
             assert device.up().present is True, name
             assert device.payloads(len(expected.get(name, []))) == expected.get(name, []), name
-        assert s.figures["resets"] == {}
+        assert s.metrics["resets"] == {}
         for name, device in refused.items():
             assert device.up().present is False, name
 
@@ -277,7 +277,7 @@ def test_a_damaged_entry_resets_those_who_should_have_it(site: Sites) -> None:
         assert hit[0].payloads(1) == ["m4"]
 
 
-def test_a_damaged_delivery_under_way_resets(site: Sites) -> None:
+def test_a_damaged_delivery_in_flight_resets(site: Sites) -> None:
     with site() as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
@@ -329,7 +329,7 @@ def test_skip_delivers_what_is_left_and_says_what_is_not(site: Sites) -> None:
         s.counted(gaps=1)
 
 
-def test_skip_drops_a_delivery_under_way_that_is_gone(site: Sites) -> None:
+def test_skip_drops_a_delivery_in_flight_that_is_gone(site: Sites) -> None:
     with site(max_messages=10, on_history_pruned="skip") as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
@@ -343,7 +343,7 @@ def test_skip_drops_a_delivery_under_way_that_is_gone(site: Sites) -> None:
         s.restart()
         assert device.up().present is True
         assert device.payloads(10) == numbered(41, 50)
-        until(lambda: s.figures["gaps"] >= 1, "the gap is not counted")
+        until(lambda: s.metrics["gaps"] >= 1, "the gap is not counted")
         assert s.logged("'dev'", "skipped client=") >= 1
 
 

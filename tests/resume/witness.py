@@ -15,13 +15,13 @@ from typing import Any
 from amqtt.broker import BrokerContext
 from amqtt.plugins.base import BasePlugin
 
-FIGURES = Path("figures.json")
+METRICS = Path("metrics.json")
 RESETS = Path("resets.jsonl")
 EVERY_S = 0.02
 
 
 class Witness(BasePlugin[BrokerContext]):
-    """Writes ``figures.json`` while the broker runs, and a line in ``resets.jsonl`` per reset."""
+    """Writes ``metrics.json`` while the broker runs, and a line in ``resets.jsonl`` per reset."""
 
     @dataclass
     class Config:
@@ -57,12 +57,12 @@ class Witness(BasePlugin[BrokerContext]):
             plugin: Any = broker.plugins_manager.get_plugin("DurableSessionPlugin")
             with contextlib.suppress(Exception):  # it may be closing
                 if self.config.prune_often:
-                    await plugin.hub.retention.prune()
-                log = await plugin.hub.store.log()
-                figures = asdict(plugin.hub.figures) | {"head": log.head, "floor": log.floor}
-                if (now := json.dumps(figures)) != told:
-                    new = FIGURES.with_suffix(".new")
+                    await plugin.broker.retention.prune()
+                log = await plugin.broker.store.log()
+                metrics = asdict(plugin.broker.metrics) | {"head": log.head, "floor": log.floor}
+                if (now := json.dumps(metrics)) != told:
+                    new = METRICS.with_suffix(".new")
                     new.write_text(now)
-                    new.replace(FIGURES)
+                    new.replace(METRICS)
                     told = now
             await asyncio.sleep(EVERY_S)

@@ -266,11 +266,11 @@ class FaultyStore:
         """As Store.stored_ms, unless it was told to fail or to hang."""
         return await self._read(self.inner.stored_ms(offset))
 
-    async def holders(
+    async def backlog_owners(
         self, after: tuple[int, int] = (0, -1), limit: int = 1000
     ) -> list[BacklogOwner]:
-        """As Store.holders, unless it was told to fail or to hang."""
-        return await self._read(self.inner.holders(after, limit))
+        """As Store.backlog_owners, unless it was told to fail or to hang."""
+        return await self._read(self.inner.backlog_owners(after, limit))
 
     async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
         """As Store.sizes, unless it was told to fail or to hang."""

@@ -95,7 +95,7 @@ def scratch() -> Iterator[Path]:
 
 
 class OnDisk:
-    """A directory, and a new store for each opening; sealed, if there are keys."""
+    """A directory, and a new store for each opening; encrypted, if there are keys."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ BACKENDS: Final[dict[str, Callable[[Path], Backend]]] = {
 
 KEYRING: Final = Keyring([Key("test-1", b"1" * 32)])
 
-SEALED: Final[dict[str, Callable[[Path], Backend]]] = {
+ENCRYPTED: Final[dict[str, Callable[[Path], Backend]]] = {
     "lmdb, sealed": partial(OnDisk, "lmdb", keyring=KEYRING),
     "sqlite, sealed": partial(OnDisk, "sqlite", keyring=KEYRING, seal_topics=True),
 }
@@ -155,7 +155,7 @@ class Dump:
     consumers: dict[bytes, Snapshot]
     retained: list[Entry]
     history: list[Entry]
-    figures: list[Backlog]
+    counts: list[Backlog]
     messages: list[Message]
     audit: list[AuditRecord]
 
@@ -374,7 +374,7 @@ class Database:
             consumers=snapshots,
             retained=sorted(retained, key=lambda entry: entry.topic),
             history=await self.history(),
-            figures=await self.store.outbox.backlog(),
+            counts=await self.store.outbox.backlog(),
             messages=await self.messages(),
             audit=await self.store.outbox.audit(),
         )

@@ -31,8 +31,8 @@ from hypothesis.stateful import (
 
 from storage.api import (
     GROUP,
-    HELD,
     RECEIVED,
+    RETAINED_COPY,
     SENT,
     UNCHANGED,
     UNCLAIMED,
@@ -70,8 +70,8 @@ from storage.api import (
 )
 from tests.storage.harness import (
     BACKENDS,
+    ENCRYPTED,
     NOW_MS,
-    SEALED,
     Database,
     Memory,
     counts,
@@ -85,7 +85,7 @@ from tests.storage.model.memory import _needing, _position, _start
 pytestmark = pytest.mark.campaign
 
 OTHERS: Final = {name: make for name, make in BACKENDS.items() if name != "memory"} | {
-    name: SEALED[name] for name in ("lmdb, sealed", "sqlite, sealed")
+    name: ENCRYPTED[name] for name in ("lmdb, sealed", "sqlite, sealed")
 }
 
 LONG: Final = b"n" * 600
@@ -291,7 +291,7 @@ class Machine(RuleBasedStateMachine):
             for claim in snapshot.claims
             if claim.number in settled
             for delivery in claim.deliveries
-            if delivery.state & HELD
+            if delivery.state & RETAINED_COPY
         ]
         self.add(
             Advance(
@@ -313,8 +313,8 @@ class Machine(RuleBasedStateMachine):
             entry = retained._replace(flags=0x04, properties=b"\x0b\x01" + retained.properties)
         snapshot, incarnation = self.someone(data)
         consumer = snapshot.consumer
-        number = consumer.next_held
-        made = self.claimed(data, consumer, [(number, HELD)])
+        number = consumer.next_copy
+        made = self.claimed(data, consumer, [(number, RETAINED_COPY)])
         self.add(Advance(consumer.id, incarnation, claims=[made], held=[(number, entry)]))
 
     @precondition(lambda self: self.known)
@@ -560,7 +560,7 @@ async def _state(database: Database) -> tuple[tuple[int, ...], list[Snapshot], l
     history = await database.history()
     assert await database.store.fetch([entry.offset for entry in history]) == history
     queues = [await _queue(database, snapshot) for snapshot in snapshots]
-    rest = history, queues, await database.store.holders(), await database.store.losses()
+    rest = history, queues, await database.store.backlog_owners(), await database.store.losses()
     return _ends(await database.store.log()), snapshots, sorted(retained), rest
 
 
@@ -609,8 +609,8 @@ def _told(outcome: Outcome) -> object:
 SMALL: Final = {
     "storage.rows.blocks.BLOCK_ENTRIES_MAX": 2,
     "storage.engine.reading.SLICE_BYTES_MAX": 200,
-    "storage.engine.block_ranges.TAIL_BLOCKS_MAX": 3,
-    "storage.engine.journal.ROOM_BYTES_MIN": 1000,
+    "storage.engine.block_ranges.UNINDEXED_BLOCKS_MAX": 3,
+    "storage.engine.journal.CAPACITY_BYTES_MIN": 1000,
     "storage.engine.journal.ROW_CONSUMERS": 1,
     "storage.engine.compaction.RELEASE_MAX": 2,
     "storage.engine.marks.ROW_MARKS": 1,

@@ -149,7 +149,7 @@ class Play:
         published = sum((sensor.published for sensor in self.sensors), Counter())
         returns = [present for client in clients for present in client.present[1:]]
         by_qos = judge(published, self.gateway.got)
-        return Run(by_qos, self._under_way(), sum(returns), len(returns), webhook)
+        return Run(by_qos, self._in_flight(), sum(returns), len(returns), webhook)
 
     def _act(self, part_s: float) -> None:
         gateway, sensors, broker = self.gateway, self.sensors, self.broker
@@ -168,7 +168,7 @@ class Play:
             sensor.measure()
         killed_s = time.monotonic()
         broker.kill()
-        self._say(f"SIGKILL for the broker, with {self._under_way():,} readings in flight")
+        self._say(f"SIGKILL for the broker, with {self._in_flight():,} readings in flight")
         self._publish(part_s / 4)
         self.timings.resent_max = sum(sensor.in_flight()[1] for sensor in sensors)
         started_s = time.monotonic()
@@ -177,10 +177,10 @@ class Play:
         away_s = time.monotonic() - killed_s
         self._say(f"a broker answers again after {away_s:.1f} s; the sensors send what it missed")
         self._connect(*sensors)
-        self._settle(self._under_way)
+        self._settle(self._in_flight)
         self._publish(part_s)
 
-        self._settle(self._under_way)
+        self._settle(self._in_flight)
         self.timings.backlog = self._undelivered()
         self._say(f"the gateway comes back; {self.timings.backlog:,} readings are queued for it")
         self._connect(gateway)
@@ -189,7 +189,7 @@ class Play:
         self.timings.drain_ms = None if self._undelivered() > 0 else _ms_since(back_s)
         self._say("the gateway has read them; the sensors go on")
         self._publish(part_s)
-        self._settle(self._under_way)
+        self._settle(self._in_flight)
         self._settle(self._undelivered)
         self.timings.traffic_ms = _ms_since(traffic_s)
         time.sleep(AGAIN_S)
@@ -230,9 +230,9 @@ class Play:
             returned_s=returned_s,
         )
 
-    def _under_way(self) -> int:
+    def _in_flight(self) -> int:
         """Readings that are not acknowledged."""
-        return sum(sensor.under_way for sensor in self.sensors)
+        return sum(sensor.unacknowledged for sensor in self.sensors)
 
     def _undelivered(self) -> int:
         """Readings that are acknowledged and not delivered."""

@@ -84,7 +84,7 @@ class Sensor(DemoClient):
         self.acknowledged += 1
 
     def measure(self) -> None:
-        """Publish the next reading. Paho keeps it while the broker is away."""
+        """Publish the next reading. Paho keeps it while the broker is offline."""
         qos = 1 + self.published.total() % 2
         topic = f"fleet/{self._number}/qos{qos}"  # MQTT promises an order for each topic and QoS
         self.published[topic] += 1
@@ -101,7 +101,7 @@ class Sensor(DemoClient):
         return Counter(self._sent.values())
 
     @property
-    def under_way(self) -> int:
+    def unacknowledged(self) -> int:
         """Readings that are not acknowledged."""
         return self.published.total() - self.acknowledged
 

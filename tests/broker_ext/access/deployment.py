@@ -106,7 +106,7 @@ async def dial(port, tls=None, source="127.0.0.1"):
     streams = await open_connection(
         port, ssl=tls, server_hostname=tls and "localhost", local_addr=(source, 0)
     )
-    return Client(SimpleNamespace(guards={}), *streams)
+    return Client(SimpleNamespace(hooks_by_name={}), *streams)
 
 
 class Deployment(Running):
@@ -124,12 +124,12 @@ class Deployment(Running):
     async def event(self, kind, count=1):
         """Wait until there are so many events of a kind. Returns the last one."""
         async with asyncio.timeout(PATIENCE_S):
-            while len(found := self.hub.events.after(kind=kind)) < count:
-                await self.hub.events.next()
+            while len(found := self.core.events.after(kind=kind)) < count:
+                await self.core.events.next()
         return found[-1]
 
     async def reload(self, outcome="reloaded"):
-        before = len(self.hub.events.after(kind=outcome))
+        before = len(self.core.events.after(kind=outcome))
         self.plugin.reload()
         return await self.event(outcome, before + 1)
 

@@ -30,7 +30,7 @@ def with_tls(listener=TLS, /, **options):
 
 async def refusal(broker, tls):
     """Why a client with this TLS does not get in."""
-    before = len(broker.hub.events.after(kind="handshake_failed"))
+    before = len(broker.core.events.after(kind="handshake_failed"))
     with pytest.raises((OSError, AssertionError)):
         await broker.login(b"refused", tls=tls)
     event = await broker.event("handshake_failed", before + 1)
@@ -98,7 +98,7 @@ async def test_each_failed_handshake_is_an_event_with_its_reason(ca):
             (ca.issue("nameless", subject="O=Fleet"), "no usable cn"),
         ):
             assert reason in await refusal(broker, tls)
-        assert not broker.hub.events.after(kind="connected")
+        assert not broker.core.events.after(kind="connected")
 
 
 @pytest.mark.usefixtures("ca")

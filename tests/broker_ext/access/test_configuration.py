@@ -150,4 +150,4 @@ async def test_the_dashboard_gives_its_port_up_to_a_listener():
     bind = {"bind": f"127.0.0.1:{free_port()}"}
     async with deployed({"default": bind}, {"allow_anonymous": True}, admin=bind) as broker:
         assert await broker.admits(None)
-        assert broker.plugin.site.url
+        assert broker.plugin.admin_listener.url

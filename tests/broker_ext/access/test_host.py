@@ -10,7 +10,7 @@ from amqtt.contrib.persistence import RetainedMessage, SessionDBPlugin, StoredSe
 from amqtt.plugins.base import BaseAuthPlugin
 
 from broker_ext import DurableSessionPlugin
-from broker_ext.plugin.context import AT_REST_SHOWN_MAX
+from broker_ext.plugin.context import OFFLINE_SHOWN_MAX
 from broker_ext.plugin.requires import PATCHES
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
 from tests.broker_ext.access.test_files import ARGON2
@@ -78,7 +78,7 @@ async def test_the_queue_of_session_db_plugin_arrives_once():
     plain = Broker({"listeners": {"default": TCP}, "plugins": plugins})
     await plain.start()
     async with plain.plugins_manager.plugins[0]._db_session_maker.begin() as database:
-        for number in range(AT_REST_SHOWN_MAX + 1):
+        for number in range(OFFLINE_SHOWN_MAX + 1):
             queue = [RetainedMessage("a", "old", 1)]
             database.add(StoredSession(client_id=str(number), clean_session=False, retained=queue))
     await plain.shutdown()

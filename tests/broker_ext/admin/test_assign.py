@@ -3,7 +3,7 @@
 import pytest
 
 from tests.broker_ext.admin.test_control import command, controlled
-from tests.broker_ext.admin.test_listener import site_of
+from tests.broker_ext.admin.test_listener import admin_listener_of
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.steps import publish
 from tests.storage.harness import BACKENDS
@@ -44,7 +44,7 @@ async def test_a_session_moves_while_the_broker_is_stopped(tmp_path):
 
 async def test_nothing_moves_without_a_clear_choice_and_the_token(broker, tmp_path):
     await (await broker.subscriber(b"b", b"t", user=b"bob")).disconnect()
-    async with site_of(broker, tmp_path) as operator, controlled(broker, tmp_path):
+    async with admin_listener_of(broker, tmp_path) as operator, controlled(broker, tmp_path):
         assert (await operator.call("assign", user="alice", client_id="b"))[0] == 401
         for given in (
             {"user": "alice"},

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, ServerState, changes
-from tests.broker_ext.admin.test_listener import site_of
+from tests.broker_ext.admin.test_listener import admin_listener_of
 from tests.broker_ext.mqtt import Broker
 
 OWNER = NodeState("site-1", "owner", 0, "10.0.0.1:7000", "")
@@ -51,9 +51,9 @@ def test_what_changes_is_an_event(now: list[NodeState], wanted: list[tuple[str, 
 
 
 async def test_a_standby_answers_for_itself_only(broker: Broker, tmp_path: Path) -> None:
-    cluster = broker.hub.cluster = FakeCluster()
-    async with site_of(broker, tmp_path) as operator:
-        cluster.name, broker.hub.is_loaded = "site-2", False
+    cluster = broker.core.cluster = FakeCluster()
+    async with admin_listener_of(broker, tmp_path) as operator:
+        cluster.name, broker.core.is_loaded = "site-2", False
         status, answer = await operator.call("sessions")
         assert (status, answer["error"]["message"]) == (
             421,
@@ -71,9 +71,9 @@ async def test_a_standby_answers_for_itself_only(broker: Broker, tmp_path: Path)
 
 
 async def test_health_reports_differing_options_and_a_standby_in_trouble(broker, tmp_path):
-    cluster = broker.hub.cluster = FakeCluster(OWNER, STANDBY._replace(differences=("max_age",)))
-    cluster.name, broker.hub.is_loaded = "site-2", False
-    async with site_of(broker, tmp_path) as operator:
+    cluster = broker.core.cluster = FakeCluster(OWNER, STANDBY._replace(differences=("max_age",)))
+    cluster.name, broker.core.is_loaded = "site-2", False
+    async with admin_listener_of(broker, tmp_path) as operator:
         for trouble, status, state, reason in (
             ("", 200, "warning", "options differ on site-2"),
             ("no link to the owner", 503, "failing", "no link to the owner"),
@@ -85,8 +85,8 @@ async def test_health_reports_differing_options_and_a_standby_in_trouble(broker,
 
 
 async def test_an_owner_that_cannot_write_is_not_ready(broker: Broker, tmp_path: Path) -> None:
-    cluster = broker.hub.cluster = FakeCluster()
-    async with site_of(broker, tmp_path) as operator:
+    cluster = broker.core.cluster = FakeCluster()
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("GET", "/health/ready"))[0] == 200
         cluster.trouble = "the log takes no records"
         assert (await operator.ask("GET", "/health/ready"))[0] == 503
@@ -96,10 +96,10 @@ async def test_an_owner_that_cannot_write_is_not_ready(broker: Broker, tmp_path:
 async def test_the_sessions_move_only_to_a_node_that_can_take_over(
     broker: Broker, tmp_path: Path
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.call("cluster"))[0] == 409
         unfit = STANDBY._replace(node="site-3", trouble="the disk is full")
-        cluster = broker.hub.cluster = FakeCluster(OWNER, STANDBY, unfit)
+        cluster = broker.core.cluster = FakeCluster(OWNER, STANDBY, unfit)
         assert (await operator.call("cluster_move", node="site-2"))[0] == 401
         for node, wanted in (("site-1", 200), ("site-3", 409), ("site-4", 404), ("site-2", 200)):
             assert not cluster.moved

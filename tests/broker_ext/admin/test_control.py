@@ -36,18 +36,18 @@ from tests.broker_ext.mqtt import Broker, running
 SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told
 
 
-async def echo(hub: Core, *, word: str, times: int = 1, loud: bool = False) -> str:
-    del hub
+async def echo(core: Core, *, word: str, times: int = 1, loud: bool = False) -> str:
+    del core
     return (word.upper() if loud else word) * times
 
 
-async def maybe(hub: Core, *, word: str | None = None) -> str | None:
-    del hub
+async def maybe(core: Core, *, word: str | None = None) -> str | None:
+    del core
     return word
 
 
-async def fails(hub: Core, *, kind: str) -> None:
-    del hub
+async def fails(core: Core, *, kind: str) -> None:
+    del core
     raise {
         "bug": RuntimeError(SECRET),
         "store": NotOwner(7),
@@ -61,8 +61,8 @@ TABLE = {"echo": echo, "maybe": maybe, "fails": fails}
 
 @asynccontextmanager
 async def controlled(broker: Broker, folder: Path) -> AsyncIterator[Control]:
-    health = Health(broker.hub, folder, lambda: True)
-    control = Control(Operations(broker.hub, OPERATIONS | TABLE), health, folder)
+    health = Health(broker.core, folder, lambda: True)
+    control = Control(Operations(broker.core, OPERATIONS | TABLE), health, folder)
     control.start()
     try:
         yield control
@@ -108,7 +108,7 @@ async def test_an_operation_gets_its_arguments_and_its_result_comes_back(
         ("no-such", {}, 404, "there is no operation 'no-such'"),
         ("echo", {}, 400, "Object missing required field `word`"),
         ("echo", {"word": "a", "more": 1}, 400, "Object contains unknown field `more`"),
-        ("echo", {"hub": "a", "word": "a"}, 400, "Object contains unknown field `hub`"),
+        ("echo", {"core": "a", "word": "a"}, 400, "Object contains unknown field `core`"),
         ("echo", {"word": 1}, 400, "Expected `str`, got `int` - at `$.word`"),
         ("echo", {"word": None}, 400, "Expected `str`, got `null` - at `$.word`"),
         ("echo", {"word": "a", "times": True}, 400, "Expected `int`, got `bool` - at `$.times`"),
@@ -278,7 +278,7 @@ async def test_sessions_are_told_a_page_at_a_time(tmp_path: Path) -> None:
         publisher = await broker.connect(b"t3", clean=True)
         await publisher.deliver(b"b", b"much more")
         await publisher.deliver(b"a/b", b"1", b"2")
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         for limit in (1, 2, 3, 8, 100):
             found: list[dict[str, Any]] = []
             after = ""
@@ -323,7 +323,7 @@ async def test_what_changes_something_is_logged_with_its_outcome(
     ]
 
 
-async def test_figures_are_those_that_are_kept(tmp_path: Path) -> None:
+async def test_metrics_are_those_that_are_kept(tmp_path: Path) -> None:
     async with running() as broker, controlled(broker, tmp_path):
         client = await broker.subscriber(b"c", (b"a", 2))
         publisher = await broker.connect(b"p", clean=True)
@@ -331,7 +331,7 @@ async def test_figures_are_those_that_are_kept(tmp_path: Path) -> None:
         await publisher.deliver(b"a", b"2", b"3", qos=2)
         await client.publishes(3)
         await broker.turns(lambda: broker.is_idle(b"c"))
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         told = await ask(tmp_path, "figures")
         counts = told["counts"]
         assert counts["published"] == counts["delivered"] == counts["settled"] == 3
@@ -346,7 +346,7 @@ def test_every_count_that_is_told_is_counted(kind: type[Metrics | SinkFigures]) 
     package = Path(broker_ext.__file__).parent
     source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
     found = {field.name for field in fields(kind)} - set(DropReason)
-    assert {name for name in found if not re.search(rf"figures\.{name}\b", source)} == set()
+    assert {name for name in found if not re.search(rf"metrics\.{name}\b", source)} == set()
 
 
 async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour(
@@ -357,11 +357,11 @@ async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour
         await broker.sleeper(b"s", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"x" * 10_000)
-        await broker.hub.committer.drain()
-        await broker.hub._sample()
+        await broker.core.committer.drain()
+        await broker.core._sample()
         assert (await ask(tmp_path, "history"))["bytes_per_s"] == 0  # it is too early to tell
         broker.clock.advance(ms=400_000)
-        await broker.hub._sample()
+        await broker.core._sample()
         told = await ask(tmp_path, "history")
         assert told["bytes_per_s"] == round(told["bytes"] / 400)
         left_s = ((1 << 20) - told["bytes"]) / (told["bytes"] / 400)
@@ -374,8 +374,8 @@ async def test_the_hour_has_what_came_between_samples(tmp_path: Path) -> None:
         for payloads in ([b"1", b"2"], [b"3"]):
             await publisher.deliver(b"a", *payloads)
             broker.clock.advance(ms=10_000)
-            await broker.hub._sample()
+            await broker.core._sample()
         assert (await ask(tmp_path, "hour"))["published"] == [2, 1]
         for _ in range(400):
-            await broker.hub._sample()
+            await broker.core._sample()
         assert len((await ask(tmp_path, "hour"))["published"]) == 360

@@ -12,8 +12,8 @@ PACKAGE = Path(broker_ext.__file__).parent
 
 def test_each_reason_is_counted_and_only_through_drop():
     source = "".join(file.read_text("utf-8") for file in PACKAGE.rglob("*.py"))
-    assert re.findall(rf"figures\.(?:{'|'.join(DropReason)}) [-+]?= ", source) == []
-    assert [reason for reason in DropReason if f"Drop.{reason.name}" not in source] == []
+    assert re.findall(rf"metrics\.(?:{'|'.join(DropReason)}) [-+]?= ", source) == []
+    assert [reason for reason in DropReason if f"DropReason.{reason.name}" not in source] == []
 
 
 def test_the_manual_lists_each_reason_and_event():

@@ -5,7 +5,7 @@ import json
 import aiohttp
 
 from tests.broker_ext.admin.test_control import ask, command, controlled
-from tests.broker_ext.admin.test_listener import site_of
+from tests.broker_ext.admin.test_listener import admin_listener_of
 from tests.broker_ext.admin.test_page import dead_letter
 
 
@@ -20,7 +20,7 @@ async def test_the_control_socket_answers_without_the_api_prefix(broker, tmp_pat
 
 
 async def test_a_change_without_the_prefix_needs_the_token(broker, tmp_path):
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("POST", "/kick", given={"client_id": "c"}))[0] == 401
 
 

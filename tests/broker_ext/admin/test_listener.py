@@ -16,7 +16,7 @@ import aiohttp
 import pytest
 
 from broker_ext.admin.health import Health
-from broker_ext.admin.listener import AdminListener, check_site
+from broker_ext.admin.listener import AdminListener, check_admin_listener
 from broker_ext.admin.operations import OPERATIONS, WRITES, Operations
 from broker_ext.admin.updates import SHOWN, CachedAnswer
 from broker_ext.config.settings import AdminSettings, read_settings
@@ -29,8 +29,8 @@ PATIENCE_S = 20
 class Operator:
     """Asks a site. token: what it presents, "" = none."""
 
-    def __init__(self, site: AdminListener, session: aiohttp.ClientSession, token: str) -> None:
-        self.site = site
+    def __init__(self, listener: AdminListener, session: aiohttp.ClientSession, token: str) -> None:
+        self.listener = listener
         self.session = session
         self.token = token
 
@@ -40,7 +40,7 @@ class Operator:
         if token:
             headers["Authorization"] = f"Bearer {token}"
         async with self.session.request(
-            method, self.site.url + path, json=given, headers=headers
+            method, self.listener.url + path, json=given, headers=headers
         ) as answer:
             return answer.status, await answer.json()
 
@@ -49,50 +49,50 @@ class Operator:
 
 
 @asynccontextmanager
-async def site_of(
+async def admin_listener_of(
     broker: Broker, folder: Path, reserved=(), **options: Any
 ) -> AsyncIterator[Operator]:
-    operations = Operations(broker.hub, OPERATIONS | TABLE)
+    operations = Operations(broker.core, OPERATIONS | TABLE)
     settings = AdminSettings(**{"bind": "127.0.0.1:0", **options})
-    site = AdminListener(
-        operations, Health(broker.hub, folder, lambda: True), settings, folder, reserved
+    listener = AdminListener(
+        operations, Health(broker.core, folder, lambda: True), settings, folder, reserved
     )
-    site.start()
+    listener.start()
     try:
         async with aiohttp.ClientSession() as session:
-            yield Operator(site, session, (folder / "admin.token").read_text().strip())
+            yield Operator(listener, session, (folder / "admin.token").read_text().strip())
     finally:
-        await site.stop()
+        await listener.stop()
 
 
 async def test_on_loopback_everybody_may_read_and_the_token_may_write(
     broker: Broker, tmp_path: Path
 ) -> None:
     await broker.subscriber(b"c", b"a")
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         status, answer = await operator.call("sessions")
         assert (status, answer["result"]["sessions"][0]["client_id"]) == (200, "c")
         assert (await operator.call("kick", client_id="c"))[0] == 401
-        assert broker.hub.registry.owners
+        assert broker.core.registry.owners
         status, answer = await operator.call("kick", token=operator.token, client_id="c")
         assert (status, answer) == (200, {"result": {"kicked": True}})
 
 
 async def test_a_payload_needs_the_token(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.call("outbox_show", message_id=1))[0] == 404
         assert (await operator.call("outbox_show", message_id=1, payload=True))[0] == 401
 
 
 async def test_a_wrong_token_may_not_even_read(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         guess = "guess"
         assert (await operator.call("sessions", token=guess))[0] == 401
 
 
 async def test_a_token_that_is_no_text_is_a_wrong_one(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
-        _, port = operator.site.url.rsplit(":", 1)
+    async with admin_listener_of(broker, tmp_path) as operator:
+        _, port = operator.listener.url.rsplit(":", 1)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
         writer.write(
             b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer \xff\r\n\r\n"
@@ -104,7 +104,7 @@ async def test_a_token_that_is_no_text_is_a_wrong_one(broker: Broker, tmp_path: 
 async def test_where_others_can_connect_everything_needs_the_token(
     broker: Broker, tmp_path: Path
 ) -> None:
-    async with site_of(broker, tmp_path, behind_proxy=True) as operator:
+    async with admin_listener_of(broker, tmp_path, behind_proxy=True) as operator:
         assert (await operator.call("sessions"))[0] == 401
         assert (await operator.ask("GET", "/openapi.json"))[0] == 401
         assert (await operator.call("sessions", token=operator.token))[0] == 200
@@ -120,16 +120,16 @@ async def test_where_others_can_connect_everything_needs_the_token(
 async def test_a_page_of_another_origin_may_not_ask(
     broker: Broker, tmp_path: Path, origin: str
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         for token in ("", operator.token):
             status, _ = await operator.ask("POST", "/api/sessions", token=token, Origin=origin)
             assert status == 403
-        status, _ = await operator.ask("POST", "/api/sessions", Origin=operator.site.url)
+        status, _ = await operator.ask("POST", "/api/sessions", Origin=operator.listener.url)
         assert status == 200
 
 
 @pytest.mark.parametrize(
-    ("site", "dest", "status"),
+    ("listener", "dest", "status"),
     [
         ("cross-site", "image", 403),
         ("same-site", "iframe", 403),
@@ -139,11 +139,11 @@ async def test_a_page_of_another_origin_may_not_ask(
     ],
 )
 async def test_a_page_of_another_origin_may_not_embed_an_answer(
-    broker: Broker, tmp_path: Path, site: str, dest: str, status: int
+    broker: Broker, tmp_path: Path, listener: str, dest: str, status: int
 ) -> None:
     """For an image the browser does not name the origin. A link may lead here."""
-    fetched = {"Sec-Fetch-Site": site, "Sec-Fetch-Dest": dest}
-    async with site_of(broker, tmp_path) as operator:
+    fetched = {"Sec-Fetch-Site": listener, "Sec-Fetch-Dest": dest}
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("GET", "/openapi.json", **fetched))[0] == status
 
 
@@ -162,31 +162,31 @@ async def test_a_page_of_another_origin_may_not_embed_an_answer(
 async def test_a_name_that_somebody_points_to_this_machine_is_refused(
     broker: Broker, tmp_path: Path, host: str, status: int
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("POST", "/api/sessions", Host=host))[0] == status
 
 
 async def test_no_answer_may_be_framed_or_load_from_elsewhere(
     broker: Broker, tmp_path: Path
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         for path in ("/health/live", "/nowhere"):
-            async with operator.session.get(operator.site.url + path) as answer:
+            async with operator.session.get(operator.listener.url + path) as answer:
                 assert "default-src 'none'" in answer.headers["Content-Security-Policy"]
                 assert "frame-ancestors 'none'" in answer.headers["Content-Security-Policy"]
                 assert answer.headers["X-Content-Type-Options"] == "nosniff"
 
 
 async def test_a_request_that_is_too_large_is_refused(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
-        url = operator.site.url + "/api/echo"
+    async with admin_listener_of(broker, tmp_path) as operator:
+        url = operator.listener.url + "/api/echo"
         async with operator.session.post(url, data=b"x" * (1 << 20)) as answer:
             assert answer.status == 413
             assert (await answer.json())["error"]["code"] == 413
 
 
 async def test_every_refusal_is_json(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         for method, path, status in (
             ("GET", "/nowhere", 404),
             ("GET", "/page/../listener.py", 404),
@@ -201,8 +201,8 @@ async def test_every_refusal_is_json(broker: Broker, tmp_path: Path) -> None:
 async def test_what_is_no_http_leaves_nothing_in_the_log(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
-        _, port = operator.site.url.rsplit(":", 1)
+    async with admin_listener_of(broker, tmp_path) as operator:
+        _, port = operator.listener.url.rsplit(":", 1)
         for sent in (b"\x00\xff\r\n\r\n", b"GET / HTTP/1.1\r\nX: " + b"x" * 100_000 + b"\r\n\r\n"):
             reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
             writer.write(sent)
@@ -215,13 +215,13 @@ async def test_what_is_no_http_leaves_nothing_in_the_log(
 async def test_a_place_in_a_list_that_no_page_named_is_refused(
     broker: Broker, tmp_path: Path, after: str
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.call("sessions", after=after))[0] == 400
         assert (await operator.call("outbox_dead_letters", queue="q", after=after))[0] == 400
 
 
 async def test_a_kind_of_event_that_there_is_not_is_refused(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         status, answer = await operator.call("events", kind="rest")
         assert status == 400
         assert "reset" in answer["error"]["message"]
@@ -231,8 +231,8 @@ async def test_a_request_that_takes_too_long_is_given_up(
     broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.admin.routes.ANSWER_S", 0.01)
-    async with site_of(broker, tmp_path) as operator:
-        _, port = operator.site.url.rsplit(":", 1)
+    async with admin_listener_of(broker, tmp_path) as operator:
+        _, port = operator.listener.url.rsplit(":", 1)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
         writer.write(b"POST /api/echo HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{")
         assert b" 503 " in await reader.readline()
@@ -243,9 +243,9 @@ async def test_connections_beyond_the_limit_are_closed(
     broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.admin.routes.CONNECTIONS_MAX", 1)
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("GET", "/health/live"))[0] == 200  # its connection stays open
-        _, port = operator.site.url.rsplit(":", 1)
+        _, port = operator.listener.url.rsplit(":", 1)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
         assert await reader.read() == b""
         writer.close()
@@ -264,8 +264,8 @@ async def test_who_watches_is_told_everything_and_then_what_has_changed(
     broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0)
-    async with site_of(broker, tmp_path) as operator:
-        answer = await operator.session.get(operator.site.url + "/updates")
+    async with admin_listener_of(broker, tmp_path) as operator:
+        answer = await operator.session.get(operator.listener.url + "/updates")
         assert (await event(answer)).keys() == {"at_ms", "looked_ms", *SHOWN}
         await broker.sleeper(b"c", b"a")
         while "sessions" not in (news := await event(answer)):
@@ -283,11 +283,11 @@ async def test_who_stops_watching_leaves_no_line_in_the_log(
 ) -> None:
     monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0)
     monkeypatch.setattr("broker_ext.admin.routes.WATCHERS_MAX", 1)
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         for _ in range(3):
             async with asyncio.timeout(PATIENCE_S):
                 while (
-                    answer := await operator.session.get(operator.site.url + "/updates")
+                    answer := await operator.session.get(operator.listener.url + "/updates")
                 ).status != 200:
                     answer.close()
             await event(answer)
@@ -301,8 +301,8 @@ async def test_too_many_may_not_watch_and_a_stop_ends_them_at_once(
     monkeypatch.setattr("broker_ext.admin.routes.WATCHERS_MAX", 1)
     monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 1000)
     monkeypatch.setattr("broker_ext.admin.routes.GRACE_S", 1000)
-    async with site_of(broker, tmp_path) as operator:
-        answer = await operator.session.get(operator.site.url + "/updates")
+    async with admin_listener_of(broker, tmp_path) as operator:
+        answer = await operator.session.get(operator.listener.url + "/updates")
         await event(answer)
         assert (await operator.ask("GET", "/updates"))[0] == 503
     answer.close()
@@ -344,10 +344,10 @@ async def test_nobody_waits_for_what_takes_too_long(broker: Broker) -> None:
 async def test_the_token_is_made_for_the_user_of_the_broker_only(
     broker: Broker, tmp_path: Path
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert len(operator.token) >= 32
         assert stat.S_IMODE((tmp_path / "admin.token").stat().st_mode) == 0o600
-    async with site_of(broker, tmp_path) as again:
+    async with admin_listener_of(broker, tmp_path) as again:
         assert again.token == operator.token
 
 
@@ -356,8 +356,8 @@ async def test_a_port_that_is_taken_does_not_keep_the_page_from_opening(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        async with site_of(broker, tmp_path, bind=f"127.0.0.1:{port}") as operator:
-            assert operator.site.url != f"http://127.0.0.1:{port}"
+        async with admin_listener_of(broker, tmp_path, bind=f"127.0.0.1:{port}") as operator:
+            assert operator.listener.url != f"http://127.0.0.1:{port}"
             assert (await operator.ask("GET", "/health/live"))[0] == 200
     assert f"port {port} is taken" in caplog.text
 
@@ -365,8 +365,8 @@ async def test_a_port_that_is_taken_does_not_keep_the_page_from_opening(
 async def test_the_dashboard_leaves_its_port_to_a_listener(broker, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    async with site_of(broker, tmp_path, {port}, bind=f"127.0.0.1:{port}") as operator:
-        assert not operator.site.url.endswith(f":{port}")
+    async with admin_listener_of(broker, tmp_path, {port}, bind=f"127.0.0.1:{port}") as operator:
+        assert not operator.listener.url.endswith(f":{port}")
         assert (await operator.ask("GET", "/health/live"))[0] == 200
 
 
@@ -374,7 +374,7 @@ async def test_the_dashboard_leaves_its_port_to_a_listener(broker, tmp_path):
 async def test_a_token_file_is_read_as_editors_save_it(broker, tmp_path, form):
     token = "t" * 20
     (tmp_path / "admin.token").write_bytes(form.format(token).encode())
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.call("kick", token=token, client_id="c"))[0] == 200
 
 
@@ -382,24 +382,24 @@ def test_a_check_names_an_unusable_token_file_and_creates_none(tmp_path):
     file = tmp_path / "secrets" / "token"
     settings = AdminSettings(token_file=str(file))
     with pytest.raises(ValueError, match="does not exist"):
-        check_site(settings)
+        check_admin_listener(settings)
     file.parent.mkdir()
-    check_site(settings)
+    check_admin_listener(settings)
     assert not file.exists()
     for content, why in ((b"# ours\n" + b"t" * 20, "one line"), (b"\xe9" * 20, "UTF-8")):
         file.write_bytes(content)
         with pytest.raises(ValueError, match=why):
-            check_site(settings)
+            check_admin_listener(settings)
 
 
 async def test_a_new_token_counts_when_it_is_read_again(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         (tmp_path / "admin.token").write_text("short")
-        operator.site.reload()
+        operator.listener.reload()
         assert (await operator.call("sessions", token=operator.token))[0] == 200
         fresh = "n" * 20
         (tmp_path / "admin.token").write_text(fresh)
-        operator.site.reload()
+        operator.listener.reload()
         assert (await operator.call("sessions", token=operator.token))[0] == 401
         assert (await operator.call("sessions", token=fresh))[0] == 200
 
@@ -418,8 +418,8 @@ async def test_what_cannot_be_opened_is_logged_and_the_broker_starts(
     (tmp_path / "short").write_text("short")
     files = {name: str(tmp_path / "short") for name in options if name.endswith("_file")}
     (tmp_path / "admin.token").write_text("x" * 20)
-    async with site_of(broker, tmp_path, **options | files) as operator:
-        assert operator.site.url == ""
+    async with admin_listener_of(broker, tmp_path, **options | files) as operator:
+        assert operator.listener.url == ""
     assert [r.levelno for r in caplog.records] == [logging.WARNING]
     assert caplog.records[0].message.startswith("no dashboard at ")
 
@@ -451,13 +451,13 @@ def test_settings_may_be_on_or_off() -> None:
 
 
 async def test_the_health_says_what_fails_and_why(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         status, told = await operator.ask("GET", "/health/ready")
         assert (status, told["ready"]) == (200, True)
         assert {one["name"] for one in told["checks"]} == {
             *("listeners", "store", "disk", "sessions", "sinks"),
         }
-        broker.hub.committer.failing_since = broker.clock.monotonic()
+        broker.core.committer.failing_since = broker.clock.monotonic()
         broker.clock.advance(ms=7000)
         status, told = await operator.ask("GET", "/health/ready")
         assert (status, told["ready"]) == (503, False)
@@ -468,7 +468,7 @@ async def test_the_health_says_what_fails_and_why(broker: Broker, tmp_path: Path
 async def test_the_description_has_every_operation_with_its_arguments(
     broker: Broker, tmp_path: Path
 ) -> None:
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         _, told = await operator.ask("GET", "/openapi.json")
     assert told["paths"].keys() == {f"/api/{name}" for name in OPERATIONS | TABLE}
     show = told["paths"]["/api/outbox_show"]["post"]

@@ -37,14 +37,14 @@ async def unreachable_webhook(backend=None, **settings):
         hook = WebhookSettings(name="alerts", filters=("alerts/#",), url=url, outstanding=100)
         async with running(backend, sinks=(hook,), **settings) as broker:
             await publish(broker, *[b"1"] * 5000)
-            await until(lambda: sink(broker).trouble and sink(broker).figures.fed == 100)
+            await until(lambda: sink(broker).trouble and sink(broker).metrics.fed == 100)
             yield broker
 
 
 async def stop_counting(broker, monkeypatch):
     """Keep the present count of backlogs, as a large fleet does for minutes."""
-    counted = await broker.hub.retention.urgent()
-    monkeypatch.setattr(broker.hub.retention, "urgent", lambda: asyncio.sleep(0, counted))
+    counted = await broker.core.retention.urgent()
+    monkeypatch.setattr(broker.core.retention, "urgent", lambda: asyncio.sleep(0, counted))
 
 
 async def test_a_backlog_near_its_limit_is_reported_before_a_larger_one(backend, tmp_path):
@@ -53,11 +53,11 @@ async def test_a_backlog_near_its_limit_is_reported_before_a_larger_one(backend,
         await broker.sleeper(b"pump", b"p")
         await publish(broker, b"x" * 100_000, topic=b"big")
         await publish(broker, *[b"1"] * 79, topic=b"p")
-        assert (await losses(broker.hub))["near_limit"] is None
+        assert (await losses(broker.core))["near_limit"] is None
         await publish(broker, *[b"1"] * 20, topic=b"p")
         printed = (await command(tmp_path, "history")).output
         assert "pump at risk: max_held_messages is at 99 of 100" in printed
-        rows = (await sessions(broker.hub))["sessions"]
+        rows = (await sessions(broker.core))["sessions"]
         assert [row["near_limit"] for row in rows] == ["max_held_messages", ""]
         assert (await samples(broker))["session_limit_ratio",] == 0.99
 
@@ -69,7 +69,7 @@ async def test_every_other_limit_warns_too(limit, maximum):
     async with running(**{limit: maximum}) as broker:
         await broker.sleeper(b"pump", b"p")
         await publish(broker, *[b"x" * 100_000] * 9, topic=b"p")
-        near = (await losses(broker.hub))["near_limit"]
+        near = (await losses(broker.core))["near_limit"]
         assert (near["client_id"], near["limit"], near["maximum"]) == ("pump", limit, maximum)
 
 
@@ -78,14 +78,14 @@ async def test_a_reset_is_traced_and_outlives_a_crash(backend):
         await broker.sleeper(b"pump", b"p/#")
         await publish(broker, b"1", b"2", b"3", b"4", topic=b"p/1")
         for _ in range(2):  # the second run deletes the messages
-            await broker.hub.retention.prune()
-        assert (await losses(broker.hub))["dropped"]["session_reset"] == 4
+            await broker.core.retention.prune()
+        assert (await losses(broker.core))["dropped"]["session_reset"] == 4
         await broker.crash_and_restart()
-        report = await losses(broker.hub)
+        report = await losses(broker.core)
         (loss,) = report["recent"]
         assert report["last"]["client_id"] == "pump"
         assert (loss["code"], loss["reason"], loss["messages"]) == (410, "max_held_messages", 4)
-        row = await session(broker.hub, client_id="pump")
+        row = await session(broker.core, client_id="pump")
         assert (row["now"]["reason"], row["losses"]) == ("max_held_messages", [loss])
         (fate,) = (await traced(broker, "p/1"))["subscribers"]
         assert (fate["outcome"], fate["why"]) == (
@@ -108,10 +108,10 @@ async def test_a_deleted_session_lost_only_what_was_queued(durable_broker):
     await client.publishes(1)
     await client.disconnect()
     await publish(broker, b"2", topic=b"p")
-    await broker.hub.forget(b"pump")
+    await broker.core.forget(b"pump")
     assert outcomes(await traced(broker, offset=1)) == {"pump": "delivered"}
     assert outcomes(await traced(broker, offset=2)) == {"pump": "lost"}
-    report = await losses(broker.hub)
+    report = await losses(broker.core)
     assert (report["last"]["client_id"], report["dropped"]["session_ended"]) == ("", 1)
 
 
@@ -121,9 +121,9 @@ async def test_an_old_count_does_not_put_a_deleted_backlog_at_risk(monkeypatch):
         await publish(broker, *[b"1"] * 99, topic=b"p")
         await stop_counting(broker, monkeypatch)
         broker.clock.advance(ms=1000)
-        await broker.hub.forget(b"pump")
-        assert (await losses(broker.hub))["near_limit"] is None
-        row = await session(broker.hub, client_id="pump")
+        await broker.core.forget(b"pump")
+        assert (await losses(broker.core))["near_limit"] is None
+        row = await session(broker.core, client_id="pump")
         assert (row["waits"], row["user"]) == (0, "")
 
 
@@ -135,7 +135,7 @@ async def test_qos0_that_was_sent_live_is_not_traced_as_queued(durable_broker):
     await client.next(Publish)
     found = outcomes(await traced(broker, "p"))
     assert found == {"offline": "waits", "online": "delivered"}
-    assert (await session(broker.hub, client_id="online"))["lag"] == 0
+    assert (await session(broker.core, client_id="online"))["lag"] == 0
 
 
 async def test_an_expired_backlog_is_a_loss(durable_broker):
@@ -144,8 +144,8 @@ async def test_an_expired_backlog_is_a_loss(durable_broker):
         await (await broker.subscriber(name, name, version=5, expiry=60)).disconnect()
     await publish(broker, b"1", b"2", topic=b"pump")
     broker.clock.advance(ms=61_000)
-    await broker.hub._expire()
-    report = await losses(broker.hub)
+    await broker.core._expire()
+    report = await losses(broker.core)
     assert (report["last"]["client_id"], report["last"]["others"]) == ("pump", 0)
     assert report["dropped"]["session_expired"] == 2
 
@@ -155,7 +155,7 @@ async def test_a_skipped_message_stays_lost_when_the_session_has_moved_on(backen
         await broker.sleeper(b"pump", b"p")
         for payload in (b"1", b"2"):
             await publish(broker, payload, topic=b"p")
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         await broker.restart()  # or the message would come from memory
         client = await broker.connect(b"pump")
         await client.publishes(1)
@@ -174,11 +174,11 @@ async def test_a_denied_backlog_is_queued_then_lost(durable_broker, monkeypatch)
     await client.quiet()
     assert outcomes(await traced(broker, "a")) == {"c": "waits"}
     assert outcomes(await traced(broker, "b")) == {"c": "delivered"}
-    row = await session(broker.hub, client_id="c")
+    row = await session(broker.core, client_id="c")
     assert (row["waits"], row["loses_ms"]) == (2, broker.clock.now_ms() + HOUR_MS)
     await acl.wait(HOUR_MS)
     assert outcomes(await traced(broker, "a")) == {"c": "lost"}
-    assert (await losses(broker.hub))["dropped"]["forbidden"] == 2
+    assert (await losses(broker.core))["dropped"]["forbidden"] == 2
 
 
 async def test_a_trace_takes_the_newest_message_even_if_only_an_older_one_is_stored(durable_broker):
@@ -189,9 +189,9 @@ async def test_a_trace_takes_the_newest_message_even_if_only_an_older_one_is_sto
     await slow.unsubscribe(b"p")
     await broker.sleeper(b"pump", b"p")
     await publish(broker, b"2", topic=b"p")
-    await broker.hub.forget(b"pump")
+    await broker.core.forget(b"pump")
     broker.clock.advance(ms=60_000)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     found = await traced(broker, "p")
     assert (found["message"], outcomes(found)) == ({"offset": 2, "topic": "p"}, {"pump": "lost"})
 
@@ -201,19 +201,19 @@ async def test_a_shared_subscription_that_loses_messages_is_named(backend):
         await broker.sleeper(b"worker", b"$share/g/p")
         for _ in range(4):
             await publish(broker, b"1", topic=b"p")
-        await broker.hub.retention.prune()
-        assert (await losses(broker.hub))["last"]["client_id"] == "$share/g/p"
+        await broker.core.retention.prune()
+        assert (await losses(broker.core))["last"]["client_id"] == "$share/g/p"
         await broker.restart()
         worker = await broker.connect(b"worker")
         await worker.publishes(1)
         await worker.disconnect()
-        assert (await losses(broker.hub))["last"]["others"] == 0
+        assert (await losses(broker.core))["last"]["others"] == 0
         assert outcomes(await traced(broker, "p", offset=1)) == {"$share/g/p": "lost"}
 
 
 async def test_an_unreachable_webhook_shows_its_whole_backlog(backend, tmp_path):
     async with unreachable_webhook(backend) as broker, controlled(broker, tmp_path):
-        (queue,) = await outbox_backlog(broker.hub)
+        (queue,) = await outbox_backlog(broker.core)
         assert (queue["backlog"], queue["waiting"] + queue["claimed"]) == (5000, 100)
         found = await samples(broker)
         assert (found["sink_backlog_messages", "alerts"], found["sink_up", "alerts"]) == (5000, 0)
@@ -226,7 +226,7 @@ async def test_a_sink_that_fills_the_history_is_at_risk_and_not_a_bystander():
     async with unreachable_webhook(max_messages=6000) as broker:
         await broker.sleeper(b"pump", b"p")
         await publish(broker, b"1", topic=b"p")
-        near = (await losses(broker.hub))["near_limit"]
+        near = (await losses(broker.core))["near_limit"]
         assert (near["client_id"], near["limit"], near["others"]) == ("alerts", "max_messages", 0)
 
 
@@ -253,7 +253,7 @@ async def test_metric_labels_are_printable_and_distinct(broker):
     for name in (b"a\x1b[2J\r", rb"a\x1b[2J\r", "ä\u2028".encode()):
         await broker.sleeper(name, b"p")
     await publish(broker, b"1", topic=b"p")
-    text, _ = await exposition(broker.hub, "", await broker.hub.retention.urgent())
+    text, _ = await exposition(broker.core, "", await broker.core.retention.urgent())
     assert text.decode().replace("\n", "").isprintable()
     labels = {key[1] for key in await samples(broker) if key[0] == "session_held_bytes"}
     assert labels == {r"a\x1b[2J\r", r"a\\x1b[2J\\r", r"ä\u2028"}
@@ -268,10 +268,10 @@ async def test_clean_starts_do_not_evict_a_reset(disk, monkeypatch):
             await publish(broker, b"1", b"2")
             if name.startswith(b"reset"):
                 broker.clock.advance(ms=60_000)
-                await broker.hub.retention.prune()
+                await broker.core.retention.prune()
             else:
                 await broker.connect(name, clean=True)
         for _ in range(2):
-            kept = [lost.client_id for lost in broker.hub.losses.recent]
+            kept = [lost.client_id for lost in broker.core.losses.recent]
             assert kept == [b"reset", b"2", b"reset too", b"3"]
             await broker.restart()

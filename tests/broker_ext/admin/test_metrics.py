@@ -13,13 +13,13 @@ from broker_ext.admin.metrics import COUNTERS, LABELLED, SINKS, exposition
 from broker_ext.metrics.counters import Metrics, SinkFigures
 from storage.api import BacklogOwner
 from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_listener import site_of
+from tests.broker_ext.admin.test_listener import admin_listener_of
 from tests.broker_ext.mqtt import Broker
 
 
 async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
     """Name and labels -> value."""
-    text, _ = await exposition(broker.hub, "", await broker.hub.retention.urgent())
+    text, _ = await exposition(broker.core, "", await broker.core.retention.urgent())
     return {
         (one.name.removeprefix("amqtt_durable_"), *one.labels.values()): one.value
         for family in text_string_to_metric_families(text.decode())
@@ -34,13 +34,13 @@ def test_every_count_is_told() -> None:
     assert {one.name for one in fields(SinkFigures)} == {*SINKS, *told_elsewhere}
 
 
-async def test_figures_are_those_of_the_broker(broker: Broker) -> None:
+async def test_metrics_are_those_of_the_broker(broker: Broker) -> None:
     await broker.subscriber(b"c", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1", b"2")
-    await broker.hub.committer.drain()
-    broker.hub.figures.resets["history-pruned"] = 3
-    broker.hub.figures.dropped_queue = 4
+    await broker.core.committer.drain()
+    broker.core.metrics.resets["history-pruned"] = 3
+    broker.core.metrics.dropped_queue = 4
     found = await samples(broker)
     assert found["published_total",] == 2
     assert found["sessions_connected",] == 2
@@ -58,7 +58,7 @@ async def test_the_first_reset_is_an_increase(broker: Broker) -> None:
 
 async def test_the_nodes_of_a_cluster_are_told(broker: Broker) -> None:
     assert ("node_owns",) not in await samples(broker)
-    broker.hub.cluster = FakeCluster()
+    broker.core.cluster = FakeCluster()
     found = await samples(broker)
     assert found["node_owns",] == 1
     assert found["node_behind", "site-2"] == 7
@@ -80,15 +80,17 @@ class Owners(dict[bytes, Any]):
 async def test_no_turn_of_the_loop_is_for_all_sessions(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, pages = broker.store.holders, []
+    read, pages = broker.store.backlog_owners, []
 
-    async def holders(after: tuple[int, int] = (0, -1), limit: int = 1000) -> list[BacklogOwner]:
+    async def backlog_owners(
+        after: tuple[int, int] = (0, -1), limit: int = 1000
+    ) -> list[BacklogOwner]:
         pages.append(limit)
         return await read(after, limit)
 
     with monkeypatch.context() as patched:
-        patched.setattr(broker.hub.registry, "owners", Owners())
-        patched.setattr(broker.store, "holders", holders)
+        patched.setattr(broker.core.registry, "owners", Owners())
+        patched.setattr(broker.store, "backlog_owners", backlog_owners)
         assert (await samples(broker))["sessions_connected",] == 100_000
     assert max(pages) <= 200
 
@@ -99,7 +101,7 @@ async def test_the_sessions_that_hold_most_are_named(broker: Broker) -> None:
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1" * 1000)
     await publisher.deliver(b"b", b"1" * 1000)
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     told = await samples(broker)
     found = {name[1]: size for name, size in told.items() if name[0] == "session_held_bytes"}
     assert len(found) == 10
@@ -108,10 +110,10 @@ async def test_the_sessions_that_hold_most_are_named(broker: Broker) -> None:
 
 
 async def test_names_and_units_are_those_of_prometheus(broker: Broker) -> None:
-    text, kind = await exposition(broker.hub, "application/openmetrics-text; version=1.0.0", {})
+    text, kind = await exposition(broker.core, "application/openmetrics-text; version=1.0.0", {})
     assert kind.startswith("application/openmetrics-text")
     for family in text_string_to_metric_families(
-        (await exposition(broker.hub, "", {}))[0].decode()
+        (await exposition(broker.core, "", {}))[0].decode()
     ):
         assert family.documentation.endswith(".")
         assert not family.name.endswith(("_ms", "_kb", "_percent"))
@@ -119,10 +121,12 @@ async def test_names_and_units_are_those_of_prometheus(broker: Broker) -> None:
 
 
 async def test_metrics_are_for_whoever_may_read(broker: Broker, tmp_path: Path) -> None:
-    async with site_of(broker, tmp_path) as operator:
-        async with operator.session.get(f"{operator.site.url}/metrics") as answer:
+    async with admin_listener_of(broker, tmp_path) as operator:
+        async with operator.session.get(f"{operator.listener.url}/metrics") as answer:
             assert answer.status == 200
             assert "amqtt_durable_published_total 0.0" in await answer.text()
         headers = {"Host": "evil.example"}
-        async with operator.session.get(f"{operator.site.url}/metrics", headers=headers) as answer:
+        async with operator.session.get(
+            f"{operator.listener.url}/metrics", headers=headers
+        ) as answer:
             assert answer.status == 403

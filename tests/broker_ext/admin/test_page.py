@@ -19,7 +19,7 @@ from storage.api import Entry, Prune
 from storage.api.outbox import Failure
 from storage.commit.queues import Producer, Worker
 from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_listener import Operator, site_of
+from tests.broker_ext.admin.test_listener import Operator, admin_listener_of
 from tests.broker_ext.mqtt import Broker, running
 
 PATIENCE_S: Final = 30
@@ -74,9 +74,9 @@ async def opened(
 ) -> AsyncIterator[tuple[Page, Operator]]:
     """The page, where nothing may have gone wrong at the end."""
     page = Page(driver)
-    async with site_of(broker, folder) as operator:
+    async with admin_listener_of(broker, folder) as operator:
         driver.get_log("browser")
-        await asyncio.to_thread(driver.get, operator.site.url + path)
+        await asyncio.to_thread(driver.get, operator.listener.url + path)
         yield page, operator
         told = [line["message"] for line in driver.get_log("browser")]
         told = [message for message in told if "the server responded with" not in message]
@@ -86,7 +86,7 @@ async def opened(
 
 async def dead_letter(broker: Broker, topic: bytes) -> None:
     """Have a receiver reject a message."""
-    committer = broker.hub.committer
+    committer = broker.core.committer
     await Producer(committer, b"erp").enqueue(Entry(0, topic, b"1", 1))
     worker = Worker(committer, b"erp")
     (message,) = (await worker.claim()).messages
@@ -100,7 +100,7 @@ async def test_it_says_who_waits_and_where_a_message_is(
     await broker.subscriber(b"panel", b"plant/#")
     publisher = await broker.connect(b"sensor", clean=True)
     await publisher.deliver(b"plant/7/temp", b"1", b"2", b"3")
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     async with opened(broker, tmp_path, chromium) as (page, _):
 
         def look() -> None:
@@ -124,7 +124,7 @@ async def test_it_is_live(broker: Broker, tmp_path: Path, chromium: WebDriver) -
         await asyncio.to_thread(page.shows, "There are none yet.")
         await broker.sleeper(b"device-7", b"a")
         await asyncio.to_thread(page.shows, "device-7", "table")
-        broker.hub.committer.failing_since = 0.0
+        broker.core.committer.failing_since = 0.0
         await asyncio.to_thread(page.shows, "The store cannot write.", ".verdict.loss")
 
 
@@ -137,7 +137,7 @@ async def test_an_update_leaves_what_somebody_types(
             field = page.until(lambda: chromium.find_elements(By.NAME, "what"))[0]
             page.until(lambda: field.get_property("value") == "a")
             field.send_keys("/b")
-            broker.hub.committer.failing_since = 0.0
+            broker.core.committer.failing_since = 0.0
             page.shows("The store cannot write.", ".verdict")
             assert field.get_property("value") == "a/b"
 
@@ -151,13 +151,13 @@ async def test_who_loses_something_is_red(tmp_path: Path, chromium: WebDriver) -
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1")
         broker.clock.advance(ms=600_000)
-        broker.hub.hour.add(broker.hub.figures, broker.clock.now_ms(), 1 << 19)
+        broker.core.hour.add(broker.core.metrics, broker.clock.now_ms(), 1 << 19)
         async with opened(broker, tmp_path, chromium) as (page, operator):
             await asyncio.to_thread(page.shows, "loses messages in 20 min.", ".verdict.loss")
             await asyncio.to_thread(page.shows, "resumes for 20 min", "td .loss")
-            await asyncio.to_thread(chromium.get, operator.site.url + "/#session/device-7")
+            await asyncio.to_thread(chromium.get, operator.listener.url + "/#session/device-7")
             await asyncio.to_thread(page.shows, "Loses messages", "dialog[open]")
-            await broker.hub.committer.delete(Prune(1, 0, 16))
+            await broker.core.committer.delete(Prune(1, 0, 16))
             await asyncio.to_thread(page.shows, "is reset", "td .loss")
             await broker.connect(b"device-7")
             await asyncio.to_thread(page.shows, "device-7 lost messages.", ".verdict.loss")
@@ -169,11 +169,11 @@ async def test_a_cluster_is_shown_and_a_standby_says_who_owns_the_sessions(
     async with opened(broker, tmp_path, chromium) as (page, _):
         await asyncio.to_thread(page.shows, "No backlog is at risk.", ".verdict")
         assert "Nodes" not in await asyncio.to_thread(page.text, "body")
-        broker.hub.cluster = FakeCluster()
+        broker.core.cluster = FakeCluster()
         await asyncio.to_thread(page.shows, "7 records", "section:has(#nodes)")
         await asyncio.to_thread(page.shows, "not up to date: nats-2", "section:has(#nodes)")
-        broker.hub.cluster.name = "site-2"
-        broker.hub.is_loaded = False
+        broker.core.cluster.name = "site-2"
+        broker.core.is_loaded = False
         await asyncio.to_thread(page.shows, "Standby. site-1 owns the sessions.", ".verdict")
         assert "Trace a message" not in await asyncio.to_thread(page.text, "body")
 
@@ -219,7 +219,7 @@ async def test_it_can_be_used_by_keyboard(
         await asyncio.to_thread(press)
 
 
-async def test_names_of_strangers_are_text(
+async def test_names_of_unauthenticated_clients_are_text(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     topic = f"plant/{EVIL}"
@@ -251,13 +251,15 @@ async def test_a_page_of_another_origin_learns_nothing(
             fetch(url + "/metrics").then((answer) => answer.text()),
         ]).then((all) => told(all.map((one) => one.status)));
     """
-    async with site_of(broker, tmp_path) as operator:
+    async with admin_listener_of(broker, tmp_path) as operator:
         for where, told in (
-            (f"{operator.site.url}/health/live", "fulfilled"),
+            (f"{operator.listener.url}/health/live", "fulfilled"),
             ("data:text/html,<p>another page", "rejected"),
         ):
             await asyncio.to_thread(chromium.get, where)
-            found = await asyncio.to_thread(chromium.execute_async_script, ask, operator.site.url)
+            found = await asyncio.to_thread(
+                chromium.execute_async_script, ask, operator.listener.url
+            )
             assert found == [told, told]
 
 

@@ -18,7 +18,7 @@ async def listed(broker: Broker, topic_filter: str, limit: int = 100) -> list[st
     after = ""
     while True:
         page: dict[str, Any] = await retained(
-            broker.hub, topic_filter=topic_filter, after=after, limit=limit
+            broker.core, topic_filter=topic_filter, after=after, limit=limit
         )
         found += [row["topic"] for row in page["retained"]]
         after = page["next"]
@@ -47,11 +47,11 @@ async def test_one_is_deleted_for_good(broker: Broker) -> None:
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"a", b"1", retain=True)
     await publisher.until_ping()
-    assert await retained_delete(broker.hub, topic="a") == {"deleted": True}
-    assert await retained_delete(broker.hub, topic="a") == {"deleted": False}
+    assert await retained_delete(broker.core, topic="a") == {"deleted": True}
+    assert await retained_delete(broker.core, topic="a") == {"deleted": False}
     await broker.crash_and_restart()
     assert await listed(broker, "#") == []
-    broker.hub.committer.failing_since = 1.0
+    broker.core.committer.failing_since = 1.0
     with pytest.raises(StoreUnavailable):
-        await retained_delete(broker.hub, topic="a")
-    broker.hub.committer.failing_since = None
+        await retained_delete(broker.core, topic="a")
+    broker.core.committer.failing_since = None

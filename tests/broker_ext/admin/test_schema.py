@@ -5,7 +5,7 @@ import jsonschema
 from broker_ext.admin.operations import OPERATIONS
 from tests.broker_ext.admin.test_cluster import FakeCluster
 from tests.broker_ext.admin.test_control import controlled, post
-from tests.broker_ext.admin.test_listener import site_of
+from tests.broker_ext.admin.test_listener import admin_listener_of
 from tests.broker_ext.admin.test_page import dead_letter
 
 ARGUMENTS = {
@@ -32,8 +32,8 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
     await publisher.deliver(b"a", b"1")
     for topic in (b"x", b"y"):
         await dead_letter(broker, topic)
-    broker.hub.cluster = FakeCluster()
-    async with site_of(broker, tmp_path) as operator:
+    broker.core.cluster = FakeCluster()
+    async with admin_listener_of(broker, tmp_path) as operator:
         _, document = await operator.ask("GET", "/openapi.json")
         components = document["components"]
         for schema in components["schemas"].values():

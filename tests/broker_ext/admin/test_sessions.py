@@ -20,8 +20,8 @@ from tests.storage.model.memory import MemoryStore
 
 
 async def told(broker: Broker, client_id: str) -> dict[str, Any]:
-    await broker.hub.committer.drain()
-    return await session(broker.hub, client_id=client_id)
+    await broker.core.committer.drain()
+    return await session(broker.core, client_id=client_id)
 
 
 async def test_what_waits_is_counted_by_topic(durable_broker: Broker) -> None:
@@ -81,8 +81,8 @@ async def test_the_most_urgent_come_first(durable_broker: Broker) -> None:
     await publisher.deliver(b"most", b"x" * 1000)
     await publisher.deliver(b"next", b"1")
     await publisher.deliver(b"soon", b"1", b"2")
-    await broker.hub.committer.drain()
-    found = (await sessions(broker.hub))["sessions"]
+    await broker.core.committer.drain()
+    found = (await sessions(broker.core))["sessions"]
     assert [row["client_id"] for row in found] == ["next", "soon", "most", "calm", "p"]
     assert found[0]["expires_ms"] == found[0]["since_ms"] + 3_600_000
 
@@ -93,7 +93,7 @@ async def test_who_loses_messages_next_is_told_for_each_cause() -> None:
         await broker.sleeper(b"old", b"a")
         await broker.sleeper(b"idle", b"b")
         await publisher.deliver(b"a", b"1")
-        assert (await losses(broker.hub))["next"]["client_id"] == ""
+        assert (await losses(broker.core))["next"]["client_id"] == ""
         broker.clock.advance(ms=7_200_000)
         client = await broker.connect(b"leaving", version=5, expiry=3_600)
         await client.subscribe(b"c")
@@ -102,13 +102,13 @@ async def test_who_loses_messages_next_is_told_for_each_cause() -> None:
         await publisher.deliver(b"c", b"1")
         await publisher.deliver(b"d", b"1", b"2", b"3", b"4")
         now_ms = broker.clock.now_ms()
-        told = await losses(broker.hub)
+        told = await losses(broker.core)
         assert told["next"] == {"client_id": "leaving", "at_ms": now_ms + 3_600_000, "others": 1}
         assert told["last"]["client_id"] == ""
-        await broker.hub.retention.prune()
-        told = await losses(broker.hub)
+        await broker.core.retention.prune()
+        told = await losses(broker.core)
         assert told["last"] == {"client_id": "full", "at_ms": now_ms, "others": 0}
-        rows = (await sessions(broker.hub))["sessions"]
+        rows = (await sessions(broker.core))["sessions"]
         assert [row["client_id"] for row in rows[:4]] == ["leaving", "old", "full", "idle"]
         assert rows[1]["loses_ms"] == now_ms + 90_000_000 - 7_200_000
         assert rows[2]["now"]["text"] == (
@@ -124,8 +124,8 @@ async def test_a_count_that_is_remembered_is_still_right(durable_broker: Broker)
     await broker.sleeper(b"dev", b"a", b"short")
 
     async def waits() -> int:
-        await broker.hub.committer.drain()
-        listed = (await sessions(broker.hub))["sessions"][0]
+        await broker.core.committer.drain()
+        listed = (await sessions(broker.core))["sessions"][0]
         assert (await told(broker, "dev"))["waits"] == listed["waits"]
         count: int = listed["waits"]
         return count
@@ -152,9 +152,9 @@ async def test_they_are_told_while_the_store_cannot_write(broker: Broker) -> Non
     publisher.publish(b"a", b"2")
     await publisher.quiet()
     async with asyncio.timeout(PATIENCE_S):
-        assert (await sessions(broker.hub))["sessions"][0]["waits"] == 1
+        assert (await sessions(broker.core))["sessions"][0]["waits"] == 1
     gate.release()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
 
 
 async def test_a_transient_session_and_one_that_does_not_exist(broker: Broker) -> None:
@@ -201,14 +201,14 @@ async def test_what_a_client_would_be_told_is_what_it_is_told(
         await broker.sleeper(b"dev", b"a")
         for payload in (b"3", b"4", b"5"):
             await publisher.deliver(b"a", payload)
-        await broker.hub.committer.drain()
-        await broker.hub.retention.prune()
+        await broker.core.committer.drain()
+        await broker.core.retention.prune()
         await broker.stop()
         fault(broker.store.inner)
         await broker.start()
         now = (await told(broker, "dev"))["now"]
         assert (now["code"], now["session_present"]) == (code, is_present), now
-        page = await sessions(broker.hub)
+        page = await sessions(broker.core)
         assert now in [row["now"] for row in page["sessions"]]
         client = await broker.connect(b"dev")
         assert client.connack.session_present is is_present
@@ -216,7 +216,7 @@ async def test_what_a_client_would_be_told_is_what_it_is_told(
 
 async def test_a_session_that_was_reset_is_told_until_its_client_knows(broker: Broker) -> None:
     await broker.sleeper(b"dev", b"a")
-    assert await broker.hub.forget(b"dev")
+    assert await broker.core.forget(b"dev")
     now = (await told(broker, "dev"))["now"]
     assert now["session_present"] is False
     assert (now["code"], now["text"]) == (

@@ -10,14 +10,14 @@ BRIEF = Properties([(Property.MESSAGE_EXPIRY_INTERVAL, 1)])
 
 async def test_an_acknowledged_message_is_delivered_after_compaction_and_restart(durable_broker):
     broker = durable_broker
-    broker.hub.router.guarded = True
+    broker.core.router.checks_acl = True
     client = await broker.subscriber(b"dev", b"a")
     await (await broker.connect(b"p", clean=True)).deliver(b"a", b"1")
     await client.publishes(1)
     await client.disconnect()
     assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
     broker.clock.advance(ms=60_000)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     await broker.restart()
     told = await traced(broker, "a")
     assert "stored_ms" not in told["message"]
@@ -40,7 +40,7 @@ async def test_an_acl_casts_doubt_only_on_the_client_that_it_denies(durable_brok
     broker = durable_broker
     file = tmp_path / "acl"
     file.write_text("user ok\ntopic read #\nuser barred\ntopic read #\ntopic deny a/1\n")
-    broker.hub.router.guarded = True
+    broker.core.router.checks_acl = True
     clients = {}
     for name in (b"ok", b"barred"):
         clients[name] = await broker.subscriber(name, b"a/#")

@@ -14,8 +14,8 @@ from tests.broker_ext.mqtt import Broker, running
 
 
 async def traced(broker: Broker, topic: str = "", **where: int) -> dict[str, Any]:
-    await broker.hub.committer.drain()
-    return await trace(broker.hub, topic=topic, **where)
+    await broker.core.committer.drain()
+    return await trace(broker.core, topic=topic, **where)
 
 
 def outcomes(told: dict[str, Any]) -> dict[str, str]:
@@ -51,7 +51,7 @@ async def test_each_subscriber_is_told_apart(durable_broker: Broker) -> None:
     await had.disconnect()
     last = (await traced(broker, offset=1))["subscribers"][-1]
     assert (last["client_id"], last["by_ms"]) == ("had", broker.clock.now_ms())
-    first = await trace(broker.hub, topic="a/1", limit=1)
+    first = await trace(broker.core, topic="a/1", limit=1)
     assert (list(outcomes(first)), first["more"]) == (["away"], True)
 
 
@@ -83,7 +83,7 @@ async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
             await publisher.deliver(b"a", payload)
         await had.publishes(2)
         await had.disconnect()
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         told = await traced(broker, "a", offset=1)
         assert told["message"] == {"offset": 1, "topic": "a"}
         assert outcomes(told) == {"dev": "lost", "had": "delivered"}
@@ -98,7 +98,7 @@ async def test_what_everybody_has_had_is_told_although_it_is_deleted(broker: Bro
     await client.publishes(1)
     await client.disconnect()
     broker.clock.advance(ms=1)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
 
 
@@ -122,7 +122,7 @@ async def test_what_is_given_up_is_not_called_delivered() -> None:
 
 
 def _rules(rules: dict[str, Any]) -> Any:
-    from broker_ext.routing.rules import filter_rules  # noqa: PLC0415
+    from broker_ext.config.filters import filter_rules  # noqa: PLC0415
 
     return filter_rules(rules)
 
@@ -149,7 +149,7 @@ async def test_a_group_has_its_name(broker: Broker) -> None:
 async def test_what_cannot_be_traced_is_refused(broker: Broker) -> None:
     for where, code in (({}, 400), ({"topic": "x"}, 404), ({"offset": 7}, 404)):
         with pytest.raises(OperationRefused) as refused:
-            await trace(broker.hub, **where)  # type: ignore[arg-type]
+            await trace(broker.core, **where)  # type: ignore[arg-type]
         assert refused.value.code == code
 
 
@@ -164,8 +164,8 @@ async def test_a_message_is_found_by_its_time_between_deleted_ones(durable_broke
         await publisher.deliver(b"a", b"1")
         await publisher.deliver(b"b", *[b"x" * 1000] * 9)
         broker.clock.advance(ms=60_000)
-    await broker.hub.forget(b"gone")
-    await broker.hub.retention.prune()
+    await broker.core.forget(b"gone")
+    await broker.core.retention.prune()
     assert (await broker.store.log()).messages == 4
     found = [(await traced(broker, "a", at_ms=at_ms))["message"]["offset"] for at_ms in times]
     assert found == [1, 11, 21, 31]

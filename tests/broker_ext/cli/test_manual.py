@@ -89,7 +89,7 @@ def test_readme_serves_the_configuration_that_it_prints(folder: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl here")
-def test_calls_of_the_site() -> None:
+def test_calls_of_the_admin_api() -> None:
     (text,) = blocks("site", "sh")
     with serving(*ANYWHERE, "--admin", "127.0.0.1:0") as broker:
         site = re.findall(r"http://\S+", broker.line)[0]

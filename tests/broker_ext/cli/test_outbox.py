@@ -73,13 +73,13 @@ def publish(broker: Any, *payloads: bytes) -> None:
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
-@pytest.mark.parametrize("sealed", [False, True], ids=["plain", "sealed"])
+@pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "sealed"])
 def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: PLR0915 - one story
-    tmp_path: Path, store: str, sealed: bool
+    tmp_path: Path, store: str, encrypted: bool
 ) -> None:
     data = tmp_path / "data"
     keys: tuple[str, ...] = ()
-    if sealed:
+    if encrypted:
         assert run("keygen", str(tmp_path / "keys")).code == 0
         keys = ("--key-file", str(tmp_path / "keys"))
     at = ("--data", str(data))
@@ -92,7 +92,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
         )
         served = (*at, "--config", str(config), "--bind", "127.0.0.1:0", "--store", store, *keys)
 
-        def figures(*more: str) -> dict[str, Any]:
+        def counts(*more: str) -> dict[str, Any]:
             ended = run("outbox", "backlog", *at, "--json", *more)
             assert ended.code == 0, ended.err
             found: list[dict[str, Any]] = json.loads(ended.out)
@@ -100,8 +100,8 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
 
         with serving(*served) as broker:
             publish(broker, b"1", b"poison-1", b"poison-2", b"2")
-            until(lambda: figures()["dead"] == 2)
-            told = figures()
+            until(lambda: counts()["dead"] == 2)
+            told = counts()
             assert (told["queue"], told["done"]) == ("alerts", 2)
             assert told["destination"] == "http://" + url[7:].partition("/")[0]
             listed = run("outbox", "dead-letters", *at)
@@ -113,7 +113,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
                 0,
                 True,
             )
-            until(lambda: figures()["done"] == 3)
+            until(lambda: counts()["done"] == 3)
             again = run("outbox", "reissue", str(first["id"]), *at)
             assert (again.code, again.err) == (
                 1,
@@ -127,7 +127,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
         assert "poison" not in log
         shown = run("outbox", "show", str(second["id"]), *at, "--json", "--payload", *keys)
         assert json.loads(shown.out)["state"] == "dead"
-        if sealed:
+        if encrypted:
             refused = run("outbox", "backlog", *at)
             assert refused.code == 1
             assert refused.err.count("\n") == 1
@@ -137,9 +137,9 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
         assert [one["message_id"] for one in records] == [first["id"], second["id"]]
         assert all(one["actor"] for one in records)
         with serving(*served) as broker:
-            until(lambda: figures()["done"] == 4)
+            until(lambda: counts()["done"] == 4)
         assert len(server.bodies) == 6
-    assert figures(*keys)["waiting"] == 0
+    assert counts(*keys)["waiting"] == 0
     assert (
         "there is nothing to reissue" in run("outbox", "reissue", "--all", "alerts", *at, *keys).out
     )

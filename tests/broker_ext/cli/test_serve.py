@@ -222,7 +222,7 @@ def is_accepted_as_websocket(broker: Serving) -> bool:
 @pytest.mark.parametrize(
     ("kind", "is_served"), [("tcp", is_accepted), ("ws", is_accepted_as_websocket)]
 )
-def test_strangers_who_take_all_file_descriptors_are_told_of_once_and_cost_nothing_after(
+def test_clients_that_take_all_file_descriptors_are_told_of_once_and_cost_nothing_after(
     tmp_path: Path, kind: str, is_served: Callable[[Serving], bool]
 ) -> None:
     config, data = tmp_path / "config.yaml", tmp_path / "data"

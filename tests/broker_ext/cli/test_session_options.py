@@ -30,7 +30,9 @@ FILTERS = """\
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
-def test_a_dashboard_that_was_away_gets_last_values_over_a_kill(tmp_path: Path, store: str) -> None:
+def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
+    tmp_path: Path, store: str
+) -> None:
     with broker(tmp_path, store, FILTERS) as process:
         with device(process, "dashboard") as client:
             client.subscribe("dash/#")

@@ -53,7 +53,7 @@ def test_sessions_are_listed_and_kicked(tmp_path: Path, store: str) -> None:
         assert "reason='kicked'" in run("events", *data).out
 
 
-def test_figures_are_told(tmp_path: Path) -> None:
+def test_metrics_are_told(tmp_path: Path) -> None:
     data = ("--data", str(tmp_path / "data"))
     with serving(*data, "--bind", "127.0.0.1:0") as broker, broker.connect() as client:
         connected(client)

@@ -18,7 +18,7 @@ async def main() -> None:
     servers, cell, folder = sys.argv[1:]
     log = await connect(servers.split(","), int(cell))
     site = Site("one", Path(folder), SharedLog())
-    site.beat_s = 0.2
+    site.heartbeat_s = 0.2
     await site.start(log)
     filler = Path(folder) / "filler"
 

@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from broker_ext.cli.demo.cluster import NatsServers
 from storage import open_store
-from storage.log.heartbeats import Heartbeat, read_beat
+from storage.log.heartbeats import Heartbeat, read_heartbeat
 from storage.log.jetstream import JetStream, connect
 from storage.log.replica import ReplicatedStore
 from storage.rows.kv import ReadTxn, Space
@@ -58,7 +58,7 @@ class Nodes:
         self._ahead_s = {NAMES[1]: ahead_s}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._owner = ""
-        self._beats: dict[str, Heartbeat] = {}
+        self._heartbeats: dict[str, Heartbeat] = {}
         self._ear: JetStream | None = None
         self._paused: list[str] = []
 
@@ -66,7 +66,7 @@ class Nodes:
         """Start what is dead."""
         self._fate = fate
         self._owner = ""
-        self._beats.clear()
+        self._heartbeats.clear()
         if self._ear is None:
             self.engine.__enter__()
         elif self._member >= 0:
@@ -105,9 +105,13 @@ class Nodes:
         async with asyncio.timeout(UP_S):
             while not self._owner or not await self._answers(self.ports[self._owner]):
                 await asyncio.sleep(0.01)
-                owners = [beat for beat in self._beats.values() if beat.owns and not beat.leaves]
+                owners = [
+                    heartbeat
+                    for heartbeat in self._heartbeats.values()
+                    if heartbeat.owns and not heartbeat.leaves
+                ]
                 if owners:
-                    self._owner = max(owners, key=lambda beat: beat.owns).node
+                    self._owner = max(owners, key=lambda heartbeat: heartbeat.owns).node
         for name in self._paused:
             self._processes[name].send_signal(signal.SIGCONT)
         self._paused.clear()
@@ -119,10 +123,10 @@ class Nodes:
         return True
 
     def _hear(self, said: bytes) -> None:
-        beat = read_beat(said)
-        if beat.node in self._paused:
-            return  # it was under way
-        self._beats[beat.node] = beat
+        heartbeat = read_heartbeat(said)
+        if heartbeat.node in self._paused:
+            return  # it was in flight
+        self._heartbeats[heartbeat.node] = heartbeat
 
     async def _answers(self, port: int) -> bool:
         """Whether it is a broker that listens there, and no node that passes clients on."""
@@ -175,10 +179,10 @@ class Nodes:
     async def _rows(self, name: str) -> dict[Space, frozenset[tuple[bytes, bytes]]]:
         store = open_store(STORES[name], self.folder / name)
         log = await connect(self.engine.servers)
-        copy = ReplicatedStore(store, log, SystemClock(), name, ousted=print)
-        await copy.replica.open()
+        replica = ReplicatedStore(store, log, SystemClock(), name, ousted=print)
+        await replica.follower.open()
         try:
-            await copy.replica.read_to_the_end()
+            await replica.follower.read_to_the_end()
             assert await store.check() == []
 
             def everything(txn: ReadTxn) -> dict[Space, frozenset[tuple[bytes, bytes]]]:
@@ -186,7 +190,7 @@ class Nodes:
 
             return await store._read(everything)
         finally:
-            await copy.close()
+            await replica.close()
 
     async def end(self) -> None:
         """Leave no process behind."""

@@ -22,7 +22,7 @@ KILLS_LONG = 200
 
 @pytest.mark.timeout(7200)
 @pytest.mark.promise("P19")
-async def test_another_node_goes_on_and_the_copies_are_equal(tmp_path: Path, *, long: bool) -> None:
+async def test_after_a_failover_the_replicas_are_equal(tmp_path: Path, *, long: bool) -> None:
     seed, kills = SystemRandom().randrange(1 << 32), KILLS_LONG if long else KILLS
     replay = f"python -m tests.broker_ext.cluster.campaign {seed} {kills}"
     print(replay)  # noqa: T201 - pytest shows it when the test fails

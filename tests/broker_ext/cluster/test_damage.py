@@ -46,10 +46,10 @@ class Sites:
         self._folder = folder
         self._sites: dict[str, Site] = {}
 
-    async def join(self, name: str, beat_s: float = 0.2) -> Site:
+    async def join(self, name: str, heartbeat_s: float = 0.2) -> Site:
         """Start a node, perhaps once more. It may own the log some time."""
         site = self._sites.setdefault(name, Site(name, self._folder, SharedLog()))
-        site.beat_s = beat_s
+        site.heartbeat_s = heartbeat_s
         site.start(await connect(self.servers.servers, self.cell))
         return site
 
@@ -100,15 +100,17 @@ async def test_a_flipped_bit_in_the_file_of_a_server_is_no_gap(
     await equal(one, await sites.join("two"))
 
 
-async def test_a_stream_that_is_deleted_and_made_anew_is_no_log_of_any_copy(sites: Sites) -> None:
-    one = await sites.join("one", beat_s=0.05)
+async def test_a_stream_that_is_deleted_and_made_again_is_no_log_of_any_replica(
+    sites: Sites,
+) -> None:
+    one = await sites.join("one", heartbeat_s=0.05)
     await one.opening
     await one.database.append(message())
     two = await sites.join("two")
     await equal(one, two)
     await two.stop()
     await sites.log.links.clients()[0].jsm().delete_stream(sites.stream)
-    two = await sites.join("two", beat_s=0.05)  # makes a stream
+    two = await sites.join("two", heartbeat_s=0.05)  # makes a stream
     with pytest.raises(CopyUnfit, match="the log ends with 0"):
         await two.opening
     while not one.ousted:  # noqa: ASYNC110 - a test of time

@@ -172,7 +172,7 @@ async def test_forwarded_clients_of_a_frozen_owner_are_disconnected(trio):
     assert await resumes(a)
 
 
-async def test_a_rolling_restart_fires_only_the_will_of_a_device_that_stays_away(trio):
+async def test_a_rolling_restart_fires_only_the_will_of_a_device_that_stays_offline(trio):
     a, b, _ = trio
     for host in trio:
         with host.config() as (_, options):

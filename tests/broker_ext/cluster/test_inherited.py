@@ -16,7 +16,7 @@ async def test_a_reader_resumes_on_an_owner_without_history_filters(tmp_path):
     kept = {"history_filters": ["s/#"], "retain_for": "7d"}
     async with deployed(data=tmp_path, **kept) as broker:
         await broker.plugin.context.broadcast_message("s/1", b"before", 1)
-        position = Position(broker.hub.history.generation, 0)
+        position = Position(broker.core.history.generation, 0)
     settings, _ = take_over("b", {}, take_over("a", kept, {})[1])
     heir = {"history_filters": list(settings.history_filters), "retain_for": settings.retain_for_s}
     async with deployed(data=tmp_path, **heir) as broker, asyncio.timeout(5):

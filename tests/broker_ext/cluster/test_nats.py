@@ -168,7 +168,7 @@ async def test_one_address_is_enough_and_a_silent_follower_stops_nothing(trio):
         silent.send(signal.SIGSTOP, "nats")
         heard = []
         await log.listen(heard.append)
-        await log.beat(b"beat")
+        await log.heartbeat(b"beat")
         for _ in range(30):  # a follower may not have the record yet
             assert await until(lambda: log.read_on(0)) == [b"1"]
         await append(log, b"2")

@@ -19,7 +19,7 @@ import pytest
 
 from broker_ext.cli.demo.cluster import CONFIG, NatsServers
 from storage.api.errors import StoreUnavailable
-from storage.log.heartbeats import Heartbeat, read_beat
+from storage.log.heartbeats import Heartbeat, read_heartbeat
 from storage.log.jetstream import JetStream, connect
 from tests.programs import free_port
 
@@ -112,9 +112,9 @@ class Ear:
         self.heard: asyncio.Queue[bytes] = asyncio.Queue()
         self.log: JetStream
 
-    async def beat(self, is_it: Callable[[Heartbeat], object]) -> Heartbeat:
+    async def heartbeat(self, is_it: Callable[[Heartbeat], object]) -> Heartbeat:
         """Wait for a beat."""
-        while not is_it(found := read_beat(await self.heard.get())):
+        while not is_it(found := read_heartbeat(await self.heard.get())):
             pass
         return found
 
@@ -153,18 +153,22 @@ async def test_an_owner_that_is_cut_off_ends_and_comes_back_as_a_standby(
     """nats-0 is cut off with it."""
     cut, heal = CUTS[way]
     hosts.node("there", THERE)
-    first = await ear.beat(lambda beat: beat.node == "there" and beat.owns)
+    first = await ear.heartbeat(lambda heartbeat: heartbeat.node == "there" and heartbeat.owns)
     hosts.node("here", HERE)
-    await ear.beat(lambda beat: beat.node == "here")
+    await ear.heartbeat(lambda heartbeat: heartbeat.node == "here")
     await ear.lead(leader)
     run(cut)
-    await ear.beat(lambda beat: beat.node == "here" and beat.owns)
+    await ear.heartbeat(lambda heartbeat: heartbeat.node == "here" and heartbeat.owns)
     log = hosts.folder / "there.log"
     while "gives up the sessions" not in log.read_text():  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.1)
     run(heal)
-    last = await ear.beat(lambda beat: beat.node == "there" and beat.mark != first.mark)
-    await ear.beat(lambda beat: beat.node == "there" and beat.applied > last.applied)
+    last = await ear.heartbeat(
+        lambda heartbeat: heartbeat.node == "there" and heartbeat.mark != first.mark
+    )
+    await ear.heartbeat(
+        lambda heartbeat: heartbeat.node == "there" and heartbeat.applied > last.applied
+    )
     assert not last.owns
 
 
@@ -175,12 +179,12 @@ async def test_an_owner_goes_on_when_the_server_that_leads_the_log_is_cut_off(
 ) -> None:
     cut, heal = CUTS[way]
     hosts.node("here", HERE)
-    first = await ear.beat(lambda beat: beat.node == "here" and beat.owns)
+    first = await ear.heartbeat(lambda heartbeat: heartbeat.node == "here" and heartbeat.owns)
     await ear.lead("nats-0")
     run(cut)
     while await ear.leader() in ("", "nats-0"):  # noqa: ASYNC110 - other processes
         await asyncio.sleep(0.1)
-    cut_off = await ear.beat(lambda beat: beat.node == "here")
-    last = await ear.beat(lambda beat: beat.applied > cut_off.applied + 3)
+    cut_off = await ear.heartbeat(lambda heartbeat: heartbeat.node == "here")
+    last = await ear.heartbeat(lambda heartbeat: heartbeat.applied > cut_off.applied + 3)
     run(heal)
     assert last.owns == first.owns

@@ -18,11 +18,11 @@ from tests.programs import HOST, free_port
 
 
 class Pair:
-    """An owner, and a standby that hears ``beat``."""
+    """An owner, and a standby that hears ``heartbeat``."""
 
     def __init__(self, folder):
         self.listener = PeerListener(HOST, 0, folder)
-        self.beat = Heartbeat(
+        self.heartbeat = Heartbeat(
             "owner",
             b"mark",
             1,
@@ -33,8 +33,8 @@ class Pair:
         )
         self.arrived = asyncio.Queue()
         self.lost = []
-        self.listener.open(self.beat.key, {Purpose.TUNNEL: self._serve})
-        self.front = Forwarder(lambda: self.beat)
+        self.listener.open(self.heartbeat.key, {Purpose.TUNNEL: self._serve})
+        self.front = Forwarder(lambda: self.heartbeat)
         self.port = free_port()
         self.writers = []
 
@@ -77,15 +77,15 @@ async def pair(tmp_path):
 )
 async def test_both_ends_must_be_those_of_the_heartbeat(pair, change, told):
     with pytest.raises(ConnectionError, match=told):
-        await dial(replace(pair.beat, **change), Purpose.TUNNEL)
+        await dial(replace(pair.heartbeat, **change), Purpose.TUNNEL)
 
 
 @pytest.mark.parametrize(("version", "purpose"), [(VERSION + 1, Purpose.TUNNEL), (VERSION, 99)])
 async def test_an_unknown_greeting_is_refused(pair, version, purpose):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    reader, writer = await asyncio.open_connection(*pair.beat.address, ssl=tls)
-    writer.write(bytes((version, purpose)) + pair.beat.key)
+    reader, writer = await asyncio.open_connection(*pair.heartbeat.address, ssl=tls)
+    writer.write(bytes((version, purpose)) + pair.heartbeat.key)
     assert await reader.read(1) == b""
     writer.close()
 
@@ -119,12 +119,12 @@ async def test_a_device_that_does_not_read_stops_only_its_own_sender(pair):
 
 
 async def test_clients_stay_without_heartbeats_and_go_when_the_owner_changes(pair):
-    beat, pair.beat = pair.beat, None
+    heartbeat, pair.heartbeat = pair.heartbeat, None
     await asyncio.sleep(0.1)
     (reader, writer), (_, broker) = await pair.client()
     broker.write(b"x")
     assert await reader.read(1) == b"x"
-    pair.beat = replace(beat, mark=b"next", address=(HOST, free_port()))
+    pair.heartbeat = replace(heartbeat, mark=b"next", address=(HOST, free_port()))
     with suppress(ConnectionError):
         assert await reader.read() == b""
     await until(lambda: "cannot be forwarded to node owner at" in pair.front.trouble)

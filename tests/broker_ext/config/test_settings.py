@@ -168,7 +168,7 @@ async def test_every_option_is_the_setting_of_its_name(tmp_path: Path) -> None:
     given |= {name: False for name, text in TYPES.items() if text == "bool"}
     given |= {"history_filters": ["a"], "response_information": "r"}
     async with running(tmp_path, options=given) as instance:
-        told = instance.hub.settings
+        told = instance.core.settings
         for name in given.keys() - {"history_filters"}:
             assert getattr(told, OPTIONS[name].name) == given[name]
         assert told.history_filters == ("a",)

@@ -69,7 +69,7 @@ async def test_sys_counts_stored_sessions_and_traffic(tmp_path):
     async with running(tmp_path, plugins=plugins) as broker:
         for name in (b"1", b"2", b"3", b"forgotten", b"r"):
             await (await broker.subscriber(name, b"$share/g/a")).disconnect()
-        await broker.hub.forget(b"forgotten")
+        await broker.core.forget(b"forgotten")
     async with running(tmp_path, plugins=plugins) as broker:
         reader = await broker.subscriber(b"r", (b"$SYS/broker/+/+/#", 0), (b"b", 0))
         publisher = await broker.connect(b"p", clean=True)
@@ -108,8 +108,8 @@ async def test_a_will_is_published_if_the_token_allows_it(tmp_path, delay_s):
             device.abort()
             await broker.left(topic)
         assert await reader.payloads(1) == [b"t/own"]
-        await broker.hub.wills.settle()
-        assert broker.hub.figures.wills == 1
+        await broker.core.wills.settle()
+        assert broker.core.metrics.wills == 1
         assert broker.context.get_session("t/own").password is None
 
 
@@ -125,8 +125,8 @@ async def test_such_a_will_outlives_a_restart_and_its_token_is_not_stored(tmp_pa
     assert device["password"] not in b"".join(stored)
     async with running(tmp_path, plugins=JWT, options=options) as broker:
         assert await (await broker.connect(b"reader", **backend)).payloads(1) == [b"t/own"]
-        await broker.hub.wills.settle()
-        assert broker.hub.figures.wills == 1
+        await broker.core.wills.settle()
+        assert broker.core.metrics.wills == 1
 
 
 async def test_a_shadow_update_is_answered_by_whether_it_is_applied(tmp_path):

@@ -80,7 +80,7 @@ async def test_0x18_a_client_is_asked_back_and_accepted(broker: Broker) -> None:
     assert connack.properties is not None
     assert connack.properties.get(Property.AUTHENTICATION_METHOD) == METHOD
     assert connack.properties.get(Property.AUTHENTICATION_DATA) == b"welcome"
-    assert broker.hub.registry.owners[b"dev"].user == b"alice"
+    assert broker.core.registry.owners[b"dev"].user == b"alice"
 
 
 async def test_0x87_a_client_that_the_method_refuses(broker: Broker) -> None:
@@ -88,7 +88,7 @@ async def test_0x87_a_client_that_the_method_refuses(broker: Broker) -> None:
     await client.next(Auth)
     client.send(Auth(0x18, auth(b"foe")))
     await refused(client, 0x87)
-    assert b"dev" not in broker.hub.registry.owners
+    assert b"dev" not in broker.core.registry.owners
 
 
 async def test_0x8c_a_method_that_nobody_provides(broker: Broker) -> None:
@@ -115,7 +115,7 @@ async def test_0x82_a_packet_in_the_middle_of_an_exchange(broker: Broker) -> Non
     await client.next(Auth)
     client.publish(b"t", b"1")
     await refused(client, 0x82)
-    assert broker.hub.figures.published == 0
+    assert broker.core.metrics.published == 0
 
 
 async def test_a_client_that_leaves_in_the_middle_is_gone(broker: Broker) -> None:
@@ -125,7 +125,7 @@ async def test_a_client_that_leaves_in_the_middle_is_gone(broker: Broker) -> Non
     client = await begin(broker)
     await client.next(Auth)
     await client.cut()
-    assert not broker.hub.registry.owners
+    assert not broker.core.registry.owners
 
 
 async def test_a_client_that_does_not_answer_has_the_time_of_a_connect() -> None:

@@ -12,18 +12,18 @@ from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, running
 @pytest.mark.parametrize("method", ["broadcast_message", "retain_message"])
 async def test_a_broker_that_does_not_serve_says_so(tmp_path, state, method):
     async with running(tmp_path) as broker:
-        hub, send = broker.hub, getattr(broker.context, method)
+        core, send = broker.core, getattr(broker.context, method)
         if state == "stopped":
             await broker.plugin.on_broker_pre_shutdown()
         else:
-            refuse_messages(broker.broker, hub)
+            refuse_messages(broker.broker, core)
         for qos in (1, 2):
             with pytest.raises(RuntimeError, match="not stored"):
                 await send("a", b"x", qos)
         await send("a", b"x", 0)
         await send("a", b"x")
         await send("$SYS/a", b"x")
-        assert hub.figures.dropped_publish_denied == 2
+        assert core.metrics.dropped_publish_denied == 2
 
 
 async def test_sessions_that_amqtt_would_not_keep_leave_the_context(tmp_path):

@@ -72,7 +72,7 @@ async def test_retained_messages_come_and_go(broker: Broker, clean: bool) -> Non
     await other.quiet()
 
 
-async def test_messages_for_a_client_that_is_away_wait_for_it(broker: Broker) -> None:
+async def test_messages_for_a_client_that_is_offline_wait_for_it(broker: Broker) -> None:
     ear = await listener(broker, b"+/c", b"a/#", clean=False)
     await ear.disconnect()
     mouth = await talker(broker)
@@ -180,18 +180,18 @@ async def test_a_message_that_waited_says_what_is_left_of_its_time(broker: Broke
 
 
 @clean_or_stored
-async def test_no_more_are_under_way_than_the_client_takes(broker: Broker, clean: bool) -> None:
+async def test_no_more_are_in_flight_than_the_client_takes(broker: Broker, clean: bool) -> None:
     ear = await listener(
         broker, b"a", clean=clean, properties=properties((Property.RECEIVE_MAXIMUM, 2))
     )
     await (await talker(broker)).deliver(b"a", *(b"%d" % i for i in range(7)), qos=2)
     got: list[bytes] = []
     while len(got) < 7:
-        under_way = await ear.publishes(min(2, 7 - len(got)), ack=False)
+        in_flight = await ear.publishes(min(2, 7 - len(got)), ack=False)
         await ear.quiet()
-        for packet in under_way:
+        for packet in in_flight:
             ear.send(Pubrec(packet.packet_id, 0x80))
-        got += [packet.payload for packet in under_way]
+        got += [packet.payload for packet in in_flight]
     assert got == [b"%d" % i for i in range(7)]
 
 
@@ -232,9 +232,9 @@ async def test_a_will_tells_of_a_client_that_is_silent(broker: Broker, clean: bo
         keep_alive=5,
         will=ConnectWill(b"wills", b"keep alive", 2, False, said),
     )
-    broker.hub._look_for_silence()
+    broker.core._look_for_silence()
     broker.clock.advance(ms=7_501)
-    broker.hub._look_for_silence()
+    broker.core._look_for_silence()
     (got,) = await ear.publishes(1)
     assert (got.payload, got.properties) == (b"keep alive", said)
 
@@ -248,10 +248,10 @@ async def test_a_will_waits_but_no_longer_than_its_session(broker: Broker) -> No
         client = await broker.connect(b"dev%d" % expiry, version=5, expiry=expiry, will=delayed)
         await client.cut()
         broker.clock.advance(ms=seconds * 1000 - 1)
-        broker.hub.wills.publish_due()
+        broker.core.wills.publish_due()
         await ear.quiet()
         broker.clock.advance(ms=2)
-        broker.hub.wills.publish_due()
+        broker.core.wills.publish_due()
         assert await ear.payloads(1) == [b"gone"]
 
 
@@ -272,5 +272,5 @@ async def test_a_disconnect_with_will_publishes_it(broker: Broker) -> None:
         client.send(Disconnect(reason))
         await client.closed()
         await client.gone()
-        await broker.hub.wills.settle()
+        await broker.core.wills.settle()
         assert len([p for p in await ear.until_ping() if type(p) is Publish]) == expected

@@ -22,14 +22,14 @@ class AllSteps(Steps):
 
 async def test_idle_connections_cost_nothing_until_their_keep_alive_is_over():
     async with mqtt.running() as broker:
-        reception, clock = broker.hub.reception, broker.clock
+        connection_set, clock = broker.core.connection_set, broker.clock
 
         def steps_of_a_minute():
-            reception.check_deadlines(clock.monotonic())
+            connection_set.check_deadlines(clock.monotonic())
             with Steps() as steps:
                 for _ in range(120):
                     clock.advance(ms=500)
-                    reception.check_deadlines(clock.monotonic())
+                    connection_set.check_deadlines(clock.monotonic())
             return steps.count
 
         alone = steps_of_a_minute()
@@ -64,7 +64,7 @@ async def test_a_disconnect_does_not_depend_on_the_other_clients_of_its_filter(t
             with Steps() as steps:
                 for n in range(clients):
                     await broker.broker._cleanup_session(str(n))
-            assert not broker.hub.registry.owners
+            assert not broker.core.registry.owners
             assert not broker.context.subscriptions
             return steps.count / clients
 
@@ -81,7 +81,7 @@ async def test_amqtts_acl_and_sys_plugins_add_little_to_a_message(tmp_path, plug
         async with running(tmp_path / str(len(plugins)), plugins=ANONYMOUS | plugins) as broker:
             reader = await broker.subscriber(b"reader", b"f/#", clean=True)
             await broker.connect(b"device", clean=True)
-            device = broker.hub.registry.owners[b"device"].peer
+            device = broker.core.registry.owners[b"device"].peer
             packet = encode(Publish(2, b"f/1", 1, b"x"))
             with AllSteps() as steps:
                 for _ in range(50):

@@ -17,7 +17,7 @@ async def test_a_refused_publish(topic, version, qos, counted):
         client = await broker.connect(version=version)
         client.publish(topic, b"x", qos)
         await client.disconnect()
-        assert broker.hub.figures.dropped_publish_denied == counted
+        assert broker.core.metrics.dropped_publish_denied == counted
 
 
 @pytest.mark.parametrize(("qos", "answer"), [(1, Puback), (2, Pubrec)])
@@ -28,5 +28,5 @@ async def test_a_delivery_that_the_subscriber_rejects(qos, answer):
         (message,) = await subscriber.publishes(1, ack=False)
         subscriber.send(answer(message.packet_id, 0x83), answer(message.packet_id, 0x83))
         await subscriber.quiet()
-        assert broker.hub.figures.dropped_rejected == 1
+        assert broker.core.metrics.dropped_rejected == 1
         assert await broker.unsettled(b"s") == []

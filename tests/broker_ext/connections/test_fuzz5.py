@@ -108,7 +108,7 @@ class Client:
     leaves: bool = False
     answered: bool = False
     packets: list[Packet] = field(default_factory=list)
-    under_way: dict[int, int] = field(default_factory=dict)
+    in_flight: dict[int, int] = field(default_factory=dict)
     """Packet id -> QoS; 3 = QoS 2, received."""
     aliases: dict[int, bytes] = field(default_factory=dict)
 
@@ -173,21 +173,21 @@ class Client:
         else:
             assert packet.topic
         if packet.qos:
-            assert packet.packet_id not in self.under_way
-            self.under_way[packet.packet_id] = packet.qos
-            assert len(self.under_way) <= self.terms.receive_maximum
+            assert packet.packet_id not in self.in_flight
+            self.in_flight[packet.packet_id] = packet.qos
+            assert len(self.in_flight) <= self.terms.receive_maximum
 
     def says(self, packet: Packet) -> None:
-        """What the client sends may settle what is under way."""
+        """What the client sends may settle what is in flight."""
         match packet:
-            case Puback() if self.under_way.get(packet.packet_id) == 1:
-                del self.under_way[packet.packet_id]
-            case Pubrec() if self.under_way.get(packet.packet_id) == 2:
-                self.under_way[packet.packet_id] = 3
+            case Puback() if self.in_flight.get(packet.packet_id) == 1:
+                del self.in_flight[packet.packet_id]
+            case Pubrec() if self.in_flight.get(packet.packet_id) == 2:
+                self.in_flight[packet.packet_id] = 3
                 if packet.reason >= 0x80:
-                    del self.under_way[packet.packet_id]
-            case Pubcomp() if self.under_way.get(packet.packet_id) == 3:
-                del self.under_way[packet.packet_id]
+                    del self.in_flight[packet.packet_id]
+            case Pubcomp() if self.in_flight.get(packet.packet_id) == 3:
+                del self.in_flight[packet.packet_id]
             case Disconnect():
                 self.leaves = True
             case _:
@@ -327,7 +327,7 @@ async def act(clock: ManualClock, client: Client, connection: Connection, step: 
         await turns()
         return
     if step == ACKNOWLEDGE:
-        for packet_id, qos in list(client.under_way.items()):
+        for packet_id, qos in list(client.in_flight.items()):
             await say(client, connection, {1: Puback, 2: Pubrec, 3: Pubcomp}[qos](packet_id))
         return
     await say(client, connection, step)
@@ -347,12 +347,12 @@ async def tell(
     asyncio.get_running_loop().set_exception_handler(bugs.in_callback)
     clock = ManualClock()
     settings = Settings(receive_maximum=3, topic_alias_maximum=4, max_queued_messages=5)
-    hub = Core(Memory(None).start(), settings, clock)
-    await hub.start()
-    await hub.load()
+    core = Core(Memory(None).start(), settings, clock)
+    await core.start()
+    await core.load()
     for connect, steps, end in drawn:
         client = Client(connect)
-        connection = Connection(hub.reception, client, Guard(slow=slow), peername="fuzz")
+        connection = Connection(core.connection_set, client, Guard(slow=slow), peername="fuzz")
         await say(client, connection, connect)
         for step in steps:
             if client.closed:
@@ -367,16 +367,16 @@ async def tell(
             assert type(client.packets[-1]) is Disconnect, client.packets
         connection.connection_lost(None)
         await turns()
-    await bystanders_notice_nothing(hub)
-    await hub.committer.drain()
-    assert await hub.store.check() == []
-    await hub.stop()
+    await bystanders_notice_nothing(core)
+    await core.committer.drain()
+    assert await core.store.check() == []
+    await core.stop()
 
 
-async def bystanders_notice_nothing(hub: Core) -> None:
+async def bystanders_notice_nothing(core: Core) -> None:
     connect = Connect(5, b"bystander", clean_start=True)
     client = Client(connect)
-    connection = Connection(hub.reception, client, Guard(slow=False), peername="bystander")
+    connection = Connection(core.connection_set, client, Guard(slow=False), peername="bystander")
     subscribe = Subscribe(1, (SubscribeFilter(b"quiet", 1),))
     for packet in (connect, subscribe, Publish(2, b"quiet", 1, b"x"), Pingreq()):
         await say(client, connection, packet)

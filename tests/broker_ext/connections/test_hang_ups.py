@@ -24,7 +24,7 @@ async def broker():
 
 
 async def received(broker):
-    await broker.hub.wills.settle()
+    await broker.core.wills.settle()
     return [packet.payload for packet in await broker.reader.until_ping()]
 
 
@@ -74,7 +74,7 @@ async def test_nothing_behind_a_disconnect_is_handled(broker):
     broker.answer.set()
     await sensor.gone()
     assert await received(broker) == []
-    assert broker.hub.figures.dropped_qos0 == 0
+    assert broker.core.metrics.dropped_qos0 == 0
 
 
 @pytest.mark.parametrize("clean", [True, False])
@@ -85,7 +85,7 @@ async def test_a_client_need_not_wait_for_its_connack(broker, clean, user, expec
     connect = sensor.connect_packet(b"sensor", will=WILL, clean=clean, user=user)
     sensor.send(connect, VALUE, Disconnect())
     await sensor.close()
-    connections = broker.hub.reception.connections
+    connections = broker.core.connection_set.connections
     await broker.turns(lambda: any(one.state is ConnectionState.DRAINING for one in connections))
     broker.authenticating.set()
     await sensor.gone()
@@ -108,7 +108,7 @@ async def test_the_next_connection_waits_for_a_socket_that_the_store_has_paused(
     await broker.sleeper(b"archive", b"stored")
     sensor = await broker.connect(b"sensor", will=WILL)
     channel = broker.session(b"sensor").peer.channel
-    broker.hub.committer.bytes_max = 100
+    broker.core.committer.bytes_max = 100
     disk = broker.store.hang_submit()
     sensor.send(Publish(2, b"stored", 1, bytes(200)))
     await broker.turns(lambda: channel.paused)
@@ -129,14 +129,14 @@ async def test_messages_behind_a_connect_that_was_overtaken_are_counted(broker):
     unacknowledged = VALUE._replace(flags=2, packet_id=1)
     sensor.send(sensor.connect_packet(b"sensor"), VALUE, unacknowledged, VALUE, Disconnect())
     await sensor.close()
-    connections = broker.hub.reception.connections
+    connections = broker.core.connection_set.connections
     await broker.turns(lambda: any(one.state is ConnectionState.DRAINING for one in connections))
     broker.authenticating = None
     again = await broker.connect(b"sensor")
     slow_login.set()
     await sensor.gone()
     await again.quiet()
-    assert broker.hub.figures.dropped_qos0 == 2
+    assert broker.core.metrics.dropped_qos0 == 2
 
 
 async def test_a_stop_waits_for_messages_that_were_read(broker):
@@ -150,10 +150,10 @@ async def test_a_stop_waits_for_messages_that_were_read(broker):
 async def test_a_plugin_that_never_answers_is_a_counted_loss_and_no_will(broker):
     sensor = await hang_up(broker, SLOW_SUBSCRIBE, VALUE, VALUE, Disconnect())
     broker.clock.advance(ms=int(DRAIN_S * 1000))
-    broker.hub.reception.check_deadlines(broker.clock.monotonic())
+    broker.core.connection_set.check_deadlines(broker.clock.monotonic())
     await sensor.gone()
     assert await received(broker) == []
-    assert broker.hub.figures.dropped_qos0 == 2
+    assert broker.core.metrics.dropped_qos0 == 2
 
 
 @pytest.mark.promise("P12")
@@ -161,8 +161,8 @@ async def test_clients_that_have_hung_up_are_bounded_together(broker, monkeypatc
     monkeypatch.setattr(unauthenticated, "BYTES_MAX", 30_000)
     for n in range(10):
         await hang_up(broker, SLOW_SUBSCRIBE, VALUE, Disconnect(), client_id=b"%d" % n)
-    assert set(broker.hub.registry.owners) == {b"reader", b"7", b"8", b"9"}
-    assert broker.hub.figures.dropped_qos0 == 7
+    assert set(broker.core.registry.owners) == {b"reader", b"7", b"8", b"9"}
+    assert broker.core.metrics.dropped_qos0 == 7
 
 
 async def test_nothing_is_sent_to_a_client_that_has_hung_up(broker):

@@ -21,7 +21,7 @@ async def broker() -> AsyncIterator[Broker]:
         broker.slow = True
 
     async with running(prepare=prepare) as broker:
-        broker.hub.router.guarded = True
+        broker.core.router.checks_acl = True
         yield broker
 
 
@@ -48,7 +48,7 @@ async def test_a_backlog_arrives_in_order_and_without_what_is_not_permitted(
     for _ in range(1200):
         await publisher.next(Puback)
     await broker.restart()
-    broker.hub.router.guarded = True
+    broker.core.router.checks_acl = True
     subscriber = await broker.connect(b"s")
     assert await subscriber.payloads(600) == [b"%d" % n for n in range(0, 1200, 2)]
     await subscriber.quiet()
@@ -108,7 +108,7 @@ async def test_a_client_that_leaves_while_a_plugin_is_asked_loses_nothing(
         await answer.wait()
         return True
 
-    session.peer.guard.may_receive = thinks  # type: ignore[attr-defined]
+    session.peer.hooks.may_receive = thinks  # type: ignore[attr-defined]
     await publisher.deliver(b"a", b"1", b"2")
     await asked.wait()
     await subscriber.cut()
@@ -131,7 +131,7 @@ async def holding(session: Session) -> AsyncIterator[asyncio.Event]:
         await answer.wait()
         return not topic.startswith(b"secret")
 
-    session.peer.guard.may_receive = thinks  # type: ignore[attr-defined]
+    session.peer.hooks.may_receive = thinks  # type: ignore[attr-defined]
     yield asked
     answer.set()
 
@@ -145,16 +145,16 @@ async def test_what_was_claimed_before_a_crash_is_asked_about_before_it_is_sent(
         await publisher.deliver(b"secret", b"1", b"2", qos=qos)
         await publisher.deliver(b"open", b"3", qos=qos)
         await client.publishes(1, ack=False)
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await broker.crash_and_restart(max_inflight=1)
-        broker.hub.router.guarded = True
+        broker.core.router.checks_acl = True
         client = await broker.connect(b"c")
         for _ in range(2 if qos == 2 else 0):  # for all we know it has them: they come to an end
             client.send(Pubcomp((await client.next(Pubrel)).packet_id))
         assert await client.payloads(1) == [b"3"]
         await client.quiet()
         assert await broker.unsettled(b"c") == []
-        assert broker.hub.figures.forbidden == 2
+        assert broker.core.metrics.forbidden == 2
 
 
 async def test_a_copy_of_a_retained_message_is_asked_about_before_it_is_sent() -> None:
@@ -166,7 +166,7 @@ async def test_a_copy_of_a_retained_message_is_asked_about_before_it_is_sent() -
         client = await broker.subscriber(b"c", (b"#", 1))
         assert len(await client.publishes(2, ack=False)) == 2
         await client.cut()
-        broker.hub.router.guarded = True
+        broker.core.router.checks_acl = True
         client = await broker.connect(b"c")
         assert await client.payloads(1) == [b"open"]
         await client.quiet()
@@ -216,7 +216,7 @@ async def test_what_was_revoked_can_be_unsubscribed_and_subscribed_again(broker:
     assert await client.unsubscribe(b"b", b"c") == b"\x00\x11"
     await client.deliver(b"a", b"1")
     assert await client.payloads(1) == [b"1"]
-    assert len(broker.hub.router._places) == 1
+    assert len(broker.core.router._places) == 1
 
 
 async def test_what_is_acknowledged_while_it_is_asked_about_again_is_not_sent_again(
@@ -251,8 +251,8 @@ async def test_what_is_still_asked_about_when_the_connection_ends_was_not_sent(
         await publisher.deliver(b"a", b"1", qos=2)
         await publisher.deliver(b"s", b"2", qos=2)
         await asked.wait()
-        await broker.turns(lambda: len(broker.session(b"c").out.flights) == 2)
-        await broker.hub.committer.drain()
+        await broker.turns(lambda: len(broker.session(b"c").window.inflights) == 2)
+        await broker.core.committer.drain()
         await client.cut()
     other = await broker.subscriber(b"d", (b"$share/g/s", 2))
     assert await other.payloads(1) == [b"2"]
@@ -273,12 +273,12 @@ async def test_more_than_may_wait_for_a_plugin_waits_in_the_session() -> None:
         for n in range(50):
             publisher.publish(b"%d" % n, b"%d" % n, 0, retain=True)
         await publisher.quiet()
-        broker.hub.router.guarded = True
+        broker.core.router.checks_acl = True
         client = await broker.connect(b"c", clean=True)
         await client.subscribe((b"#", 0))
         assert len(await client.publishes(50)) == 50
         await client.quiet()
-        assert broker.hub.figures.dropped_qos0 == 0
+        assert broker.core.metrics.dropped_qos0 == 0
 
 
 async def test_a_topic_plugin_that_fails_loses_nothing(broker: Broker) -> None:
@@ -288,7 +288,7 @@ async def test_a_topic_plugin_that_fails_loses_nothing(broker: Broker) -> None:
     async def fails(topic: bytes) -> bool:
         raise RuntimeError(topic)
 
-    broker.session(b"c").peer.guard.may_receive = fails  # type: ignore[attr-defined]
+    broker.session(b"c").peer.hooks.may_receive = fails  # type: ignore[attr-defined]
     await publisher.deliver(b"a", b"1")
     await client.closed()
     client = await broker.connect(b"c")

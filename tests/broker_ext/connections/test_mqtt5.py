@@ -81,13 +81,13 @@ async def test_the_server_keep_alive_is_the_one_that_counts() -> None:
     async with running(max_keep_alive_s=10) as broker:
         client = await broker.connect(b"dev", version=5, keep_alive=0)
         assert told(client).get(Property.SERVER_KEEP_ALIVE) == 10
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         broker.clock.advance(ms=14_900)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         await client.quiet()
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         broker.clock.advance(ms=15_100)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         assert (await client.next(Disconnect)).reason == 0x8D
 
 
@@ -125,7 +125,7 @@ async def test_an_empty_client_id_is_assigned_and_told_whatever_clean_start_is(
     for clean in (True, False):
         client = await broker.connect(b"", version=5, clean=clean)
         assigned = told(client).get(Property.ASSIGNED_CLIENT_IDENTIFIER)
-        assert assigned in broker.hub.registry.owners
+        assert assigned in broker.core.registry.owners
 
 
 async def test_clean_start_and_expiry_are_two_things(broker: Broker) -> None:
@@ -241,13 +241,13 @@ async def test_expiry_counts_from_the_disconnect_over_restarts_and_clock_jumps(
             broker.clock.advance(ms=500_000)  # while connected nothing counts
             await client.disconnect()
         broker.clock.advance(ms=50_000)
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         await (broker.restart() if stops else broker.crash_and_restart())
         broker.clock.jump(ms=-3_600_000)
         await broker.restart()  # the clock was set back: time does not
         assert (await broker.connect(b"ever", version=5)).connack.session_present
         broker.clock.advance(ms=60_000)
-        await broker.hub._expire()
+        await broker.core._expire()
         assert await broker.snapshot(b"short") is None
         assert (await broker.connect(b"long", version=5)).connack.session_present
 
@@ -283,15 +283,15 @@ async def test_an_expiry_is_that_of_the_last_connection(broker: Broker) -> None:
 
 
 async def pruned(broker: Broker) -> None:
-    """A session at rest that lost what it had not had."""
+    """An offline session that lost what it had not had."""
     await broker.sleeper(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publisher.deliver(b"t", *(b"%d" % i for i in range(10)))
     await publisher.disconnect()
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
 
 
-async def test_a_reset_is_told_in_words_and_again_until_it_was_heard() -> None:
+async def test_a_reset_is_told_in_a_reason_string_and_again_until_it_was_heard() -> None:
     async with running(max_messages=1) as broker:
         await pruned(broker)
         for _ in range(2):
@@ -322,7 +322,7 @@ async def test_who_wants_no_problem_information_is_still_told_of_a_reset() -> No
         assert (Property.USER_PROPERTY, (b"resume", b"410 max_messages")) in told(client).pairs
 
 
-async def test_another_generation_is_told_in_words(broker: Broker) -> None:
+async def test_another_generation_is_told_in_a_reason_string(broker: Broker) -> None:
     await broker.sleeper(b"dev", b"t")
     await broker.stop()
     faults.restore(broker.store.inner, "f" * 32)  # type: ignore[arg-type]
@@ -338,7 +338,9 @@ async def test_another_generation_is_told_in_words(broker: Broker) -> None:
     )
 
 
-async def test_a_refusal_during_the_replay_is_told_in_words_with_0x83(broker: Broker) -> None:
+async def test_a_refusal_during_the_replay_is_told_in_a_reason_string_with_0x83(
+    broker: Broker,
+) -> None:
     await broker.sleeper(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publisher.deliver(b"t", *(b"%d" % i for i in range(10)))
@@ -448,7 +450,7 @@ async def test_everything_the_broker_sends_to_3_1_1_is_3_1_1(broker: Broker) -> 
 
 async def test_a_connection_that_is_over_is_freed_at_once(broker: Broker) -> None:
     client = await broker.subscriber(b"dev", b"t", version=5, properties=properties((34, 5)))
-    (connection,) = broker.hub.reception.connections
+    (connection,) = broker.core.connection_set.connections
     left = weakref.ref(connection)
     del connection
     gc.disable()

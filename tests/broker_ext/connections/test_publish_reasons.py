@@ -61,7 +61,7 @@ async def test_0x97_a_message_that_cannot_be_retained_is_refused_whole() -> None
         assert await told(sender, b"4", 1) == 0
         got = await listener.publishes(4)
         assert [p.topic for p in got] == [b"1", b"3", b"1", b"4"]
-        assert broker.hub.figures.refused_quota == 2
+        assert broker.core.metrics.refused_quota == 2
         assert [m.topic for m in await broker.store.inner.retained()] == [b"1"]
 
 
@@ -72,7 +72,7 @@ async def test_0x97_a_full_disk_is_told_where_it_can_be_told_at_once(broker: Bro
     old = await broker.connect(b"p3", clean=True)
     broker.store.fail_submit(StoreFull("no space"), times=1_000)
     first.publish(b"t", b"accepted", 1)
-    await broker.turns(lambda: broker.hub.committer.full)
+    await broker.turns(lambda: broker.core.committer.full)
     for qos in (1, 2):
         assert await told(second, b"t", qos) == QUOTA
     assert await told(second, b"u", 1, retain=True) == QUOTA
@@ -94,7 +94,7 @@ async def test_a_disk_that_fails_otherwise_is_waited_for(broker: Broker) -> None
     second = await broker.connect(b"p2", clean=True, version=5)
     broker.store.fail_submit(StoreUnavailable("I/O error"), times=1_000)
     first.publish(b"t", b"1", 1)
-    await broker.turns(lambda: broker.hub.committer.failing_since is not None)
+    await broker.turns(lambda: broker.core.committer.failing_since is not None)
     second.publish(b"t", b"2", 1)
     await second.quiet()
     broker.store.heal()
@@ -107,7 +107,7 @@ async def test_a_refused_packet_id_is_free(broker: Broker) -> None:
     filler = await broker.connect(b"f", clean=True)
     broker.store.fail_submit(StoreFull("no space"), times=1_000)
     filler.publish(b"t", b"1", 1)
-    await broker.turns(lambda: broker.hub.committer.full)
+    await broker.turns(lambda: broker.core.committer.full)
     sender.publish(b"t", b"refused", 2, packet_id=7)
     assert (await sender.next(Pubrec)).reason == QUOTA
     broker.store.heal()

@@ -48,9 +48,9 @@ async def test_0x90_a_message_to_a_topic_that_is_too_long_or_too_deep_is_not_tak
     publisher.publish(topic, b"2", 2, packet_id=8)
     assert await publisher.next(Pubrec) == Pubrec(8, code)
     await subscriber.quiet()
-    assert strict.hub.figures.refused_topics == 3
-    assert len(strict.hub.retained) == 0
-    assert topic not in strict.hub.router._routes
+    assert strict.core.metrics.refused_topics == 3
+    assert len(strict.core.retained) == 0
+    assert topic not in strict.core.router._routes
     assert await strict.history() == []
 
 
@@ -60,7 +60,7 @@ async def test_an_alias_of_a_topic_that_is_too_long_keeps_little_of_it(strict: B
     for topic in (b"a" * 60_000, b""):
         publisher.publish(topic, b"", 1, packet_id=7, properties=aliased)
         assert await publisher.next(Puback) == Puback(7, 0x90)
-    (connection,) = strict.hub.reception.connections
+    (connection,) = strict.core.connection_set.connections
     assert connection.mqtt5 is not None
     assert list(map(len, connection.mqtt5._aliases_in._topics.values())) == [65]
 
@@ -99,6 +99,6 @@ async def test_what_the_filters_of_one_client_add_to_a_match_is_bounded(broker: 
     assert set(await client.subscribe(*same)) == {1}
     await client.unsubscribe(*filters[1:11])
     assert set(await client.subscribe(*filters[-11:-1])) == {1}
-    broker.hub.router.route(b"a/" * 9 + b"y")
-    ((_, looks),) = broker.hub.router._places._looks.items()
+    broker.core.router.route(b"a/" * 9 + b"y")
+    ((_, looks),) = broker.core.router._places._looks.items()
     assert len(looks) == PATTERNS_MAX

@@ -166,7 +166,7 @@ async def test_0x90_a_dollar_topic_is_not_taken(broker: Broker, qos: int) -> Non
         assert type(answer) is (Puback if qos == 1 else Pubrec)
         assert (answer.packet_id, answer.reason) == (7, 0x90)
     await client.quiet()
-    assert not broker.hub.registry.owners[client.client_id].publisher.inbound
+    assert not broker.core.registry.owners[client.client_id].publisher.inbound
     refusal = await refused(broker, will=will(b"$SYS/x"))
     assert refusal.reason == 0x90
 
@@ -174,7 +174,7 @@ async def test_0x90_a_dollar_topic_is_not_taken(broker: Broker, qos: int) -> Non
 # -------------------------------------------------------------------------------- limits
 
 
-async def test_0x93_more_under_way_than_the_receive_maximum() -> None:
+async def test_0x93_more_in_flight_than_the_receive_maximum() -> None:
     async with running(receive_maximum=3) as broker:
         client = await broker.connect(version=5)
         for i in (1, 2, 3):
@@ -335,10 +335,10 @@ async def test_0x80_a_subscription_change_that_cannot_be_saved() -> None:
         assert await client.subscribe(b"a") == bytes([1])
         broker.store.fail_submit(StoreFull("no space"))
         assert await client.subscribe(b"b") == bytes([0x80])
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         broker.store.fail_submit(StoreFull("no space"))
         assert await client.unsubscribe(b"a", b"b") == bytes([0x80, 0x80])
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         assert await client.unsubscribe(b"a", b"b") == bytes([0, 0x11])
 
 
@@ -358,13 +358,13 @@ async def test_0x88_0x89_a_store_that_does_not_answer_and_one_that_is_slow() -> 
     async with running(takeover_timeout_s=0.2) as broker:
         broker.store.fail_submit(StoreUnavailable("I/O error"))
         assert (await refused(broker)).reason == 0x88
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         gate = broker.store.hang_submit()
         assert (await refused(broker)).reason == 0x89
         gate.release()
-        broker.hub.registry.stopping = True
+        broker.core.registry.stopping = True
         assert (await refused(broker)).reason == 0x88
-        broker.hub.registry.stopping = False
+        broker.core.registry.stopping = False
 
 
 async def test_0x8b_a_broker_that_stops(broker: Broker) -> None:
@@ -375,9 +375,9 @@ async def test_0x8b_a_broker_that_stops(broker: Broker) -> None:
 
 async def test_0x8d_a_client_that_is_silent(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5, keep_alive=10, will=will(b"w"))
-    broker.hub._look_for_silence()
+    broker.core._look_for_silence()
     broker.clock.advance(ms=15_001)
-    broker.hub._look_for_silence()
+    broker.core._look_for_silence()
     assert (await disconnected(client)).reason == 0x8D
 
 
@@ -390,14 +390,16 @@ async def test_0x8e_who_is_taken_over(broker: Broker) -> None:
 
 async def test_0x98_who_is_kicked(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5)
-    await kick(broker.hub, client_id="dev")
+    await kick(broker.core, client_id="dev")
     assert (await disconnected(client)).reason == 0x98
 
 
 # ------------------------------------------------------------------- reason strings
 
 
-async def test_no_words_where_the_client_wants_none_or_they_do_not_fit(broker: Broker) -> None:
+async def test_no_reason_string_where_the_client_wants_none_or_it_does_not_fit(
+    broker: Broker,
+) -> None:
     for asked in ((Property.REQUEST_PROBLEM_INFORMATION, 0), (Property.MAXIMUM_PACKET_SIZE, 30)):
         client = await broker.connect(version=5, properties=properties(asked))
         client.send_bytes(b"\xf0\x00")

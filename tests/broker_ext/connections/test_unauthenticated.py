@@ -10,7 +10,7 @@ import pytest
 
 from broker_ext.connections import channel, unauthenticated
 from broker_ext.connections.channel import UNREAD_S
-from broker_ext.connections.handshake import HELD_BYTES_MAX
+from broker_ext.connections.handshake import BUFFERED_BYTES_MAX
 from broker_ext.wire import (
     Auth,
     Connack,
@@ -82,7 +82,7 @@ async def test_what_a_client_sends_before_it_is_accepted_is_neither_read_nor_kep
     client.send_bytes(ping * 5_000_000)
     (peer,) = await connections(broker, 1)
     await broker.turns(lambda: peer.channel.paused)
-    assert peer.decoder.pending_bytes <= HELD_BYTES_MAX + CHUNK_BYTES
+    assert peer.decoder.pending_bytes <= BUFFERED_BYTES_MAX + CHUNK_BYTES
     assert peer.inbound is None
     peer.transport.abort()
     await client.gone()
@@ -106,8 +106,8 @@ async def test_what_was_sent_behind_a_connect_is_handled_in_its_order(broker: Br
 
 
 async def connections(broker: Broker, number: int) -> list[Any]:
-    await broker.turns(lambda: len(broker.hub.reception.connections) == number)
-    return list(broker.hub.reception.connections)
+    await broker.turns(lambda: len(broker.core.connection_set.connections) == number)
+    return list(broker.core.connection_set.connections)
 
 
 async def test_all_that_is_not_accepted_holds_little_together(
@@ -118,8 +118,8 @@ async def test_all_that_is_not_accepted_holds_little_together(
     flood = [await broker.dial() for _ in range(40)]
     for client in flood:
         client.send_bytes(unfinished[:-1])
-        held = broker.hub.reception.strangers
-        await broker.turns(lambda: client._name in broker.guards)  # noqa: B023 - awaited here
+        held = broker.core.connection_set.unauthenticated
+        await broker.turns(lambda: client._name in broker.hooks_by_name)  # noqa: B023 - awaited here
         assert held._bytes <= 1 << 20
     honest = await broker.dial()
     packet = encode(honest.connect_packet(b"honest"))
@@ -133,7 +133,7 @@ async def test_all_that_is_not_accepted_holds_little_together(
     assert (await last.next(Connack)).reason == 0
     for client in flood:
         client.abort()
-    await broker.turns(lambda: len(broker.hub.reception.connections) == 2)
+    await broker.turns(lambda: len(broker.core.connection_set.connections) == 2)
     assert held._bytes == 0
 
 
@@ -209,12 +209,12 @@ async def test_a_client_that_never_reads_its_answers_is_not_read_and_then_ended(
     client = await broker.connect(b"c", clean=True)
     peer, _ = await unread(broker, client)
     assert peer.transport.get_write_buffer_size() < 2 * BUFFER_BYTES + CHUNK_BYTES
-    broker.hub._look_for_silence()
+    broker.core._look_for_silence()
     broker.clock.advance(ms=int(UNREAD_S * 1000) - 1)
-    broker.hub._look_for_silence()
+    broker.core._look_for_silence()
     assert peer.ended is None
     broker.clock.advance(ms=1)
-    broker.hub._look_for_silence()
+    broker.core._look_for_silence()
     await client.gone()
     assert broker.ends == [(b"c", "answers not read")]
 

@@ -21,8 +21,8 @@ from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, Window
 from broker_ext.wire import MalformedPacket
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
-    HELD,
     RECEIVED,
+    RETAINED_COPY,
     SENT,
     UNSENT,
     Claim,
@@ -38,7 +38,7 @@ def entry(offset: int, payload: bytes = b"x") -> Entry:
 
 
 def snapshot(
-    *claims: Claim, next_packet_id: int = 1, held: dict[int, Entry] | None = None
+    *claims: Claim, next_packet_id: int = 1, copies: dict[int, Entry] | None = None
 ) -> Snapshot:
     consumer = Consumer(
         1,
@@ -48,10 +48,10 @@ def snapshot(
         "g" * 32,
         100,
         next_claim=max((c.number + 1 for c in claims), default=1),
-        next_held=max(held or (0,)) + 1,
+        next_copy=max(copies or (0,)) + 1,
         next_packet_id=next_packet_id,
     )
-    return Snapshot(consumer, (), claims, held or {}, frozenset())
+    return Snapshot(consumer, (), claims, copies or {}, frozenset())
 
 
 class Outbound(Window):
@@ -64,9 +64,9 @@ class Outbound(Window):
 
     def restore(self, snapshot: Snapshot) -> list[int]:
         self.ledger.next_claim = snapshot.consumer.next_claim
-        self.ledger.next_held = snapshot.consumer.next_held
+        self.ledger.next_copy = snapshot.consumer.next_copy
         super().restore(snapshot)
-        return ids(flight for flight in self.flights.values() if flight.sent)
+        return ids(inflight for inflight in self.inflights.values() if inflight.sent)
 
     def release_unsent(self) -> int | None:
         """What a session does at its end."""
@@ -85,31 +85,31 @@ class Outbound(Window):
         return self.ledger.joined
 
 
-def commit(out: Outbound, changes: Changes | None = None) -> Changes:
+def commit(window: Outbound, changes: Changes | None = None) -> Changes:
     """What a session does when its write is committed."""
     if changes is None:
-        changes = out.collect()
-    out.ledger.committed(changes)
+        changes = window.collect()
+    window.ledger.committed(changes)
     return changes
 
 
-def send_all(out: Outbound) -> list[InFlightMessage]:
+def send_all(window: Outbound) -> list[InFlightMessage]:
     """What a session does when it may write: skip what needs no sending, stop at the window."""
     sent = []
-    while out.ready and out.ready[0].is_due and out.sent < out.size:
-        flight = out.ready.popleft()
-        if flight.state & PAST:
+    while window.ready and window.ready[0].is_due and window.sent < window.size:
+        inflight = window.ready.popleft()
+        if inflight.state & PAST:
             continue
-        if flight.entry is None:
-            flight.entry = entry(flight.offset)
-        out.note_sent(flight)
-        sent.append(flight)
+        if inflight.entry is None:
+            inflight.entry = entry(inflight.offset)
+        window.note_sent(inflight)
+        sent.append(inflight)
     return sent
 
 
 def new(changes: Changes) -> list[InFlightMessage]:
     """The deliveries that are claimed."""
-    return [flight for row in changes.rows for flight in row.flights]
+    return [inflight for row in changes.rows for inflight in row.inflights]
 
 
 def released(changes: Changes) -> list[int]:
@@ -117,8 +117,8 @@ def released(changes: Changes) -> list[int]:
     return ids(changes.received)
 
 
-def ids(flights: Iterable[InFlightMessage]) -> list[int]:
-    return [flight.packet_id for flight in flights]
+def ids(inflights: Iterable[InFlightMessage]) -> list[int]:
+    return [inflight.packet_id for inflight in inflights]
 
 
 # ---------------------------------------------------------------------- claim, commit, send
@@ -126,27 +126,27 @@ def ids(flights: Iterable[InFlightMessage]) -> list[int]:
 
 @pytest.mark.promise("P2")
 def test_a_delivery_is_ready_only_when_its_claim_is_committed() -> None:
-    out = Outbound(10, 10)
-    out.claim(entry(1), 1)
-    assert not send_all(out)
-    changes = out.collect()
+    window = Outbound(10, 10)
+    window.claim(entry(1), 1)
+    assert not send_all(window)
+    changes = window.collect()
     assert changes.claims == [Claim(1, (Delivery(1, 1, 1),))]
-    assert not send_all(out)
-    commit(out, changes)
-    assert [f.offset for f in send_all(out)] == [1]
+    assert not send_all(window)
+    commit(window, changes)
+    assert [f.offset for f in send_all(window)] == [1]
 
 
 def test_deliveries_leave_in_the_order_they_were_claimed() -> None:
-    out = Outbound(100, 0)
+    window = Outbound(100, 0)
     for offset in (3, 4, 8):
-        out.claim(entry(offset), 1)
-    first = out.collect()
+        window.claim(entry(offset), 1)
+    first = window.collect()
     for offset in (9, 11):
-        out.claim(entry(offset), 2)
-    second = out.collect()
-    commit(out, first)
-    commit(out, second)
-    assert [(f.offset, f.packet_id) for f in send_all(out)] == [
+        window.claim(entry(offset), 2)
+    second = window.collect()
+    commit(window, first)
+    commit(window, second)
+    assert [(f.offset, f.packet_id) for f in send_all(window)] == [
         (3, 1),
         (4, 2),
         (8, 3),
@@ -156,50 +156,50 @@ def test_deliveries_leave_in_the_order_they_were_claimed() -> None:
 
 
 def test_the_window_bounds_what_is_sent_and_ahead_what_is_claimed() -> None:
-    out = Outbound(2, 3)
+    window = Outbound(2, 3)
     for offset in range(1, 6):
-        assert out.room
-        out.claim(entry(offset), 1)
-    assert not out.room
-    commit(out)
-    assert ids(send_all(out)) == [1, 2]
-    assert out.puback(1)
-    assert out.room
-    assert ids(send_all(out)) == [3]
-    assert out.puback(3)  # out of order
-    assert out.puback(2)
-    assert ids(send_all(out)) == [4, 5]
+        assert window.has_quota
+        window.claim(entry(offset), 1)
+    assert not window.has_quota
+    commit(window)
+    assert ids(send_all(window)) == [1, 2]
+    assert window.puback(1)
+    assert window.has_quota
+    assert ids(send_all(window)) == [3]
+    assert window.puback(3)  # out of order
+    assert window.puback(2)
+    assert ids(send_all(window)) == [4, 5]
 
 
 def test_payload_bytes_that_wait_are_bounded() -> None:
-    out = Outbound(10_000, 0)
+    window = Outbound(10_000, 0)
     claimed = 0
-    while out.room:
+    while window.has_quota:
         claimed += 1
-        out.claim(entry(claimed, bytes(100_000)), 1)
-    assert out.unsent_bytes < AHEAD_BYTES_MAX + 100_000
-    assert not out.low
-    commit(out)
-    assert len(send_all(out)) == claimed
-    assert out.unsent_bytes == 0
-    assert out.room
-    assert out.low
+        window.claim(entry(claimed, bytes(100_000)), 1)
+    assert window.unsent_bytes < AHEAD_BYTES_MAX + 100_000
+    assert not window.low
+    commit(window)
+    assert len(send_all(window)) == claimed
+    assert window.unsent_bytes == 0
+    assert window.has_quota
+    assert window.low
 
 
 def test_a_message_larger_than_all_that_may_wait_still_gets_through() -> None:
-    out = Outbound(10, 10)
-    out.claim(entry(1, bytes(AHEAD_BYTES_MAX * 2)), 1)
-    assert not out.room
-    commit(out)
-    assert ids(send_all(out)) == [1]
-    assert out.room
+    window = Outbound(10, 10)
+    window.claim(entry(1, bytes(AHEAD_BYTES_MAX * 2)), 1)
+    assert not window.has_quota
+    commit(window)
+    assert ids(send_all(window)) == [1]
+    assert window.has_quota
 
 
 def test_a_claim_row_is_bounded() -> None:
-    out = Outbound(PACKET_IDS, 0)
+    window = Outbound(PACKET_IDS, 0)
     for offset in range(1, 3 * ROW_MAX):
-        out.claim(entry(offset), 1)
-    claims = out.collect().claims
+        window.claim(entry(offset), 1)
+    claims = window.collect().claims
     assert [claim.number for claim in claims] == [1, 2, 3]
     assert all(len(c.deliveries) <= ROW_MAX <= CLAIM_DELIVERIES_MAX for c in claims)
 
@@ -210,61 +210,61 @@ def test_a_claim_row_is_bounded() -> None:
 @pytest.mark.case("HK-22")
 def test_the_counter_wraps_past_packet_ids_that_are_in_flight() -> None:
     left = Claim(1, (Delivery(1, 65535, 1), Delivery(2, 1, 2), Delivery(3, 2, 2, RECEIVED)))
-    out = Outbound(PACKET_IDS, 0)
-    out.restore(snapshot(left, next_packet_id=65534))
+    window = Outbound(PACKET_IDS, 0)
+    window.restore(snapshot(left, next_packet_id=65534))
     for offset in (4, 5, 6):
-        out.claim(entry(offset), 1)
-    assert [d.packet_id for c in out.collect().claims for d in c.deliveries] == [65534, 3, 4]
+        window.claim(entry(offset), 1)
+    assert [d.packet_id for c in window.collect().claims for d in c.deliveries] == [65534, 3, 4]
 
 
 @pytest.mark.case("HK-22")
 def test_with_every_packet_id_in_use_the_queue_waits() -> None:
-    out = Outbound(PACKET_IDS, 1000)
+    window = Outbound(PACKET_IDS, 1000)
     offset = 0
-    while out.room:
+    while window.has_quota:
         offset += 1
-        out.claim(entry(offset), 1)
-    assert offset == len(out.flights) == PACKET_IDS
-    commit(out)
-    assert len(send_all(out)) == PACKET_IDS
-    assert out.puback(777)
-    assert out.room
-    out.claim(entry(offset + 1), 1)
-    assert not out.room
-    assert new(commit(out))[0].packet_id == 777
+        window.claim(entry(offset), 1)
+    assert offset == len(window.inflights) == PACKET_IDS
+    commit(window)
+    assert len(send_all(window)) == PACKET_IDS
+    assert window.puback(777)
+    assert window.has_quota
+    window.claim(entry(offset + 1), 1)
+    assert not window.has_quota
+    assert new(commit(window))[0].packet_id == 777
 
 
 def test_a_packet_id_is_not_given_again_before_its_delivery_is_settled() -> None:
-    out = Outbound(3, 0)
-    out.next_packet_id = 65535
+    window = Outbound(3, 0)
+    window.next_packet_id = 65535
     used = []
     for offset in range(1, 10):
-        out.claim(entry(offset), 2)
-        commit(out)
-        (flight,) = send_all(out)
-        used.append(flight.packet_id)
-        out.pubrec(flight.packet_id)
-        commit(out)
-        out.pubcomp(flight.packet_id)
+        window.claim(entry(offset), 2)
+        commit(window)
+        (inflight,) = send_all(window)
+        used.append(inflight.packet_id)
+        window.pubrec(inflight.packet_id)
+        commit(window)
+        window.pubcomp(inflight.packet_id)
     assert used == [65535, *range(1, 9)]
 
 
 def test_the_delivery_of_a_group_has_an_id_and_a_place_until_it_is_released() -> None:
-    out = Outbound(2, 4)
-    out.claim(entry(1), 1)
+    window = Outbound(2, 4)
+    window.claim(entry(1), 1)
     lent, again = (InFlightMessage(None, 9, None, 1) for _ in range(2))
-    assert out.add(lent)
+    assert window.add(lent)
     assert lent.packet_id == 2
-    assert not out.add(again, 2)  # one that comes back for its id, which is in use
-    assert out.add(again, 7)
-    out.claim(entry(2), 1)
-    assert sorted(out.flights) == [1, 2, 3, 7]
-    assert [d.packet_id for c in out.collect().claims for d in c.deliveries] == [1, 3]
-    out.note_sent(lent)
-    assert out.sent == 1
-    out.release(lent)
-    out.release(again)
-    assert (sorted(out.flights), out.sent) == ([1, 3], 0)
+    assert not window.add(again, 2)  # one that comes back for its id, which is in use
+    assert window.add(again, 7)
+    window.claim(entry(2), 1)
+    assert sorted(window.inflights) == [1, 2, 3, 7]
+    assert [d.packet_id for c in window.collect().claims for d in c.deliveries] == [1, 3]
+    window.note_sent(lent)
+    assert window.sent == 1
+    window.release(lent)
+    window.release(again)
+    assert (sorted(window.inflights), window.sent) == ([1, 3], 0)
 
 
 # ------------------------------------------------------------------------------ settling
@@ -272,114 +272,114 @@ def test_the_delivery_of_a_group_has_an_id_and_a_place_until_it_is_released() ->
 
 def sent(qos: int, count: int = 1) -> Outbound:
     """``count`` deliveries, sent: offsets and packet ids 1, 2, ..."""
-    out = Outbound(100, 100)
+    window = Outbound(100, 100)
     for offset in range(1, count + 1):
-        out.claim(entry(offset), qos)
-    commit(out)
-    send_all(out)
-    return out
+        window.claim(entry(offset), qos)
+    commit(window)
+    send_all(window)
+    return window
 
 
 def test_a_row_is_written_again_while_partly_settled_and_deleted_when_it_is_empty() -> None:
-    out = sent(1, 3)
-    out.puback(2)
-    changes = commit(out)
+    window = sent(1, 3)
+    window.puback(2)
+    changes = commit(window)
     assert changes.claims == [Claim(1, (Delivery(1, 1, 1), Delivery(3, 3, 1)))]
     assert changes.settled == []
-    out.puback(1)
-    out.puback(3)
-    changes = commit(out)
+    window.puback(1)
+    window.puback(3)
+    changes = commit(window)
     assert (changes.claims, changes.settled) == ([], [1])
-    assert not out.pending
-    assert not out.collect()
+    assert not window.pending
+    assert not window.collect()
 
 
 @pytest.mark.promise("P4")
 def test_late_and_unknown_acknowledgements_do_nothing() -> None:
-    out = sent(1, 2)
-    assert out.puback(1)
-    commit(out)
-    assert not out.puback(1)  # again
-    assert not out.puback(99)
-    assert not out.pubcomp(1)
-    assert out.pubrec(1) is None
-    assert not out.refused(1)
-    assert not out.pending
-    assert list(out.flights) == [2]
+    window = sent(1, 2)
+    assert window.puback(1)
+    commit(window)
+    assert not window.puback(1)  # again
+    assert not window.puback(99)
+    assert not window.pubcomp(1)
+    assert window.pubrec(1) is None
+    assert not window.refused(1)
+    assert not window.pending
+    assert list(window.inflights) == [2]
 
 
 @pytest.mark.parametrize(("qos", "fits"), [(1, "puback"), (2, "pubrec")])
 def test_an_acknowledgement_of_the_wrong_type_changes_nothing(qos: int, fits: str) -> None:
-    out = sent(qos)
+    window = sent(qos)
     wrong = {"puback", "pubrec", "pubcomp"} - {fits}
     for name in wrong:
         with pytest.raises(MalformedPacket, match="does not wait for"):
-            getattr(out, name)(1)
-    assert not out.pending
-    assert getattr(out, fits)(1)
+            getattr(window, name)(1)
+    assert not window.pending
+    assert getattr(window, fits)(1)
 
 
 def test_an_acknowledgement_of_what_was_not_sent_yet_does_nothing() -> None:
-    out = Outbound(1, 10)
+    window = Outbound(1, 10)
     for offset in (1, 2, 3):
-        out.claim(entry(offset), 1)
-    assert not out.puback(1)
-    commit(out)
-    assert not out.puback(1)
-    send_all(out)
-    assert not out.puback(2)
-    assert ids(out.flights.values()) == [1, 2, 3]
+        window.claim(entry(offset), 1)
+    assert not window.puback(1)
+    commit(window)
+    assert not window.puback(1)
+    send_all(window)
+    assert not window.puback(2)
+    assert ids(window.inflights.values()) == [1, 2, 3]
 
 
 def test_qos_2_goes_from_pubrec_to_pubcomp_and_pubrel_waits_for_the_commit() -> None:
-    out = sent(2)
-    assert out.pubrec(1) is True
-    changes = out.collect()
+    window = sent(2)
+    assert window.pubrec(1) is True
+    changes = window.collect()
     assert changes.claims == [Claim(1, (Delivery(1, 1, 2, RECEIVED),))]
     assert released(changes) == [1]
-    commit(out, changes)
-    assert out.pubcomp(1)
-    assert commit(out).settled == [1]
-    assert out.sent == 0
+    commit(window, changes)
+    assert window.pubcomp(1)
+    assert commit(window).settled == [1]
+    assert window.sent == 0
 
 
 def test_a_repeated_pubrec_is_not_answered_before_the_first_one_is_committed() -> None:
-    out = sent(2)
-    assert out.pubrec(1) is True
-    assert out.pubrec(1) is False
-    changes = out.collect()
-    assert out.pubrec(1) is False, "the write is under way, not committed"
+    window = sent(2)
+    assert window.pubrec(1) is True
+    assert window.pubrec(1) is False
+    changes = window.collect()
+    assert window.pubrec(1) is False, "the write is under way, not committed"
     assert released(changes) == [1]
-    commit(out, changes)
-    assert out.pubrec(1) is None, "now it is answered at once"
-    assert not out.pending
+    commit(window, changes)
+    assert window.pubrec(1) is None, "now it is answered at once"
+    assert not window.pending
 
 
 def test_a_pubcomp_before_its_pubrel_was_sent_is_refused() -> None:
     """The id would be free while its PUBREL is still to be sent."""
-    out = sent(2)
-    out.pubrec(1)
+    window = sent(2)
+    window.pubrec(1)
     with pytest.raises(MalformedPacket):
-        out.pubcomp(1)
-    changes = out.collect()
+        window.pubcomp(1)
+    changes = window.collect()
     with pytest.raises(MalformedPacket):
-        out.pubcomp(1)
-    commit(out, changes)
-    assert out.pubcomp(1)
+        window.pubcomp(1)
+    commit(window, changes)
+    assert window.pubcomp(1)
 
 
 def test_an_unknown_pubrec_is_answered_so_that_the_client_can_finish() -> None:
-    out = Outbound(10, 10)
-    assert out.pubrec(5) is None
-    assert not out.pubcomp(5)
+    window = Outbound(10, 10)
+    assert window.pubrec(5) is None
+    assert not window.pubcomp(5)
 
 
 # ------------------------------------------------------------------------------- restore
 
 
 def test_what_an_earlier_connection_left_goes_first_with_its_ids_and_dup() -> None:
-    out = Outbound(10, 10)
-    due = out.restore(
+    window = Outbound(10, 10)
+    due = window.restore(
         snapshot(
             Claim(3, (Delivery(7, 12, 1), Delivery(8, 13, 2, RECEIVED), Delivery(9, 14, 2))),
             Claim(4, (Delivery(11, 3, 1, SENT, 254), Delivery(12, 4, 1, SENT, 255))),
@@ -387,36 +387,36 @@ def test_what_an_earlier_connection_left_goes_first_with_its_ids_and_dup() -> No
         )
     )
     assert due == [13]
-    out.claim(entry(20), 1)
-    commit(out)
-    flights = send_all(out)
-    assert [(f.offset, f.packet_id, f.dup) for f in flights] == [
+    window.claim(entry(20), 1)
+    commit(window)
+    inflights = send_all(window)
+    assert [(f.offset, f.packet_id, f.dup) for f in inflights] == [
         (7, 12, True),
         (9, 14, True),
         (11, 3, True),
         (12, 4, True),
         (20, 15, False),
     ]
-    assert [f.attempts for f in flights] == [0, 0, 254, 255, 0]
-    assert out.sent == 6  # PUBREL is due: that one fills the window, too
+    assert [f.attempts for f in inflights] == [0, 0, 254, 255, 0]
+    assert window.sent == 6  # PUBREL is due: that one fills the window, too
 
 
-def test_a_held_message_is_restored_with_its_copy() -> None:
+def test_a_retained_copy_is_restored_with_its_message() -> None:
     message = Entry(0, b"t", b"retained", 1)
-    out = Outbound(10, 10)
-    out.hold(message, 1)
-    changes = commit(out)
-    assert changes.held == [(1, message)]
-    assert changes.claims == [Claim(1, (Delivery(1, 1, 1, SENT | HELD),))]
+    window = Outbound(10, 10)
+    window.add_copy(message, 1)
+    changes = commit(window)
+    assert changes.copies == [(1, message)]
+    assert changes.claims == [Claim(1, (Delivery(1, 1, 1, SENT | RETAINED_COPY),))]
     again = Outbound(10, 10)
-    again.restore(snapshot(*changes.claims, held={1: message}))
-    (flight,) = send_all(again)
-    assert flight.entry == message
+    again.restore(snapshot(*changes.claims, copies={1: message}))
+    (inflight,) = send_all(again)
+    assert inflight.entry == message
     assert again.puback(1)
     changes = commit(again)
-    assert (changes.settled, changes.unheld) == ([1], [1])
-    again.hold(message, 1)
-    assert commit(again).held[0][0] == 2, "a number is not used again"
+    assert (changes.settled, changes.dropped_copies) == ([1], [1])
+    again.add_copy(message, 1)
+    assert commit(again).copies[0][0] == 2, "a number is not used again"
 
 
 @pytest.mark.parametrize("qos", [1, 2])
@@ -424,30 +424,30 @@ def test_an_acknowledgement_of_what_an_earlier_connection_sent_counts_before_it_
     qos: int,
 ) -> None:
     """A bridge repeats its PUBREC when it comes back; then the PUBLISH would be a second copy."""
-    out = Outbound(10, 10)
-    out.restore(snapshot(Claim(1, (Delivery(1, 5, qos), Delivery(2, 6, qos)))))
+    window = Outbound(10, 10)
+    window.restore(snapshot(Claim(1, (Delivery(1, 5, qos), Delivery(2, 6, qos)))))
     if qos == 1:
-        assert out.puback(5)
-        assert commit(out).claims == [Claim(1, (Delivery(2, 6, 1),))]
+        assert window.puback(5)
+        assert commit(window).claims == [Claim(1, (Delivery(2, 6, 1),))]
     else:
-        assert out.pubrec(5) is True
-        assert released(commit(out)) == [5]
-    assert ids(send_all(out)) == [6]
+        assert window.pubrec(5) is True
+        assert released(commit(window)) == [5]
+    assert ids(send_all(window)) == [6]
     if qos == 2:
-        assert out.pubcomp(5)
-    assert out.sent == 1
+        assert window.pubcomp(5)
+    assert window.sent == 1
 
 
 def test_a_settled_delivery_frees_its_id_even_while_it_stands_in_line() -> None:
-    out = Outbound(10, 0)
-    out.restore(snapshot(Claim(1, (Delivery(1, 1, 1),)), next_packet_id=1))
-    assert out.puback(1)
-    out.claim(entry(9), 1)
-    commit(out)
-    (flight,) = send_all(out)
-    assert (flight.offset, flight.packet_id) == (9, 1)
-    assert out.puback(1)
-    assert commit(out).settled == [2]
+    window = Outbound(10, 0)
+    window.restore(snapshot(Claim(1, (Delivery(1, 1, 1),)), next_packet_id=1))
+    assert window.puback(1)
+    window.claim(entry(9), 1)
+    commit(window)
+    (inflight,) = send_all(window)
+    assert (inflight.offset, inflight.packet_id) == (9, 1)
+    assert window.puback(1)
+    assert commit(window).settled == [2]
 
 
 # ------------------------------------------------------------------------ release_unsent
@@ -455,59 +455,59 @@ def test_a_settled_delivery_frees_its_id_even_while_it_stands_in_line() -> None:
 
 @pytest.mark.case("HK-12")
 def test_what_was_claimed_ahead_and_never_sent_goes_back_to_the_queue() -> None:
-    out = Outbound(2, 10)
+    window = Outbound(2, 10)
     for offset in (4, 6, 7, 9):
-        out.claim(entry(offset), 1)
-    commit(out)
-    assert ids(send_all(out)) == [1, 2]
-    out.claim(entry(12), 1)  # not even written
-    assert out.release_unsent() == 6
-    changes = out.collect()
+        window.claim(entry(offset), 1)
+    commit(window)
+    assert ids(send_all(window)) == [1, 2]
+    window.claim(entry(12), 1)  # not even written
+    assert window.release_unsent() == 6
+    changes = window.collect()
     assert changes.claims == [Claim(1, (Delivery(4, 1, 1), Delivery(6, 2, 1)))]
     assert not new(changes)
 
 
 def test_a_claim_that_is_on_its_way_to_the_disk_is_deleted_behind_itself() -> None:
-    out = Outbound(10, 10)
-    out.claim(entry(4), 1)
-    changes = out.collect()
-    assert out.release_unsent() == 3
-    assert out.collect().settled == [changes.claims[0].number]
+    window = Outbound(10, 10)
+    window.claim(entry(4), 1)
+    changes = window.collect()
+    assert window.release_unsent() == 3
+    assert window.collect().settled == [changes.claims[0].number]
 
 
 def test_nothing_is_released_that_an_earlier_connection_left_or_that_is_held() -> None:
-    out = Outbound(1, 10)
-    out.restore(snapshot(Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 1)))))
-    send_all(out)
-    out.hold(Entry(0, b"t", b"retained", 1), 1)
-    commit(out)
-    out.hold(Entry(0, b"t", b"retained too", 1), 1)
-    assert out.release_unsent() is None
-    changes = out.collect()
+    window = Outbound(1, 10)
+    window.restore(snapshot(Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 1)))))
+    send_all(window)
+    window.add_copy(Entry(0, b"t", b"retained", 1), 1)
+    commit(window)
+    window.add_copy(Entry(0, b"t", b"retained too", 1), 1)
+    assert window.release_unsent() is None
+    changes = window.collect()
     states = {c.number: [d.state for d in c.deliveries] for c in changes.claims}
-    assert states == {3: [HELD | UNSENT], 2: [HELD | UNSENT]}
-    assert len(changes.held) == 1
-    assert len(out.flights) == 4
+    assert states == {3: [RETAINED_COPY | UNSENT], 2: [RETAINED_COPY | UNSENT]}
+    assert len(changes.copies) == 1
+    assert len(window.inflights) == 4
 
 
-def test_a_held_message_that_was_never_sent_is_claimed_again_before_it_is() -> None:
-    left = Claim(1, (Delivery(1, 1, 1), Delivery(1, 2, 2, HELD | UNSENT)))
+def test_a_retained_copy_that_was_never_sent_is_claimed_again_before_it_is() -> None:
+    left = Claim(1, (Delivery(1, 1, 1), Delivery(1, 2, 2, RETAINED_COPY | UNSENT)))
     message = Entry(0, b"t", b"retained", 2)
-    out = Outbound(10, 10)
-    out.restore(snapshot(left, held={1: message}))
-    assert [flight.dup for flight in out.ready if flight.is_due] == [True]
-    assert out.release_unsent() is None
-    changes = out.collect()
+    window = Outbound(10, 10)
+    window.restore(snapshot(left, copies={1: message}))
+    assert [inflight.dup for inflight in window.ready if inflight.is_due] == [True]
+    assert window.release_unsent() is None
+    changes = window.collect()
     assert changes.claims == [
-        Claim(2, (Delivery(1, 2, 2, HELD | UNSENT),)),
+        Claim(2, (Delivery(1, 2, 2, RETAINED_COPY | UNSENT),)),
         Claim(1, (Delivery(1, 1, 1),)),
     ]
     again = Outbound(10, 10)
-    again.restore(snapshot(*changes.claims[::-1], held={1: message}))
+    again.restore(snapshot(*changes.claims[::-1], copies={1: message}))
     changes = again.collect()
-    assert [claim.deliveries for claim in changes.claims] == [(Delivery(1, 2, 2, HELD),)]
-    assert (changes.settled, changes.held) == ([2], ())
-    assert [(flight.dup, flight.entry) for flight in new(changes)] == [(False, message)]
+    assert [claim.deliveries for claim in changes.claims] == [(Delivery(1, 2, 2, RETAINED_COPY),)]
+    assert (changes.settled, changes.copies) == ([2], ())
+    assert [(inflight.dup, inflight.entry) for inflight in new(changes)] == [(False, message)]
 
 
 # ------------------------------------------------------------------------ random histories
@@ -523,10 +523,10 @@ class DeliveryMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.claims: dict[int, Claim] = {}
-        self.held: dict[int, Entry] = {}
+        self.copies: dict[int, Entry] = {}
         self.cursor = 0
         self.next_claim = 1
-        self.next_held = 1
+        self.next_copy = 1
         self.next_packet_id = 1
         self.head = 0
         self.flying: list[tuple[Changes, int, int]] = []
@@ -537,9 +537,9 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.connect()
 
     def connect(self) -> None:
-        self.out = Outbound(3, 4)
+        self.window = Outbound(3, 4)
         self.at = self.cursor
-        due = self.out.restore(
+        due = self.window.restore(
             Snapshot(
                 Consumer(
                     1,
@@ -549,19 +549,19 @@ class DeliveryMachine(RuleBasedStateMachine):
                     "g" * 32,
                     self.cursor,
                     self.next_claim,
-                    self.next_held,
+                    self.next_copy,
                     self.next_packet_id,
                 ),
                 (),
                 tuple(self.claims[number] for number in sorted(self.claims)),
-                dict(self.held),
+                dict(self.copies),
                 frozenset(),
             )
         )
         self.wire = []
         self.flying = []
         self.last_sent = 0
-        self.restored = list(self.out.flights)
+        self.restored = list(self.window.inflights)
         self.got_pubrel = set(due)
 
     def apply(self, changes: Changes, cursor: int, next_packet_id: int) -> None:
@@ -574,11 +574,11 @@ class DeliveryMachine(RuleBasedStateMachine):
             self.next_claim = max(self.next_claim, claim.number + 1)
         for number in changes.settled:
             self.claims.pop(number)
-        for number, message in changes.held:
-            self.held[number] = message
-            self.next_held = max(self.next_held, number + 1)
-        for number in changes.unheld:
-            del self.held[number]
+        for number, message in changes.copies:
+            self.copies[number] = message
+            self.next_copy = max(self.next_copy, number + 1)
+        for number in changes.dropped_copies:
+            del self.copies[number]
         self.cursor = cursor
         if new(changes):
             self.next_packet_id = next_packet_id
@@ -589,50 +589,50 @@ class DeliveryMachine(RuleBasedStateMachine):
     def publish(self, count: int) -> None:
         self.head += count
 
-    @precondition(lambda self: self.out.room and self.at < self.head)
+    @precondition(lambda self: self.window.has_quota and self.at < self.head)
     @rule(qos=st.sampled_from([1, 2]))
     def claim(self, qos: int) -> None:
         self.at += 1
-        self.out.claim(entry(self.at), qos)
+        self.window.claim(entry(self.at), qos)
 
-    @precondition(lambda self: self.out.room)
+    @precondition(lambda self: self.window.has_quota)
     @rule()
-    def hold(self) -> None:
-        self.out.hold(Entry(0, b"t", b"r", 1), 1)
+    def add_copy(self) -> None:
+        self.window.add_copy(Entry(0, b"t", b"r", 1), 1)
 
     @rule()
     def collect(self) -> None:
-        self.flying.append((self.out.collect(), self.at, self.out.next_packet_id))
+        self.flying.append((self.window.collect(), self.at, self.window.next_packet_id))
 
     @precondition(lambda self: self.flying)
     @rule()
     def committed(self) -> None:
         changes, cursor, next_packet_id = self.flying.pop(0)
         self.apply(changes, cursor, next_packet_id)
-        commit(self.out, changes)
+        commit(self.window, changes)
         self.got_pubrel.update(released(changes))
 
     @rule()
     def send(self) -> None:
-        for flight in send_all(self.out):
+        for inflight in send_all(self.window):
             stored = [d for c in self.claims.values() for d in c.deliveries]
             assert any(
-                (d.packet_id, d.offset) == (flight.packet_id, flight.offset) for d in stored
+                (d.packet_id, d.offset) == (inflight.packet_id, inflight.offset) for d in stored
             ), "sent before its claim was committed (P2)"
-            if not flight.state & HELD:
-                assert flight.offset > self.last_sent, "out of order"
-                self.last_sent = flight.offset
-            assert not flight.dup or flight.packet_id in self.restored
-            self.wire.append(flight)
+            if not inflight.state & RETAINED_COPY:
+                assert inflight.offset > self.last_sent, "out of order"
+                self.last_sent = inflight.offset
+            assert not inflight.dup or inflight.packet_id in self.restored
+            self.wire.append(inflight)
 
     @rule()
     def disconnect(self) -> None:
-        back = self.out.release_unsent()
+        back = self.window.release_unsent()
         if back is not None:
             self.at = min(back, self.at)
         for changes, cursor, next_packet_id in self.flying:
             self.apply(changes, cursor, next_packet_id)
-        self.apply(self.out.collect(), self.at, self.out.next_packet_id)
+        self.apply(self.window.collect(), self.at, self.window.next_packet_id)
         self.connect()
 
     @rule(landed=st.integers(0, 3))
@@ -646,24 +646,24 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.wire)
     @rule(which=st.integers(0, 20))
     def client_takes(self, which: int) -> None:
-        flight = self.wire[which % len(self.wire)]
-        if flight.state & HELD:
-            self.out.puback(flight.packet_id)
-        elif flight.qos == 1:
-            if self.out.puback(flight.packet_id):
-                self.taken[flight.offset] = 1
-        elif flight.packet_id not in self.half and flight.offset not in self.taken:
-            self.half[flight.packet_id] = flight.offset
-            self.taken[flight.offset] = 1
-            self.out.pubrec(flight.packet_id)
-        elif self.half.get(flight.packet_id) == flight.offset:
-            self.out.pubrec(flight.packet_id)  # a copy with DUP, or a repetition
+        inflight = self.wire[which % len(self.wire)]
+        if inflight.state & RETAINED_COPY:
+            self.window.puback(inflight.packet_id)
+        elif inflight.qos == 1:
+            if self.window.puback(inflight.packet_id):
+                self.taken[inflight.offset] = 1
+        elif inflight.packet_id not in self.half and inflight.offset not in self.taken:
+            self.half[inflight.packet_id] = inflight.offset
+            self.taken[inflight.offset] = 1
+            self.window.pubrec(inflight.packet_id)
+        elif self.half.get(inflight.packet_id) == inflight.offset:
+            self.window.pubrec(inflight.packet_id)  # a copy with DUP, or a repetition
 
     @precondition(lambda self: self.half)
     @rule(which=st.integers(0, 20))
     def client_repeats_its_pubrec(self, which: int) -> None:
         packet_id = sorted(self.half)[which % len(self.half)]
-        if self.out.pubrec(packet_id) is None:
+        if self.window.pubrec(packet_id) is None:
             self.got_pubrel.add(packet_id)
 
     @precondition(lambda self: self.got_pubrel)
@@ -676,13 +676,13 @@ class DeliveryMachine(RuleBasedStateMachine):
                 "PUBREL before 'received' was committed (P5)"
             )
             del self.half[packet_id]
-        self.out.pubcomp(packet_id)
+        self.window.pubcomp(packet_id)
 
     @rule(packet_id=st.integers(1, 20))
     def a_stray_acknowledgement(self, packet_id: int) -> None:
-        if packet_id not in self.out.flights:
-            assert not self.out.puback(packet_id)
-            assert not self.out.pubcomp(packet_id)
+        if packet_id not in self.window.inflights:
+            assert not self.window.puback(packet_id)
+            assert not self.window.pubcomp(packet_id)
 
     # ------------------------------------------------------------------------- invariants
 
@@ -690,16 +690,16 @@ class DeliveryMachine(RuleBasedStateMachine):
     def packet_ids_are_unique_and_nothing_is_lost(self) -> None:
         stored = [d for c in self.claims.values() for d in c.deliveries]
         assert len({d.packet_id for d in stored}) == len(stored)
-        unsettled = {d.offset for d in stored if not d.state & HELD}
+        unsettled = {d.offset for d in stored if not d.state & RETAINED_COPY}
         for offset in range(1, self.cursor + 1):
             assert offset in unsettled or offset in self.taken, "neither stored nor taken"
-        assert {d.offset for d in stored if d.state & HELD} == set(self.held)
+        assert {d.offset for d in stored if d.state & RETAINED_COPY} == set(self.copies)
 
     @invariant()
     def the_window_holds(self) -> None:
-        assert 0 <= self.out.sent <= max(self.out.size, len(self.restored))
-        assert self.out.sent == sum(flight.sent for flight in self.out.flights.values())
-        assert self.out.unsent_bytes >= 0
+        assert 0 <= self.window.sent <= max(self.window.size, len(self.restored))
+        assert self.window.sent == sum(inflight.sent for inflight in self.window.inflights.values())
+        assert self.window.unsent_bytes >= 0
 
     @initialize()
     def begin(self) -> None:

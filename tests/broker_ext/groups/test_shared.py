@@ -80,19 +80,19 @@ class Takers:
 
 @asynccontextmanager
 async def taking(*clients: Client) -> AsyncIterator[Takers]:
-    takers = Takers()
-    takers.add(*clients)
+    recipients = Takers()
+    recipients.add(*clients)
     try:
-        yield takers
+        yield recipients
     finally:
-        for task in takers.tasks:
+        for task in recipients.tasks:
             task.cancel()
-        await asyncio.gather(*takers.tasks, return_exceptions=True)
+        await asyncio.gather(*recipients.tasks, return_exceptions=True)
 
 
 async def record(broker: Broker) -> Snapshot | None:
     """What is stored of the group."""
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     store = broker.store.inner
     for consumer in await store.consumers():
         if consumer.client_id.startswith(GROUP):
@@ -109,7 +109,7 @@ async def claims(broker: Broker) -> tuple[Claim, ...]:
 
 
 async def is_settled(broker: Broker) -> None:
-    """The group has nothing under way."""
+    """The group has nothing in flight."""
     async with asyncio.timeout(PATIENCE_S):
         while await claims(broker):  # noqa: ASYNC110 - a turn, not a time
             await asyncio.sleep(0)
@@ -135,11 +135,11 @@ async def test_each_message_is_for_one_member_and_they_have_equal_parts(
 ) -> None:
     team = await members(broker, 3, qos, version=version, clean=clean)
     publisher = await broker.connect(b"pub", version=version)
-    async with taking(*team) as takers:
+    async with taking(*team) as recipients:
         await publisher.deliver(b"t", *numbered(30), qos=qos)
-        await takers.have(*numbered(30))
-        assert [len(got) for got in takers.got.values()] == [10, 10, 10]
-        assert all(got == sorted(got, key=int) for got in takers.got.values())
+        await recipients.have(*numbered(30))
+        assert [len(got) for got in recipients.got.values()] == [10, 10, 10]
+        assert all(got == sorted(got, key=int) for got in recipients.got.values())
 
 
 async def test_members_on_disk_share_what_comes(durable_broker: Broker, version: int) -> None:
@@ -148,10 +148,10 @@ async def test_members_on_disk_share_what_comes(durable_broker: Broker, version:
     clean = await broker.connect(b"clean", clean=True, version=version)
     await clean.subscribe((JOBS, 1))
     publisher = await broker.connect(b"pub", version=version)
-    async with taking(*team, clean) as takers:
+    async with taking(*team, clean) as recipients:
         await publisher.deliver(b"t", *numbered(300), qos=2)
-        await takers.have(*numbered(300))
-        assert min(map(len, takers.got.values())) >= 50
+        await recipients.have(*numbered(300))
+        assert min(map(len, recipients.got.values())) >= 50
     await is_settled(broker)
 
 
@@ -162,9 +162,9 @@ async def test_groups_and_ordinary_subscriptions_are_separate(broker: Broker, ve
     await other.subscribe((JOBS, 1))
     publisher = await broker.connect(b"pub", version=version)
     await publisher.deliver(b"t", b"x", b"y", qos=2)
-    async with taking(both, other) as takers:
-        await takers.have(*[b"x", b"y"] * 3)
-        assert len(takers.got[b"other"]) == 1
+    async with taking(both, other) as recipients:
+        await recipients.have(*[b"x", b"y"] * 3)
+        assert len(recipients.got[b"other"]) == 1
     await is_settled(broker)
 
 
@@ -186,25 +186,25 @@ async def test_a_member_with_qos_0_gets_its_part_and_no_more(broker: Broker) -> 
     passing = await broker.connect(b"passing")
     await passing.subscribe((JOBS, 0))
     publisher = await broker.connect(b"pub")
-    async with taking(quick, passing) as takers:
+    async with taking(quick, passing) as recipients:
         await publisher.deliver(b"t", *numbered(30))
         held = await slow.publishes(10, ack=False)
-        await takers.have(*(set(numbered(30)) - {p.payload for p in held}))
-        assert [len(got) for got in takers.got.values()] == [10, 10]
+        await recipients.have(*(set(numbered(30)) - {p.payload for p in held}))
+        assert [len(got) for got in recipients.got.values()] == [10, 10]
 
 
 @pytest.mark.promise("P15")
 async def test_a_slow_member_holds_no_more_than_its_window(broker: Broker, version: int) -> None:
     slow, quick = await members(broker, 2, version=version)
     publisher = await broker.connect(b"pub")
-    async with taking(quick) as takers:
+    async with taking(quick) as recipients:
         await publisher.deliver(b"t", *numbered(1000))
         held = await slow.publishes(100, ack=False)
-        await takers.have(*(set(numbered(1000)) - {p.payload for p in held}))
+        await recipients.have(*(set(numbered(1000)) - {p.payload for p in held}))
     await slow.quiet()
 
 
-async def test_what_nobody_has_room_for_waits_as_a_cursor_and_comes_in_order(
+async def test_what_nobody_has_send_quota_for_waits_as_a_cursor_and_comes_in_order(
     durable_broker: Broker, version: int
 ) -> None:
     (only,) = await members(durable_broker, 1, version=version)
@@ -212,7 +212,7 @@ async def test_what_nobody_has_room_for_waits_as_a_cursor_and_comes_in_order(
     await publisher.deliver(b"t", *numbered(2000))
     held = await only.publishes(100, ack=False)
     await only.quiet()
-    group = durable_broker.hub.groups.groups[JOBS]
+    group = durable_broker.core.groups.groups[JOBS]
     assert not group.cursor.live
     assert not group.unassigned
     only.send(*(Puback(p.packet_id) for p in held))
@@ -338,7 +338,7 @@ async def test_topics_stay_with_a_member_where_so_configured() -> None:
                 by_topic.setdefault(packet.topic, set()).add(client.client_id)
             client.send(*(Puback(p.packet_id) for p in got))
         assert all(len(who) == 1 for who in by_topic.values())
-        await broker.turns(lambda: not broker.hub.groups.groups[b"$share/g/t/#"].turns.topics)
+        await broker.turns(lambda: not broker.core.groups.groups[b"$share/g/t/#"].turns.topics)
 
 
 # ------------------------------------------------------------------------ malformed and refused
@@ -386,7 +386,7 @@ async def test_no_local_on_a_shared_subscription_is_a_protocol_error(broker: Bro
     client.send_subscribe((JOBS, 1 | 0x04))
     assert (await client.next(Disconnect)).reason == 0x82
     await client.closed()
-    assert not broker.hub.groups.groups
+    assert not broker.core.groups.groups
 
 
 async def test_connack_does_not_say_that_they_are_not_available(broker: Broker) -> None:
@@ -448,24 +448,24 @@ async def test_what_one_member_may_not_have_goes_to_another() -> None:
         broker.slow = True
 
     async with running(prepare=prepare) as broker:
-        broker.hub.router.guarded = True
+        broker.core.router.checks_acl = True
         team = await members(broker, 2)
-        refused, allowed = (broker.hub.registry.owners[c.client_id] for c in team)
+        refused, allowed = (broker.core.registry.owners[c.client_id] for c in team)
 
         async def may_not(topic: bytes) -> bool:
             return topic != b"t"
 
-        refused.peer.guard.may_receive = may_not  # type: ignore[attr-defined]
+        refused.peer.hooks.may_receive = may_not  # type: ignore[attr-defined]
         publisher = await broker.connect(b"pub")
-        async with taking(*team) as takers:
+        async with taking(*team) as recipients:
             await publisher.deliver(b"t", *numbered(20))
-            await takers.have(*numbered(20))
-            assert len(takers.got[allowed.client_id]) == 20
-            allowed.peer.guard.may_receive = may_not  # type: ignore[attr-defined]
+            await recipients.have(*numbered(20))
+            assert len(recipients.got[allowed.client_id]) == 20
+            allowed.peer.hooks.may_receive = may_not  # type: ignore[attr-defined]
             await publisher.deliver(b"t", b"nobody's")
             await publisher.quiet()
             await is_settled(broker)
-        assert broker.hub.groups.groups[JOBS].cursor.live
+        assert broker.core.groups.groups[JOBS].cursor.live
 
 
 async def test_a_message_that_is_too_large_for_one_member_goes_to_another(broker: Broker) -> None:
@@ -481,7 +481,7 @@ async def test_a_message_that_is_too_large_for_one_member_goes_to_another(broker
     await large.disconnect()
     await publisher.deliver(b"t", bytes(200), b"small")
     assert await small.payloads(1) == [b"small"]
-    assert broker.hub.figures.too_large == 1
+    assert broker.core.metrics.too_large == 1
     await is_settled(broker)
 
 
@@ -500,21 +500,21 @@ async def test_qos_1_that_was_not_acknowledged_goes_to_another_member_at_once(
     got = await first.publishes(10, ack=False)
     first.send(Puback(got[0].packet_id))
     await first.quiet()
-    async with taking(second) as takers:
-        await takers.have(*(set(numbered(20)) - {p.payload for p in got}))
-        takers.got[second.client_id].clear()
+    async with taking(second) as recipients:
+        await recipients.have(*(set(numbered(20)) - {p.payload for p in got}))
+        recipients.got[second.client_id].clear()
         if leaves == "cut":
             await first.cut()
         elif leaves == "disconnect":
             await first.disconnect()
         else:
-            takers.add(
+            recipients.add(
                 await broker.connect(
                     first.client_id, version=version, clean=leaves == "clean start"
                 )
             )
-        await takers.have(*(p.payload for p in got[1:]))
-        assert all(payloads == sorted(payloads, key=int) for payloads in takers.got.values())
+        await recipients.have(*(p.payload for p in got[1:]))
+        assert all(payloads == sorted(payloads, key=int) for payloads in recipients.got.values())
     await is_settled(broker)
 
 
@@ -612,14 +612,14 @@ async def test_qos_2_that_was_sent_is_for_nobody_else_when_its_session_ends(
     await first.next(Pubrel)
     assert len(await second.payloads(2)) == 2
     await second.quiet()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     await first.cut()
     if ends == "clean start":
         await broker.connect(b"first", clean=True)
     elif ends == "expires":
         assert [c.member for c in await claims(broker)] not in ([], [UNRECORDED])
         broker.clock.advance(ms=11_000)
-        await broker.hub._expire()
+        await broker.core._expire()
     elif ends == "restart":
         await broker.crash_and_restart()
         second = await broker.connect(b"member-1")
@@ -675,7 +675,7 @@ async def test_the_last_member_may_finish_before_the_record_goes(durable_broker:
     only.send(Pubcomp((await only.next(Pubrel)).packet_id))
     await only.quiet()
     assert await record(broker) is None
-    assert not broker.hub.groups.groups
+    assert not broker.core.groups.groups
     assert await broker.history() in (numbered(2), [])
 
 
@@ -688,10 +688,10 @@ async def test_what_was_claimed_and_not_sent_goes_to_another_whatever_its_qos(
     publisher = await broker.connect(b"pub")
     session = broker.session(b"member-0")
     session.peer.congested = True
-    group = broker.hub.groups.groups[JOBS]
-    async with taking(quick) as takers:
+    group = broker.core.groups.groups[JOBS]
+    async with taking(quick) as recipients:
         await publisher.deliver(b"t", b"a", qos=2)
-        await takers.have(b"a")
+        await recipients.have(b"a")
         session.peer.resume_writing()
         broker.session(b"member-1").peer.pause_writing()
         gate = broker.store.hang_submit()
@@ -699,14 +699,14 @@ async def test_what_was_claimed_and_not_sent_goes_to_another_whatever_its_qos(
         await gate.reached.wait()
         broker.session(b"member-1").peer.resume_writing()
         assert session.subscriber.member is not None
-        assert session.subscriber.member.flights
+        assert session.subscriber.member.inflights
         session.peer.congested = True
         gate.release()
         await publisher.next(Pubrec)
         assert session.subscriber.member.ready
-        assert takers.all == [b"a"]
+        assert recipients.all == [b"a"]
         await slow.cut()
-        await takers.have(b"a", b"b")
+        await recipients.have(b"a", b"b")
     await is_settled(broker)
     assert group.cursor.live
 
@@ -748,35 +748,35 @@ async def test_a_group_survives_with_nobody_connected(disk: Backend, version: in
         got = await clean.payloads(60)
         assert got == numbered(60)
         first = await broker.connect(b"member-0", version=version)
-        async with taking(first, clean) as takers:
-            await takers.have(*numbered(40, 60))
+        async with taking(first, clean) as recipients:
+            await recipients.have(*numbered(40, 60))
         await is_settled(broker)
 
 
 async def test_a_group_of_transient_members_costs_no_disk(broker: Broker, version: int) -> None:
     team = await members(broker, 2, 2, version=version, clean=True)
     publisher = await broker.connect(b"pub")
-    async with taking(*team) as takers:
+    async with taking(*team) as recipients:
         await publisher.deliver(b"t", *numbered(20), qos=2)
-        await takers.have(*numbered(20))
+        await recipients.have(*numbered(20))
     assert await broker.history() == []
     assert await record(broker) is None
     for client in team:
         await client.disconnect()
-    assert not broker.hub.groups.groups
+    assert not broker.core.groups.groups
 
 
 async def test_transient_members_hand_on_and_queue_in_memory(broker: Broker) -> None:
     first, second = await members(broker, 2, 1, clean=True)
     publisher = await broker.connect(b"pub", clean=True)
     await publisher.deliver(b"t", *numbered(1300))
-    assert broker.hub.figures.dropped_queue == 100
+    assert broker.core.metrics.dropped_queue == 100
     await first.publishes(100, ack=False)
     await first.cut()
     got = await second.payloads(1200)
     assert sorted(map(int, got)) == list(range(1200))
     await second.quiet()
-    assert not broker.hub.groups.groups[JOBS].unassigned.memory_bytes
+    assert not broker.core.groups.groups[JOBS].unassigned.memory_bytes
 
 
 async def test_a_group_becomes_durable_with_its_first_durable_member(broker: Broker) -> None:
@@ -792,8 +792,8 @@ async def test_a_group_becomes_durable_with_its_first_durable_member(broker: Bro
         first.send(Pubcomp((await first.next(Pubrel)).packet_id))
     await publisher.deliver(b"t", *numbered(2, 2), qos=2)
     assert await broker.history() == numbered(2, 2)
-    async with taking(first, durable) as takers:
-        await takers.have(*numbered(2, 2))
+    async with taking(first, durable) as recipients:
+        await recipients.have(*numbered(2, 2))
     await durable.disconnect()
     await first.disconnect()
     await publisher.deliver(b"t", b"kept", qos=2)
@@ -843,10 +843,10 @@ async def test_the_record_goes_with_the_last_durable_member(broker: Broker, ends
         client = await broker.connect(b"dev", clean=True)
     elif ends == "expires":
         broker.clock.advance(ms=11_000)
-        await broker.hub._expire()
+        await broker.core._expire()
     assert await record(broker) is None
-    assert not broker.hub.groups.groups
-    assert not broker.hub.groups.counts
+    assert not broker.core.groups.groups
+    assert not broker.core.groups.counts
     await publisher.deliver(b"t", b"for nobody")
     assert b"for nobody" not in await broker.history()
 
@@ -880,10 +880,10 @@ async def test_a_subscribe_whose_group_cannot_be_saved_changes_nothing(
     client = await broker.connect(b"dev")
     broker.store.fail_submit(StoreFull("no space"), nth=nth)
     assert await client.subscribe((JOBS, 1)) == b"\x80"
-    assert not broker.hub.groups.counts
-    await broker.turns(lambda: broker.hub.committer.failing_since is None)
+    assert not broker.core.groups.counts
+    await broker.turns(lambda: broker.core.committer.failing_since is None)
     assert await record(broker) is None
-    assert not broker.hub.groups.groups
+    assert not broker.core.groups.groups
     assert await client.subscribe((JOBS, 1)) == b"\x01"
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"x")
@@ -894,13 +894,13 @@ async def test_a_record_that_a_crash_left_behind_goes_at_start(durable_broker: B
     broker = durable_broker
     (only,) = await members(broker, 1)
     await only.disconnect()
-    group = broker.hub.groups.groups[JOBS]
+    group = broker.core.groups.groups[JOBS]
     session = await broker.connect(b"member-0")
     owner = broker.session(b"member-0")
     # the crash is between the two writes of an UNSUBSCRIBE
     from storage.api import Unsubscribe  # noqa: PLC0415
 
-    await broker.hub.committer.apply(
+    await broker.core.committer.apply(
         Unsubscribe(owner.consumer_id, owner.incarnation, (group.name,))
     )
     assert await record(broker) is not None
@@ -916,15 +916,15 @@ async def test_what_the_group_had_is_pruned_although_members_sleep(broker: Broke
     await publisher.deliver(b"t", *numbered(20))
     assert len(await team[1].payloads(20)) == 20
     await is_settled(broker)
-    broker.hub._checkpoint()
-    await broker.hub.committer.drain()
+    broker.core._checkpoint()
+    await broker.core.committer.drain()
     broker.clock.advance(ms=1)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     assert await broker.history() == []
     await publisher.deliver(b"t", *numbered(20, 20))
     await team[1].disconnect()
     broker.clock.advance(ms=1)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     assert len(await broker.history()) == 20
     client = await broker.connect(b"member-0")
     assert client.connack.session_present
@@ -941,9 +941,9 @@ async def test_a_group_that_lost_history_goes_on_with_what_is_left(
     for n in range(20):
         await publisher.deliver(b"t", b"%d" % n)
     await broker.restart(max_messages=5)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     await broker.restart()
-    assert broker.hub.figures.gaps == 1
+    assert broker.core.metrics.gaps == 1
     assert "skipped client=" in caplog.text
     only = await broker.connect(b"member-0")
     assert only.connack.session_present
@@ -962,13 +962,13 @@ async def test_a_delivery_that_lost_its_message_is_told_and_passed_over(
     await only.publishes(4, ack=False)
     await only.cut()
     await broker.restart(max_messages=2)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     only = await broker.connect(b"member-0")
     got = await only.publishes(2)
     assert [p.payload for p in got] == numbered(2, 2)
     assert all(p.dup for p in got)
     await only.quiet()
-    assert broker.hub.figures.gaps >= 1
+    assert broker.core.metrics.gaps >= 1
     await is_settled(broker)
 
 
@@ -999,8 +999,8 @@ async def test_no_delivery_before_its_claim_is_committed(broker: Broker, version
         await client.quiet()
     gate.release()
     await publisher.next(Puback)
-    async with taking(*team) as takers:
-        await takers.have(b"x")
+    async with taking(*team) as recipients:
+        await recipients.have(b"x")
 
 
 async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is_stored(
@@ -1011,9 +1011,9 @@ async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is
     await publisher.deliver(b"t", *numbered(2), qos=2)
     (sent,) = await first.publishes(1, ack=False)
     await second.payloads(1)
-    await broker.hub.committer.drain()
-    client_id = broker.hub.groups.groups[JOBS].record.client_id
-    await broker.hub.committer.apply(Acquire(client_id, b"x" * 16, GROUP, broker.clock.now_ms()))
+    await broker.core.committer.drain()
+    client_id = broker.core.groups.groups[JOBS].record.client_id
+    await broker.core.committer.apply(Acquire(client_id, b"x" * 16, GROUP, broker.clock.now_ms()))
     await publisher.deliver(b"t", b"3", qos=2)
     await first.closed()
     await second.closed()
@@ -1021,15 +1021,15 @@ async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is
     again = await first.next(Publish)
     assert (again.packet_id, again.dup, again.payload) == (sent.packet_id, True, sent.payload)
     first.send(Pubrec(sent.packet_id))
-    async with taking(first, second) as takers:
-        await takers.have(b"3")
+    async with taking(first, second) as recipients:
+        await recipients.have(b"3")
         await publisher.deliver(b"t", *numbered(10, 10), qos=2)
-        await takers.have(b"3", *numbered(10, 10))
+        await recipients.have(b"3", *numbered(10, 10))
         await is_settled(broker)
-    assert broker.hub.figures.fenced == 1
+    assert broker.core.metrics.fenced == 1
 
 
-async def test_a_group_that_begins_again_still_waits_for_a_member_that_is_away(
+async def test_a_group_that_begins_again_still_waits_for_a_member_that_is_offline(
     broker: Broker,
 ) -> None:
     other, away = await members(broker, 2, 2)
@@ -1037,9 +1037,9 @@ async def test_a_group_that_begins_again_still_waits_for_a_member_that_is_away(
     await publisher.deliver(b"t", b"1", qos=2)
     (sent,) = await away.publishes(1, ack=False)
     await away.cut()
-    await broker.hub.committer.drain()
-    client_id = broker.hub.groups.groups[JOBS].record.client_id
-    await broker.hub.committer.apply(Acquire(client_id, b"x" * 16, GROUP, broker.clock.now_ms()))
+    await broker.core.committer.drain()
+    client_id = broker.core.groups.groups[JOBS].record.client_id
+    await broker.core.committer.apply(Acquire(client_id, b"x" * 16, GROUP, broker.clock.now_ms()))
     await publisher.deliver(b"t", b"2", qos=2)
     await other.closed()
     away = await broker.connect(b"member-1")
@@ -1065,7 +1065,7 @@ async def test_members_that_leave_while_the_history_is_read_lose_nothing(
     await read.reached.wait()
     await only.cut()
     read.release()
-    group = broker.hub.groups.groups[JOBS]
+    group = broker.core.groups.groups[JOBS]
     await broker.turns(lambda: group.cursor.reading is None)
     only = await broker.connect(b"member-0")
     assert await only.payloads(1000) == numbered(1000)
@@ -1097,14 +1097,14 @@ async def test_what_was_settled_is_pruned_when_everybody_has_left(broker: Broker
     for client in team:
         await client.payloads(10)
         await client.disconnect()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     broker.clock.advance(ms=1)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     assert await broker.history() == []
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_a_group_that_was_away_gets_the_last_value_of_each_topic(
+async def test_a_group_that_was_offline_gets_the_last_value_of_each_topic(
     disk: Backend, *, restart: bool
 ) -> None:
     rules = (FilterRule(b"t/#", keep_latest=True),)
@@ -1126,7 +1126,7 @@ async def test_a_group_that_was_away_gets_the_last_value_of_each_topic(
 
 
 async def left_behind(broker: Broker) -> None:
-    """A group with twenty messages that nobody has had, and one that its member has under way."""
+    """A group with twenty messages that nobody has had, and one that its member has in flight."""
     (only,) = await members(broker, 1, 2)
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"0", qos=2)
@@ -1142,7 +1142,7 @@ async def test_a_group_of_another_generation_goes_on_and_is_bound(broker: Broker
     assert isinstance(broker.store.inner, MemoryStore)
     restore(broker.store.inner, "f" * 32)
     await broker.start()
-    assert broker.hub.figures.rebound == 1
+    assert broker.core.metrics.rebound == 1
     only = await broker.connect(b"member-0")
     assert only.connack.session_present
     assert await only.payloads(21) == numbered(21)
@@ -1159,13 +1159,13 @@ async def test_a_group_of_another_generation_begins_again_where_so_configured(
     assert isinstance(broker.store.inner, MemoryStore)
     restore(broker.store.inner, "f" * 32)
     await broker.start(on_generation_change="reset")
-    assert broker.hub.figures.resets == {"generation-changed": 1}
+    assert broker.core.metrics.resets == {"generation-changed": 1}
     assert await claims(broker) == ()
     # its member is reset for itself, and gone with it is the last that the group had
     only = await broker.connect(b"member-0")
     assert not only.connack.session_present
     assert await record(broker) is None
-    assert not broker.hub.router.audience(b"t").log
+    assert not broker.core.router.audience(b"t").log
 
 
 async def test_a_group_ahead_of_the_head_begins_again_at_the_head(broker: Broker) -> None:
@@ -1177,7 +1177,7 @@ async def test_a_group_ahead_of_the_head_begins_again_at_the_head(broker: Broker
     consumers[client_id] = replace(consumers[client_id], consumer=ahead)
     lose_tail(broker.store.inner, 10)
     await broker.start()
-    assert broker.hub.figures.resets == {"position-ahead": 1}
+    assert broker.core.metrics.resets == {"position-ahead": 1}
     other = await broker.connect(b"other", clean=True)
     await other.subscribe((JOBS, 2))
     publisher = await broker.connect(b"pub")
@@ -1192,7 +1192,7 @@ async def test_a_group_whose_record_was_left_out_by_a_repair_begins_again(broker
     gone = consumers.pop(next(name for name in consumers if name.startswith(GROUP)))
     del broker.store.inner._tables.names[gone.consumer.id]
     await broker.start()
-    assert broker.hub.figures.resets == {"record-missing": 1}
+    assert broker.core.metrics.resets == {"record-missing": 1}
     only = await broker.connect(b"member-0")
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"new", qos=2)
@@ -1220,7 +1220,7 @@ async def test_a_group_whose_record_is_damaged_begins_again_and_the_others_go_on
     monkeypatch.setattr(Groups, "_acquire", damaged)
     await broker.start()
     assert "cannot be read" in caplog.text
-    assert broker.hub.figures.resets == {"record-missing": 1}
+    assert broker.core.metrics.resets == {"record-missing": 1}
     client = await broker.connect(b"dev")
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"3")
@@ -1239,7 +1239,7 @@ async def test_an_operator_sees_how_far_groups_are_behind(broker: Broker) -> Non
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", *numbered(3), qos=2)
     await only.publishes(6, ack=False)
-    page = await groups(broker.hub, limit=2)
+    page = await groups(broker.core, limit=2)
     assert [row["name"] for row in page["groups"]] == ["$share/g/t", "$share/h/t"]
     assert page["groups"][0] == {
         "name": "$share/g/t",
@@ -1250,17 +1250,17 @@ async def test_an_operator_sees_how_far_groups_are_behind(broker: Broker) -> Non
         "waiting": 0,
         "under_way": 3,
     }
-    rest = await groups(broker.hub, after=page["next"])
+    rest = await groups(broker.core, after=page["next"])
     assert [row["name"] for row in rest["groups"]] == ["$share/i/other"]
     assert (rest["next"], rest["groups"][0]["durable"]) == ("", False)
     await only.cut()
     await publisher.deliver(b"t", b"more")
-    left = (await groups(broker.hub))["groups"]
+    left = (await groups(broker.core))["groups"]
     assert [(row["members"], row["lag"], row["waiting"]) for row in left[:2]] == [
         (0, 1, 0),  # what was sent with QoS 2 waits for its member
         (0, 1, 3),
     ]
-    assert all(row["client_id"][0] != "\0" for row in (await sessions(broker.hub))["sessions"])
+    assert all(row["client_id"][0] != "\0" for row in (await sessions(broker.core))["sessions"])
 
 
 async def test_what_is_read_for_one_who_left_waits_for_one_with_more_than_its_window(
@@ -1288,4 +1288,4 @@ async def test_what_is_read_for_one_who_left_waits_for_one_with_more_than_its_wi
     got = await member.publishes(30)
     assert [p.packet_id for p in got[:20]] == [p.packet_id for p in left]
     assert [p.payload for p in got] == numbered(30)
-    assert broker.hub.figures.too_large == 0
+    assert broker.core.metrics.too_large == 0

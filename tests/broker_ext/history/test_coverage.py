@@ -51,7 +51,7 @@ async def test_a_follower_of_what_is_kept_is_not_warned(caplog):
 async def test_warnings_are_bounded(broker, caplog):
     for number in range(WARNED_MAX + 5):
         for _ in range(2):
-            await broker.hub.history.subscribe([f"t/{number}"]).aclose()
+            await broker.core.history.subscribe([f"t/{number}"]).aclose()
     assert caplog.text.count("history_filters does not cover") == WARNED_MAX
     assert caplog.text.count("'t/0'") == 1
 
@@ -59,16 +59,16 @@ async def test_warnings_are_bounded(broker, caplog):
 @pytest.mark.parametrize(("first", "between"), [((), ()), (("a/#",), ()), (("a/#",), ("a/2",))])
 async def test_a_position_from_before_a_filter_was_added_is_refused(backend, first, between):
     async with running(backend, **keeping(*first)) as broker:
-        position = broker.hub.history.position
+        position = broker.core.history.position
         await broker.restart(**keeping(*between))
         await publish(broker, b"a/1", b"missed")
         await broker.restart(**keeping("a/#"))
-        fresh = broker.hub.history.position
+        fresh = broker.core.history.position
         await publish(broker, b"a/1", b"kept")
         await broker.crash_and_restart()
         with pytest.raises(ResumeHistoryUnavailable):
-            broker.hub.history.subscribe(["a/#"], resume=position)
-        async with broker.hub.history.subscribe(["a/#"], resume=fresh) as messages:
+            broker.core.history.subscribe(["a/#"], resume=position)
+        async with broker.core.history.subscribe(["a/#"], resume=fresh) as messages:
             assert [m.payload for m in await take(messages, 1)] == [b"kept"]
         assert await broker.history() == [b"kept"]
 
@@ -76,10 +76,10 @@ async def test_a_position_from_before_a_filter_was_added_is_refused(backend, fir
 @pytest.mark.parametrize("then", [("a/+", "b"), ("#",), ("a/1",)])
 async def test_a_position_holds_while_its_filter_stays_covered(backend, then):
     async with running(backend, **keeping("a/+")) as broker:
-        position = broker.hub.history.position
+        position = broker.core.history.position
         for _ in range(2):
             await broker.restart(**keeping(*then))
         await publish(broker, b"a/1", b"kept")
-        async with broker.hub.history.subscribe(["a/1"], resume=position) as messages:
+        async with broker.core.history.subscribe(["a/1"], resume=position) as messages:
             assert messages.is_resumable
             assert [m.payload for m in await take(messages, 1)] == [b"kept"]

@@ -8,8 +8,8 @@ import pytest
 
 from broker_ext.history.resume import Finding, Verdict, verdict
 from storage.api import (
-    HELD,
     RECEIVED,
+    RETAINED_COPY,
     SENT,
     Claim,
     Consumer,
@@ -34,11 +34,11 @@ def snapshot(
     loss: Loss | None = None,
     filters: tuple[bytes, ...] = (b"t",),
 ) -> Snapshot:
-    consumer = Consumer(1, b"dev", b"", b"A" * 16, generation, cursor, next_claim=2, next_held=9)
+    consumer = Consumer(1, b"dev", b"", b"A" * 16, generation, cursor, next_claim=2, next_copy=9)
     claims = (Claim(1, deliveries),) if deliveries else ()
-    held = {d.offset: Entry(0, b"t", b"", 1) for d in deliveries if d.state & HELD}
+    copies = {d.offset: Entry(0, b"t", b"", 1) for d in deliveries if d.state & RETAINED_COPY}
     subscriptions = tuple(Subscription(topic_filter, 1, 0) for topic_filter in filters)
-    return Snapshot(consumer, subscriptions, claims, held, frozenset(), loss)
+    return Snapshot(consumer, subscriptions, claims, copies, frozenset(), loss)
 
 
 LOST = Loss(b"t", 60)
@@ -54,8 +54,11 @@ def sent(offset: int, state: int = SENT) -> Delivery:
         (snapshot(50), 50),
         (snapshot(50, sent(40)), 39),
         (snapshot(50, sent(45, RECEIVED), sent(48)), 44),
-        (snapshot(50, sent(1, SENT | HELD)), 50),  # a held message has no offset in the history
-        (snapshot(50, sent(1, RECEIVED | HELD), sent(30)), 29),
+        (
+            snapshot(50, sent(1, SENT | RETAINED_COPY)),
+            50,
+        ),  # a retained copy has no offset in the history
+        (snapshot(50, sent(1, RECEIVED | RETAINED_COPY), sent(30)), 29),
         (snapshot(10, sent(40)), 10),  # released back: the cursor is the lowest
         (snapshot(0), 0),
     ],
@@ -87,7 +90,7 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
     (snapshot(101, generation=BEFORE), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(50, sent(101)), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(50, sent(101, RECEIVED)), "resume", Verdict.RESET, "position-ahead", 409),
-    (snapshot(50, sent(900, SENT | HELD)), "resume", Verdict.RESUME, "ok", 0),
+    (snapshot(50, sent(900, SENT | RETAINED_COPY)), "resume", Verdict.RESUME, "ok", 0),
     # what was pruned is gone in every generation
     (snapshot(50, generation=BEFORE, loss=LOST), "resume", Verdict.RESET, "history-pruned", 410),
 ]

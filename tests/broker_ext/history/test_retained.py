@@ -20,7 +20,7 @@ async def retain(
     for number, (topic, payload) in enumerate(messages or numbered(count)):
         sender.publish(topic, payload, number % 3 if qos is None else qos, retain=True)
     await sender.until_ping()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     await sender.cut()
 
 
@@ -41,15 +41,15 @@ async def everything(broker: Broker, client: Client) -> list[Publish]:
                     client.send(answer(packet.packet_id))
             elif type(packet) is Pubrel:
                 client.send(Pubcomp(packet.packet_id))
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         if not packets and broker.is_idle(client.client_id):
             return got
 
 
 async def unacknowledged(broker: Broker, client: Client) -> list[Publish]:
-    """What has come, and comes with the commit under way."""
+    """What has come, and comes with the commit in flight."""
     got = await client.until_ping()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     return got + await client.until_ping()
 
 
@@ -143,7 +143,7 @@ async def test_a_client_that_leaves_amid_retained_messages_gets_each_once(
         left: list[Publish] = []
         while packets := await unacknowledged(broker, client):
             left += packets
-        under_way = {p.packet_id for p in left if p.qos}
+        in_flight = {p.packet_id for p in left if p.qos}
         if how == "cut":
             await client.cut()
         elif how == "disconnect":
@@ -159,9 +159,9 @@ async def test_a_client_that_leaves_amid_retained_messages_gets_each_once(
         assert sorted(p.topic for p in got) == [b"r/%04d" % number for number in range(COUNT)]
         repeated = {p.packet_id for p in after if p.dup}
         if how == "crash":  # nobody knows what was sent
-            assert repeated >= under_way
+            assert repeated >= in_flight
         else:
-            assert repeated == under_way
+            assert repeated == in_flight
 
 
 async def test_retained_messages_that_were_never_sent_come_without_dup(disk: Backend) -> None:
@@ -184,7 +184,7 @@ async def test_retained_messages_that_were_never_sent_come_without_dup(disk: Bac
         await client.quiet()
         snapshot = await broker.snapshot(b"c")
         assert snapshot is not None
-        assert (snapshot.claims, snapshot.held) == ((), {})
+        assert (snapshot.claims, snapshot.copies) == ((), {})
 
 
 @pytest.mark.promise("P5")

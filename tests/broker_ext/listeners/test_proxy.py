@@ -175,5 +175,5 @@ async def test_only_a_certificate_that_haproxy_verified_counts(ca):
         client = await dial(port, ca.issue("device"))
         assert (await client.connect(b"id", user=b"admin")).reason == 0
         assert (await broker.event("connected")).user == "device"
-        assert len(broker.hub.events.after(kind="handshake_failed")) == 2, "no health check"
+        assert len(broker.core.events.after(kind="handshake_failed")) == 2, "no health check"
         client.abort()

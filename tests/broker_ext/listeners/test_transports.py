@@ -95,7 +95,7 @@ def serving(tmp_path, certificate):
 
 
 def connection_of(broker):
-    return broker.hub.registry.owners[b"device"].peer
+    return broker.core.registry.owners[b"device"].peer
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -105,7 +105,7 @@ async def test_a_client_that_reads_gets_a_burst_of_qos_0(serving, kind, sizes):
         await device.subscribe((b"a", 0))
         for size in sizes:  # all in one turn of the loop
             await broker.context.broadcast_message("a", bytes(size), 0)
-        assert broker.hub.figures.dropped_qos0 == 0
+        assert broker.core.metrics.dropped_qos0 == 0
         assert list(map(len, await device.payloads(len(sizes)))) == sizes
 
 
@@ -116,7 +116,7 @@ async def test_a_client_that_does_not_read_misses_what_is_counted(serving, kind)
         await device.subscribe((b"a", 0))
         for _ in range(100):
             await broker.context.broadcast_message("a", bytes(300_000), 0)
-        dropped = broker.hub.figures.dropped_qos0
+        dropped = broker.core.metrics.dropped_qos0
         assert dropped > 50
         assert len(await device.until_ping()) == 100 - dropped
 
@@ -137,7 +137,7 @@ async def test_publish_disconnect_and_close_at_once(serving, kind):
         device.send(Publish(0, b"a", 0, b"value"), Disconnect())
         await device.close()
         await broker.left(b"device")
-        await broker.hub.wills.settle()
+        await broker.core.wills.settle()
         assert [one.payload for one in await reader.until_ping()] == [b"value"]
 
 
@@ -156,7 +156,7 @@ async def test_a_write_that_meets_a_reset_does_not_discard_what_was_sent(serving
         await asyncio.sleep(0.01)
         await broker.context.broadcast_message("commands", b"x", 0)
         await broker.left(b"device")
-        await broker.hub.wills.settle()
+        await broker.core.wills.settle()
         assert [one.payload for one in await reader.until_ping()] == [b"value"]
 
 

@@ -17,7 +17,7 @@ from tests.clock import ManualClock
 
 
 def told(broker: Broker, client_id: str = "") -> list[tuple[str, dict[str, Any]]]:
-    return [(event.kind, event.about) for event in broker.hub.events.after(0, client_id)]
+    return [(event.kind, event.about) for event in broker.core.events.after(0, client_id)]
 
 
 async def test_the_life_of_a_session_is_told(broker: Broker) -> None:
@@ -30,7 +30,7 @@ async def test_the_life_of_a_session_is_told(broker: Broker) -> None:
     await client.disconnect()
     await broker.connect(b"dev", user=b"ann")
     newer = await broker.connect(b"dev", user=b"ann")
-    assert await broker.hub.forget(b"dev")
+    assert await broker.core.forget(b"dev")
     await newer.closed()
     assert told(broker, "dev") == [
         ("connected", {"session": "new"}),
@@ -53,7 +53,7 @@ async def test_the_life_of_a_session_is_told(broker: Broker) -> None:
         ),
         ("forgotten", {}),
     ]
-    first = broker.hub.events.after()[0]
+    first = broker.core.events.after()[0]
     assert (first.user, first.version) == ("ann", 4)
     assert first.address.startswith("127.0.0.1:")
 
@@ -65,7 +65,7 @@ async def test_a_refusal_says_who_and_why(broker: Broker) -> None:
     stranger = await broker.dial()
     stranger.send_bytes(b"\x00\x00")
     await stranger.closed()
-    refused = broker.hub.events.after()
+    refused = broker.core.events.after()
     assert [(e.kind, e.client_id, e.user, e.about["code"]) for e in refused] == [
         ("refused", "dev", "nobody", 0x86),
         ("refused", "dev", "nobody", 0x86),
@@ -80,8 +80,8 @@ async def test_what_takes_a_session_away_is_told() -> None:
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1")
         await publisher.deliver(b"a", b"2")
-        await broker.hub.committer.drain()
-        await broker.hub.retention.prune()
+        await broker.core.committer.drain()
+        await broker.core.retention.prune()
         again = await broker.connect(b"dev")
         assert not again.connack.session_present
         kinds = [kind for kind, _ in told(broker, "dev")]
@@ -159,12 +159,12 @@ def test_a_name_is_no_line_of_its_own(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.records[0].levelno == LEVELS["connected"]
 
 
-async def test_long_names_of_strangers_are_cut(broker: Broker) -> None:
-    broker.hub.events.add("refused", b"x" * 65_535, user=b"y" * 65_535)
-    assert len(str(broker.hub.events.after()[-1])) < 500
+async def test_long_names_of_unauthenticated_clients_are_cut(broker: Broker) -> None:
+    broker.core.events.add("refused", b"x" * 65_535, user=b"y" * 65_535)
+    assert len(str(broker.core.events.after()[-1])) < 500
 
 
 async def test_the_version_of_a_refused_client_is_told(broker: Broker) -> None:
     client = await broker.dial()
     assert isinstance(await client.connect(b"x" * 2000, version=5), Connack)
-    assert broker.hub.events.after()[0].version == 5
+    assert broker.core.events.after()[0].version == 5

@@ -52,7 +52,9 @@ async def test_a_line_break_in_a_client_id_or_topic_begins_no_line(
     assert not [line for line in lines if line.startswith(FORGED)]
 
 
-def test_a_traceback_begins_no_line_of_a_stranger(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_traceback_begins_no_line_of_an_unauthenticated_client(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     log = logging.getLogger("tests.log_lines")
     log.addFilter(LogLines())
     log.error("a plugin failed", exc_info=ValueError("x\n" + FORGED))
@@ -72,7 +74,7 @@ async def test_malformed_packets_are_logged_up_to_a_limit(
             client = await broker.dial()
             client.send_bytes(b"\x00\x00")
             await client.closed()
-        assert broker.hub.figures.malformed == LINES_MAX + 50
+        assert broker.core.metrics.malformed == LINES_MAX + 50
     lines = [line for line in written(caplog.records) if "no CONNECT" in line]
     assert len(lines) == LINES_MAX
 

@@ -97,7 +97,7 @@ class Running:
 
     def __init__(self, broker: Broker) -> None:
         self.broker = broker
-        self.guards: dict[str, Any] = {}
+        self.hooks_by_name: dict[str, Any] = {}
         self.clients: list[Client] = []
 
     def port(self, listener: str = "default") -> int:
@@ -111,10 +111,10 @@ class Running:
         return plugin  # type: ignore[no-any-return]
 
     @property
-    def hub(self) -> Core:
-        hub = self.plugin.hub
-        assert hub is not None
-        return hub
+    def core(self) -> Core:
+        core = self.plugin.broker
+        assert core is not None
+        return core
 
     @property
     def recorder(self) -> Recorder:
@@ -155,7 +155,7 @@ class Running:
     async def left(self, client_id: bytes) -> None:
         """Wait until the broker has noticed that a client left."""
         async with asyncio.timeout(PATIENCE_S):
-            while client_id in self.hub.registry.owners:  # noqa: ASYNC110 - no event for it
+            while client_id in self.core.registry.owners:  # noqa: ASYNC110 - no event for it
                 await asyncio.sleep(0.001)
 
 

@@ -16,7 +16,7 @@ from broker_ext.plugin import requires as known
 from broker_ext.plugin.requires import RELIES_ON, SeamError, check
 from tests.broker_ext.plugin.amqtt_broker import configuration, running
 
-AMQTTS = {"broker", "self._broker", "self._manager", "plugin", "self._plugin", "fresh"}
+AMQTTS = {"amqtt_broker", "self._amqtt_broker", "self._manager", "plugin", "self._plugin", "fresh"}
 """Names under which ``broker_ext.plugin`` has amqtt's objects."""
 
 

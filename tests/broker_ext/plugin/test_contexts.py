@@ -51,7 +51,7 @@ async def test_broadcast_message_is_stored_when_it_returns(tmp_path: Path) -> No
     async with running(tmp_path) as broker:
         await broker.subscriber(b"device", (b"a", 1))
         await broker.context.broadcast_message("a", b"x")
-        chunk = await broker.hub.store.read(0, lambda _: 2, entries_max=10, bytes_max=1000)
+        chunk = await broker.core.store.read(0, lambda _: 2, entries_max=10, bytes_max=1000)
         assert [entry.payload for entry, _ in chunk.entries] == [b"x"]
 
 
@@ -157,7 +157,7 @@ async def test_what_a_plugin_puts_into_retained_messages_is_retained(tmp_path: P
         assert list(broker.context.retained_messages) == ["a"]
 
 
-async def test_sessions_and_subscriptions_show_the_connected_and_those_at_rest(
+async def test_sessions_and_subscriptions_show_online_and_offline_sessions(
     tmp_path: Path,
 ) -> None:
     plugins = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
@@ -195,10 +195,10 @@ async def test_sessions_and_subscriptions_show_the_connected_and_those_at_rest(
         assert shown(broker) == {"b": [("one", 0)]}
 
 
-async def test_sessions_at_rest_that_are_shown_have_a_maximum(
+async def test_offline_sessions_that_are_shown_have_a_maximum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(behind, "AT_REST_SHOWN_MAX", 3)
+    monkeypatch.setattr(behind, "OFFLINE_SHOWN_MAX", 3)
     plugins = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
     async with running(tmp_path, plugins=plugins) as broker:
         for number in range(5):
@@ -256,7 +256,7 @@ async def test_add_subscription_for_a_client_nobody_has_seen(tmp_path: Path) -> 
         assert (packet.payload, packet.qos) == (b"y", 0)
 
 
-async def test_add_subscription_for_a_session_at_rest_keeps_its_owner(tmp_path: Path) -> None:
+async def test_add_subscription_for_an_offline_session_keeps_its_owner(tmp_path: Path) -> None:
     plugins = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
     async with running(tmp_path, plugins=plugins) as broker:
         client = await broker.subscriber(b"device", (b"a", 1), user=b"alice")
@@ -286,13 +286,13 @@ async def test_add_subscription_refuses_what_no_client_could_send(
         await broker.connect(b"device")
         await broker.context.add_subscription(client_id, topic_filter, qos)
         assert shown(broker) == {}
-        assert await broker.hub.store.snapshot(client_id.encode()) in (
+        assert await broker.core.store.snapshot(client_id.encode()) in (
             None,
-            await broker.hub.store.snapshot(b"device"),
+            await broker.core.store.snapshot(b"device"),
         )
 
 
-async def test_what_a_plugin_queues_for_a_session_at_rest_is_delivered(tmp_path: Path) -> None:
+async def test_what_a_plugin_queues_for_an_offline_session_is_delivered(tmp_path: Path) -> None:
     """As amqtt's SessionDBPlugin does when it restores; but it is no retained message."""
     async with running(tmp_path) as broker:
         await broker.context.add_subscription("device", "a", 1)

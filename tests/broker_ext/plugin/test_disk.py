@@ -35,7 +35,7 @@ async def test_a_disk_that_filled_up_deletes_no_history_at_a_restart(
             await publisher.deliver(b"a", payload)
     free = 1000
     async with running(tmp_path, options={"store": kind}) as broker:
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         sleeper = await broker.connect(b"sleeper")
         assert sleeper.connack.session_present
         assert await sleeper.payloads(len(payloads)) == payloads

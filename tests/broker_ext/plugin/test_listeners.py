@@ -78,7 +78,7 @@ async def test_a_connection_that_is_over_leaves_nothing_for_the_collector(
         try:
             client = await broker.dial(tls=certificate.client if is_tls else None)
             await there_and_back(client)
-            (connection,) = broker.hub.reception.connections
+            (connection,) = broker.core.connection_set.connections
             transport: Any = connection.transport
             below = transport.socket if is_tls else transport
             left = [weakref.ref(one) for one in (connection, transport, below)]
@@ -194,7 +194,7 @@ async def test_external_listener(tmp_path: Path) -> None:
         await there_and_back(client)
         writer.close()
         await asyncio.wait_for(asyncio.gather(*serving), 30)
-        assert b"device" not in broker.hub.registry.owners
+        assert b"device" not in broker.core.registry.owners
         server.close()
 
 
@@ -248,7 +248,7 @@ async def test_an_external_client_is_not_asked_for_more_than_it_may_send(tmp_pat
         large = Scripted(connect, encode(Publish(0, b"a", 0, b"x" * 300_000)), b"\xe0\x00")
         await broker.broker.external_connected(large, large, "other")
         assert large.asked_max == READ_BYTES
-        assert broker.hub.figures.published == 1
+        assert broker.core.metrics.published == 1
         huge = Scripted(connect, b"\x30\xff\xff\xff\x7f", b"x" * 1000)
         await broker.broker.external_connected(huge, huge, "other")
         assert huge.closed.is_set()
@@ -262,21 +262,21 @@ async def test_an_external_client_that_hangs_is_cut(
 ) -> None:
     monkeypatch.setattr(transports, "LINGER_S", 0.01)
     async with running(tmp_path, listeners=EXTERNAL) as broker:
-        clock = broker.hub.clock = ManualClock()
+        clock = broker.core.clock = ManualClock()
         hanging = Scripted(encode(Connect(4, b"device", keep_alive_s=10)), hangs=True)
         serving = asyncio.ensure_future(broker.broker.external_connected(hanging, hanging, "other"))
         await broker.recorder.wait_for("broker_client_connected")
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         clock.advance(ms=20_000)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         await asyncio.wait_for(serving, 30)
-        assert not broker.hub.reception.connections
+        assert not broker.core.connection_set.connections
 
 
 async def test_a_websocket_that_does_not_read_is_cut(tmp_path: Path) -> None:
     listeners = {"default": TCP, "web": {"type": "ws", "bind": "127.0.0.1:0", "max_connections": 1}}
     async with running(tmp_path, listeners=listeners) as broker:
-        clock = broker.hub.clock = ManualClock()
+        clock = broker.core.clock = ManualClock()
         url = f"ws://127.0.0.1:{broker.port('web')}"
         subprotocols = [websockets.Subprotocol("mqtt")]
         websocket = await websockets.connect(url, subprotocols=subprotocols, compression=None)
@@ -286,13 +286,13 @@ async def test_a_websocket_that_does_not_read_is_cut(tmp_path: Path) -> None:
         await client.send(encode(Subscribe(1, (SubscribeFilter(b"a", 0),))), cut=100)
         assert await client.next() == Suback(1, b"\x00")
         websocket.transport.pause_reading()
-        (connection,) = broker.hub.reception.connections
+        (connection,) = broker.core.connection_set.connections
         while not connection.congested:
             await broker.context.broadcast_message("a", b"x" * 500_000, 0)
             await asyncio.sleep(0)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         clock.advance(ms=20_000)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         async with asyncio.timeout(30):
             while broker.broker._servers["web"].conn_count:  # noqa: ASYNC110 - no event for it
                 await asyncio.sleep(0.01)
@@ -308,7 +308,7 @@ async def test_a_websocket_that_sends_text_is_closed(tmp_path: Path) -> None:
         websocket = await websockets.connect(url, subprotocols=[websockets.Subprotocol("mqtt")])
         await websocket.send(encode(Connect(4, b"device")).decode())
         await asyncio.wait_for(websocket.wait_closed(), 30)
-        assert not broker.hub.registry.owners
+        assert not broker.core.registry.owners
 
 
 WEB = {"default": TCP, "web": {"type": "ws", "bind": "127.0.0.1:0"}}
@@ -375,7 +375,7 @@ async def test_websockets_that_are_not_accepted_are_bounded_together(
 ) -> None:
     monkeypatch.setattr(unauthenticated, "BYTES_MAX", 1 << 20)
     async with running(tmp_path, listeners=WEB) as broker:
-        held = broker.hub.reception.strangers
+        held = broker.core.connection_set.unauthenticated
         url = f"ws://127.0.0.1:{broker.port('web')}"
         subprotocols = [websockets.Subprotocol("mqtt")]
         flood = [await websockets.connect(url, subprotocols=subprotocols) for _ in range(10)]
@@ -418,7 +418,7 @@ async def test_a_client_beyond_max_connections_is_refused_and_takes_no_place(tmp
         assert "listener 'default' is at its max_connections of 2" in caplog.text
         await second.quiet()
         await first.disconnect()
-        await until(lambda: len(broker.hub.reception.connections) == 1)
+        await until(lambda: len(broker.core.connection_set.connections) == 1)
         await broker.connect(b"three")
         assert broker.broker._servers["default"].conn_count == 2
 
@@ -469,35 +469,35 @@ async def test_a_burst_of_connections_does_not_pass_the_limit(tmp_path: Path) ->
 
 async def test_keep_alive_is_one_and_a_half_times_what_the_client_said(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
-        clock = broker.hub.clock = ManualClock()
+        clock = broker.core.clock = ManualClock()
         talker = await broker.connect(b"talker", keep_alive=10)
         mute = await broker.connect(b"mute", keep_alive=10)
         patient = await broker.connect(b"patient", keep_alive=0)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         for _ in range(2):
             clock.advance(ms=7_400)
             await talker.quiet()
-            broker.hub._look_for_silence()
-        assert {b"talker", b"mute", b"patient"} == set(broker.hub.registry.owners)
+            broker.core._look_for_silence()
+        assert {b"talker", b"mute", b"patient"} == set(broker.core.registry.owners)
         clock.advance(ms=300)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         await mute.closed()
         await talker.quiet()
         await patient.quiet()
-        assert {b"talker", b"patient"} == set(broker.hub.registry.owners)
+        assert {b"talker", b"patient"} == set(broker.core.registry.owners)
 
 
 async def test_timeout_disconnect_delay_is_added_to_the_keep_alive(tmp_path: Path) -> None:
     async with running(tmp_path, timeout_disconnect_delay=10) as broker:
-        clock = broker.hub.clock = ManualClock()
+        clock = broker.core.clock = ManualClock()
         mute = await broker.connect(b"mute", keep_alive=10)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         clock.advance(ms=29_900)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         await mute.quiet()
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         clock.advance(ms=30_000)
-        broker.hub._look_for_silence()
+        broker.core._look_for_silence()
         await mute.closed()
 
 
@@ -548,10 +548,10 @@ async def test_a_tls_client_that_publishes_while_the_broker_stops_reads_every_ac
 
         publishing = asyncio.ensure_future(publish())
         await client.next(Puback)
-        hub = broker.hub
-        (connection,) = hub.reception.connections
+        core = broker.core
+        (connection,) = core.connection_set.connections
         transport.pause_reading()  # it is slow, and goes on sending
-        while hub.committer.head < 100:  # noqa: ASYNC110 - no event for it
+        while core.committer.head < 100:  # noqa: ASYNC110 - no event for it
             await asyncio.sleep(0)
         stopping = asyncio.ensure_future(broker.plugin.on_broker_pre_shutdown())
         while connection.ended is None:  # noqa: ASYNC110 - no event for it
@@ -564,7 +564,7 @@ async def test_a_tls_client_that_publishes_while_the_broker_stops_reads_every_ac
         publishing.cancel()
         await stopping
         acknowledged = 1 + sum(type(packet) is Puback for packet in client._packets)
-        assert acknowledged == hub.committer.head
+        assert acknowledged == core.committer.head
 
 
 async def test_a_websocket_that_publishes_while_the_broker_stops_reads_every_acknowledgement(
@@ -573,8 +573,8 @@ async def test_a_websocket_that_publishes_while_the_broker_stops_reads_every_ack
     options = {"history_filters": ["a"], "retain_for": 3600}
     async with running(tmp_path, listeners=WEB, options=options) as broker:
         websocket = await web_client(broker)
-        hub = broker.hub
-        (connection,) = hub.reception.connections
+        core = broker.core
+        (connection,) = core.connection_set.connections
         websocket.transport.pause_reading()  # it is slow, and goes on sending
         sent = 0
 
@@ -584,7 +584,7 @@ async def test_a_websocket_that_publishes_while_the_broker_stops_reads_every_ack
                 sent += 1
                 await websocket.send(encode(Publish(2, b"a", sent, bytes(10_000))))
 
-        await publish(lambda: hub.committer.head >= 100)
+        await publish(lambda: core.committer.head >= 100)
         stopping = asyncio.ensure_future(broker.plugin.on_broker_pre_shutdown())
         with contextlib.suppress(websockets.ConnectionClosed):
             await publish(lambda: connection.ended is not None)
@@ -596,4 +596,4 @@ async def test_a_websocket_that_publishes_while_the_broker_stops_reads_every_ack
             while True:
                 answers.append(await websocket.recv())
         await stopping
-        assert len(b"".join(answers)) == 4 * hub.committer.head
+        assert len(b"".join(answers)) == 4 * core.committer.head

@@ -265,12 +265,12 @@ async def test_add_subscription_does_not_keep_a_session_longer(tmp_path: Path) -
         client = await broker.connect(b"dev", version=5, expiry=1000)
         await client.disconnect()
         await broker.left(b"dev")
-        await broker.hub.committer.drain()
-        before = await broker.hub.store.snapshot(b"dev")
+        await broker.core.committer.drain()
+        before = await broker.core.store.snapshot(b"dev")
         await asyncio.sleep(0.01)  # time goes on
         await broker.context.add_subscription("dev", "a", 1)
-        await broker.hub.committer.drain()
-        after = await broker.hub.store.snapshot(b"dev")
+        await broker.core.committer.drain()
+        after = await broker.core.store.snapshot(b"dev")
         assert before is not None
         assert after is not None
         assert [s.filter for s in after.subscriptions] == [b"a"]

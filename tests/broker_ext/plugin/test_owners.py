@@ -21,7 +21,7 @@ def users(password_file: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_another_user_gets_nothing_of_a_session_at_rest_and_changes_nothing(
+async def test_another_user_gets_nothing_of_an_offline_session_and_changes_nothing(
     tmp_path: Path, users: dict[str, Any], clean: bool
 ) -> None:
     async with running(tmp_path, plugins=users) as broker:
@@ -29,14 +29,14 @@ async def test_another_user_gets_nothing_of_a_session_at_rest_and_changes_nothin
         await alice.disconnect()
         await broker.left(b"device")
         await broker.context.broadcast_message("a", b"for alice")
-        before = await broker.hub.store.snapshot(b"device")
+        before = await broker.core.store.snapshot(b"device")
         for _ in range(2):
             bob = await broker.dial()
             options = {"clean": clean, "will": will(b"a", b"of bob"), **BOB}
             answer = await bob.connect(b"device", **options)
             assert (answer.reason, answer.session_present) == (NOT_AUTHORIZED, False)
             await bob.closed()
-        assert await broker.hub.store.snapshot(b"device") == before
+        assert await broker.core.store.snapshot(b"device") == before
         alice = await broker.connect(b"device", **ALICE)
         assert alice.connack.session_present
         assert await alice.payloads(1) == [b"for alice"]

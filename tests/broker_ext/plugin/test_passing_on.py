@@ -32,17 +32,19 @@ KEY = b"k" * 16
 async def passing_on(broker: Running, key: bytes = KEY) -> AsyncIterator[int]:
     """A port whose clients are passed on to the broker."""
     listeners: Any = broker.broker._create_server_instance
-    door, port = peers.PeerListener(HOST, 0, Path(broker.hub.settings.data)), free_port()
-    address, profile = (HOST, door.port), Profile(door.certificate)
-    beat = Heartbeat("one", b"m", 0, 1, address=address, key=key, version=VERSION, profile=profile)
-    front = Forwarder(lambda: beat)
-    door.open(KEY, {peers.Purpose.TUNNEL: partial(serve_tunnel, listeners.__self__)})
+    peer_listener, port = peers.PeerListener(HOST, 0, Path(broker.core.settings.data)), free_port()
+    address, profile = (HOST, peer_listener.port), Profile(peer_listener.certificate)
+    heartbeat = Heartbeat(
+        "one", b"m", 0, 1, address=address, key=key, version=VERSION, profile=profile
+    )
+    front = Forwarder(lambda: heartbeat)
+    peer_listener.open(KEY, {peers.Purpose.TUNNEL: partial(serve_tunnel, listeners.__self__)})
     await front.listen("default", HOST, port)
     try:
         yield port
     finally:
         await front.close()
-        await door.close()
+        await peer_listener.close()
 
 
 @pytest.mark.parametrize("is_tls", [False, True])
@@ -125,20 +127,20 @@ async def test_a_node_that_does_not_know_the_key_is_refused(tmp_path: Path) -> N
         reader, writer = await open_connection(port)
         assert await reader.read() == b""
         writer.close()
-        assert not broker.hub.reception.connections
+        assert not broker.core.connection_set.connections
 
 
 async def test_unauthenticated_peers_are_limited(monkeypatch, tmp_path) -> None:
     monkeypatch.setattr(peers, "UNAUTHENTICATED_MAX", 1)
-    door = peers.PeerListener(HOST, 0, tmp_path)
-    door.open(KEY, {})
-    silent, first = await open_connection(door.port)
-    reader, second = await open_connection(door.port)
+    peer_listener = peers.PeerListener(HOST, 0, tmp_path)
+    peer_listener.open(KEY, {})
+    silent, first = await open_connection(peer_listener.port)
+    reader, second = await open_connection(peer_listener.port)
     assert await reader.read() == b""
     assert not silent.at_eof()
     first.close()
     second.close()
-    await door.close()
+    await peer_listener.close()
 
 
 async def test_a_client_is_closed_if_no_owner_turns_up() -> None:

@@ -92,7 +92,7 @@ async def test_a_client_that_left_while_it_waited_is_not_verified(
         hasher.gate.clear()
         clients = [await dialled(broker, b"%d" % n, **BOB) for n in range(AT_ONCE_MAX + 5)]
         await until(lambda: len(hasher.verified) == AT_ONCE_MAX)
-        connections = broker.hub.reception.connections
+        connections = broker.core.connection_set.connections
         await until(lambda: sum(bool(one.handshake) for one in connections) == len(clients))
         logins = [one.handshake.task for one in connections]
         for client in clients:

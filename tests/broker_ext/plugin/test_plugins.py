@@ -233,7 +233,7 @@ async def test_sys_topics_arrive_and_their_values_are_sane(tmp_path: Path) -> No
         assert int(values[b"$SYS/broker/messages/publish/received"]) == 3
         assert int(values[b"$SYS/broker/load/bytes/received"]) > 0
         assert int(values[b"$SYS/broker/load/bytes/sent"]) > 0
-        assert broker.hub.committer.last == 0  # none of it is logged
+        assert broker.core.committer.last == 0  # none of it is logged
 
 
 async def test_the_loggers_log_and_we_show_no_payload_and_no_password(
@@ -413,7 +413,7 @@ async def test_a_plugin_that_fails_in_an_event_disturbs_nobody(
 async def test_a_plugin_finds_ours_by_its_context(tmp_path: Path) -> None:
     async with running(tmp_path) as instance:
         context: Any = instance.broker.plugins_manager.app_context
-        assert DurableSessionPlugin.of(context).history is instance.hub.history
+        assert DurableSessionPlugin.of(context).history is instance.core.history
     bare = Broker({"plugins": {}})
     context = bare.plugins_manager.app_context
     with pytest.raises(LookupError, match="the broker has no DurableSessionPlugin"):

@@ -79,7 +79,7 @@ async def test_a_password_file_is_read_again(
         await broker.connect(b"device", user=b"alice", password=b"alicealice")
 
 
-async def test_new_messages_are_sealed_with_the_new_key(
+async def test_new_messages_are_encrypted_with_the_new_key(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     keys = tmp_path / "keys"

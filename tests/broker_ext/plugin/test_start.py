@@ -108,7 +108,7 @@ async def test_one_broker_object_starts_again_after_it_stopped(tmp_path: Path) -
         await instance.context.retain_message("r", b"%d" % number)
         assert instance.context.retained_messages["r"].data == b"%d" % number
         await broker.shutdown()
-        assert instance.plugin.hub is None
+        assert instance.plugin.broker is None
         assert not broker._sessions
 
 
@@ -153,7 +153,7 @@ class Script:
                     await asyncio.sleep(0.05)
                 else:
                     break
-        nobody: Any = type("Nobody", (), {"guards": {}})()
+        nobody: Any = type("Nobody", (), {"hooks_by_name": {}})()
         client = Client(nobody, reader, writer)
         client.connack = await client.connect(client_id, **options)
         return client

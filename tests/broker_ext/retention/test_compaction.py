@@ -26,7 +26,7 @@ async def test_traffic_of_many_times_max_bytes_resets_nobody(backend, monkeypatc
             await gateway.deliver(b"f/%d/up" % number, *[bytes(1000)] * 5)
             await reader.payloads(5)
             assert (await broker.store.log()).bytes <= 100_000
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets
         assert await resumes(broker, b"device", 1)
 
 
@@ -35,41 +35,41 @@ async def test_publishers_wait_at_max_bytes_while_retention_is_behind(backend, m
     async with running(backend, max_bytes=45_000) as broker:
         reader = await broker.subscriber(b"backend", b"a")
         gateway = await broker.connect(b"gateway")
-        async with broker.hub.retention._pruning:
+        async with broker.core.retention._pruning:
             for _ in range(5):
                 await gateway.deliver(b"a", bytes(10_000))
                 await reader.payloads(1)
             gateway.publish(b"a", b"waits")
             await reader.quiet()
-            await broker.hub.committer.drain()
-            assert broker.hub.committer.last == 5
+            await broker.core.committer.drain()
+            assert broker.core.committer.last == 5
         await gateway.next(Puback)
         assert await reader.payloads(1) == [b"waits"]
-        assert not broker.hub.figures.resets
+        assert not broker.core.metrics.resets
 
 
 @pytest.mark.parametrize("option", ["max_messages", "max_held_messages"])
-async def test_a_session_that_caught_up_since_the_census_is_not_reset(backend, option):
+async def test_a_session_that_caught_up_since_the_backlog_scan_is_not_reset(backend, option):
     async with running(backend, **{option: 20}) as broker:
         await broker.sleeper(b"hog", b"b")
         await broker.sleeper(b"backend", b"a")
         await publish(broker, b"a", 60)
         await publish(broker, b"b", 25)
-        retention = broker.hub.retention
-        take_census, left = retention._take_census, 1 if option == "max_messages" else 2
+        retention = broker.core.retention
+        scan_backlogs, left = retention._scan_backlogs, 1 if option == "max_messages" else 2
 
         async def overtaken(skipped):
             nonlocal left
-            found = await take_census(skipped)
+            found = await scan_backlogs(skipped)
             left -= 1
-            if not left:  # it is the census that decides
+            if not left:  # it is the backlog scan that decides
                 assert await resumes(broker, b"backend", 60)
-                await broker.hub.committer.drain()
+                await broker.core.committer.drain()
             return found
 
-        retention._take_census = overtaken
+        retention._scan_backlogs = overtaken
         await prune(broker)
-        assert broker.hub.figures.resets == {option: 1}
+        assert broker.core.metrics.resets == {option: 1}
         assert await resumes(broker, b"backend", 0)
 
 
@@ -78,7 +78,7 @@ async def test_a_retained_message_is_not_acknowledged_while_its_write_fails(back
     retried = asyncio.Event()
     async with running(backend) as broker:
         publisher = await broker.connect(b"publisher")
-        broker.hub.committer.on_health = lambda _: retried.set()
+        broker.core.committer.on_health = lambda _: retried.set()
         with monkeypatch.context() as patch:
             patch.setitem(batch._OPERATIONS, Retain, lambda *_: 1 / 0)
             publisher.publish(b"state", b"on", retain=True)

@@ -39,9 +39,9 @@ async def kept(broker: Broker) -> list[int]:
 
 async def prune(broker: Broker) -> None:
     """What the timers do, a day's worth of checkpoints included."""
-    broker.hub._checkpoint()
-    await broker.hub.committer.drain()
-    await broker.hub.retention.prune()
+    broker.core._checkpoint()
+    await broker.core.committer.drain()
+    await broker.core.retention.prune()
     assert await broker.store.inner.check() == []
 
 
@@ -57,7 +57,7 @@ async def test_what_every_session_has_goes_at_once(backend: Backend) -> None:
         await client.quiet()
         broker.clock.advance(ms=1)
         await prune(broker)
-        assert await kept(broker) == [1]  # it is under way
+        assert await kept(broker) == [1]  # it is in flight
         client.send(Puback(second.packet_id))
         await client.quiet()
         await prune(broker)
@@ -138,7 +138,7 @@ async def test_a_session_that_expires_takes_what_only_it_held(backend: Backend) 
         await prune(broker)
         assert await kept(broker) == [0, 1]
         broker.clock.advance(ms=60_000)
-        await broker.hub._expire()
+        await broker.core._expire()
         await prune(broker)
         assert await kept(broker) == []
         publisher = await broker.connect(b"p", clean=True)
@@ -246,7 +246,7 @@ async def test_pruning_goes_by_small_commits_beside_traffic(
         await broker.sleeper(b"c", b"a")
         publisher = await publish(broker, *[100] * 40)
         before = len(broker.store.batches)
-        pruning = asyncio.ensure_future(broker.hub.retention.prune())
+        pruning = asyncio.ensure_future(broker.core.retention.prune())
         acknowledged = 0
         while not pruning.done():
             publisher.publish(b"a", b"beside")
@@ -271,7 +271,7 @@ async def test_floor_and_marks_move_with_what_is_deleted(backend: Backend) -> No
         publisher = await publish(broker, *[100] * 10)
         await publisher.deliver(b"b", b"last")
         for through in range(1, 11):
-            await broker.hub.committer.apply(Prune(through, 0, 1))
+            await broker.core.committer.apply(Prune(through, 0, 1))
             log = await broker.store.log()
             assert log.floor == through
             await broker.crash_and_restart()
@@ -310,7 +310,7 @@ async def test_a_live_session_is_not_hurt_by_a_cap_that_passes_it(backend: Backe
             assert isinstance(packet, Publish)
             client.send(Puback(packet.packet_id))
         await client.quiet()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await client.cut()
         again = await broker.connect(b"c")
         assert again.connack.session_present

@@ -295,12 +295,12 @@ async def test_retain_handling_says_when_retained_messages_come(
     client = await broker.connect(b"s", clean=clean, version=5)
 
     async def gets(options: int) -> int:
-        before = broker.hub.figures.delivered
+        before = broker.core.metrics.delivered
         await client.subscribe((b"t", options))
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         for packet in await client.until_ping():
             client.send(Puback(packet.packet_id))
-        return broker.hub.figures.delivered - before
+        return broker.core.metrics.delivered - before
 
     assert await gets(1 | IF_NEW) == 1
     assert await gets(1 | IF_NEW) == 0
@@ -333,7 +333,7 @@ async def test_a_filter_is_not_new_behind_itself_in_one_subscribe(
     client = await broker.connect(b"s", clean=clean, version=5)
     await client.subscribe(*((b"t", 1 | options) for options in handling))
     assert len(await client.publishes(number)) == number
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     await client.quiet()
 
 
@@ -348,7 +348,7 @@ async def test_a_resumed_subscription_is_not_new(durable_broker: Broker) -> None
     await broker.restart()
     client = await broker.connect(b"s", version=5)
     await client.subscribe((b"t", 1 | IF_NEW))
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     await client.quiet()
 
 

@@ -111,7 +111,7 @@ async def test_a_will_has_its_properties(durable_broker: Broker) -> None:
 
 
 async def test_readers_of_the_history_are_given_properties(broker: Broker) -> None:
-    async with broker.hub.history.subscribe(["t"]) as messages:
+    async with broker.core.history.subscribe(["t"]) as messages:
         sender = await publisher(broker)
         sender.publish(b"t", b"m", 1, properties=expiring(60, *FORWARDED))  # type: ignore[arg-type]
         message = await anext(messages)
@@ -161,7 +161,7 @@ async def test_an_expired_message_of_the_backlog_is_not_delivered(
         sender.publish(b"t", b"long", qos, properties=expiring(100))
         sender.publish(b"t", b"for ever", qos)
     await sender.until_ping()
-    await broker.hub.committer.drain()  # what is not acknowledged may be lost
+    await broker.core.committer.drain()  # what is not acknowledged may be lost
     broker.clock.advance(ms=1_000)
     if restart:
         await broker.crash_and_restart()
@@ -170,7 +170,7 @@ async def test_an_expired_message_of_the_backlog_is_not_delivered(
     assert [p.payload for p in got] == [b"long", b"for ever"] * 2
     await client.quiet()
     await broker.turns(lambda: broker.is_idle(b"s"))
-    assert broker.hub.figures.expired_messages == 2
+    assert broker.core.metrics.expired_messages == 2
 
 
 async def test_what_expires_while_it_waits_for_the_window_is_settled_unsent(
@@ -197,7 +197,7 @@ async def test_what_expires_while_it_waits_for_the_window_is_settled_unsent(
             await broker.turns(lambda: broker.is_idle(b"durable"))
             assert await broker.unsettled(b"durable") == []
         await client.disconnect()
-    assert broker.hub.figures.expired_messages == 12
+    assert broker.core.metrics.expired_messages == 12
 
 
 async def test_what_may_have_been_sent_before_it_expired_is_sent_again(broker: Broker) -> None:
@@ -227,7 +227,7 @@ async def test_a_session_is_not_reset_for_what_had_expired_when_it_was_pruned() 
                 sender.publish(b"t/0", b"%d" % number)
             await sender.until_ping()
             broker.clock.advance(ms=1_000)
-            await broker.hub.retention.prune()
+            await broker.core.retention.prune()
             client = await broker.connect(b"s", version=5)
             assert client.connack.session_present is present
             if present:
@@ -267,15 +267,15 @@ async def test_a_retained_message_is_not_given_when_its_time_is_over(
     got = await client.publishes(2)
     assert [(p.topic, left_s(p)) for p in got] == [(b"t/5", 4), (b"t/9", None)]
     await client.quiet()
-    await broker.hub._expire()
-    await broker.hub.committer.drain()
+    await broker.core._expire()
+    await broker.core.committer.drain()
     assert [m.topic for m in await broker.store.inner.retained()] == [b"t/5", b"t/9"]
-    assert len(broker.hub.retained) == 2
+    assert len(broker.core.retained) == 2
     await broker.stop()
     broker.clock.advance(ms=4_000)
     await broker.start()
-    assert len(broker.hub.retained) == 1
-    await broker.hub.committer.drain()
+    assert len(broker.core.retained) == 1
+    await broker.core.committer.drain()
     assert [m.payload for m in await broker.store.inner.retained()] == [b"for ever"]
 
 
@@ -284,7 +284,7 @@ async def test_replacing_a_retained_message_for_ever_keeps_no_deadlines(broker: 
     for number in range(5_000):
         sender.publish(b"t", b"%d" % number, 0, retain=True, properties=expiring(10_000))
     await sender.until_ping()
-    assert len(broker.hub.retained._deadlines) < 2_000
+    assert len(broker.core.retained._deadlines) < 2_000
 
 
 async def test_the_time_of_a_will_runs_from_its_publication(broker: Broker) -> None:
@@ -334,7 +334,7 @@ async def test_what_is_too_large_for_the_client_is_settled_unsent(
     got = await client.publishes(3)
     assert [p.payload for p in got] == [b"small"] * 3
     await client.quiet()
-    assert broker.hub.figures.too_large == 6
+    assert broker.core.metrics.too_large == 6
     if not clean:
         await broker.turns(lambda: broker.is_idle(b"s"))
         assert await broker.unsettled(b"s") == []
@@ -359,7 +359,7 @@ async def test_dead_letters_of_one_connection_keep_a_bounded_number_of_payloads(
     sender = await publisher(broker)
     await sender.deliver(b"t", *(bytes(300) for _ in range(10)))
     await broker.turns(lambda: broker.is_idle(b"s"))
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     letters = await broker.store.inner.outbox.dead_letters(SESSIONS)
     assert [m.message is not None for m in letters] == [True] * 3 + [False] * 7
 
@@ -392,13 +392,13 @@ async def test_the_largest_packet_that_a_client_takes_is_sent(broker: Broker, al
     got = [p for p in await client.until_ping() if isinstance(p, Publish)]
     sizes = [len(encode(p, 5)) for p in got]
     assert max(sizes) == 140
-    assert len(sizes) + broker.hub.figures.too_large == 140
+    assert len(sizes) + broker.core.metrics.too_large == 140
 
 
 # ------------------------------------------------------------------------- receive maximum
 
 
-async def test_more_under_way_than_the_new_window_allows_comes_bit_by_bit() -> None:
+async def test_more_in_flight_than_the_new_window_allows_comes_bit_by_bit() -> None:
     async with running(max_inflight=20) as broker:
         client = await broker.connect(b"s", version=5)
         await client.subscribe((b"t", 2))

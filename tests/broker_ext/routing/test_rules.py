@@ -103,7 +103,7 @@ def told(packets: list[Publish]) -> list[tuple[bytes, bytes]]:
 
 
 @pytest.mark.parametrize("restarts", ["no", "restart", "crash"])
-async def test_who_was_away_gets_the_last_value_of_each_topic(
+async def test_an_offline_client_gets_the_last_value_of_each_topic(
     latest: Broker, restarts: str
 ) -> None:
     """Also when nothing of it is in memory any more."""
@@ -126,7 +126,7 @@ async def test_who_was_away_gets_the_last_value_of_each_topic(
         (b"dash/1", b"310"),
     ]
     await client.quiet()
-    assert latest.hub.figures.superseded == 508
+    assert latest.core.metrics.superseded == 508
     await latest.turns(lambda: latest.is_idle(b"dash"))
     snapshot = await latest.snapshot(b"dash")
     assert snapshot is not None
@@ -136,7 +136,7 @@ async def test_who_was_away_gets_the_last_value_of_each_topic(
 
 
 async def test_who_reads_slowly_gets_the_last_value_too(latest: Broker) -> None:
-    """What is claimed ahead and not sent is passed over; what was sent stays under way."""
+    """What is claimed ahead and not sent is passed over; what was sent stays in flight."""
     client = await latest.subscriber(
         b"dash", b"dash/#", version=5, properties=Properties(((Property.RECEIVE_MAXIMUM, 2),))
     )
@@ -148,7 +148,7 @@ async def test_who_reads_slowly_gets_the_last_value_too(latest: Broker) -> None:
         client.send(Puback(packet.packet_id))
     assert await client.payloads(1) == [b"50"]
     await client.quiet()
-    assert latest.hub.figures.superseded == 47
+    assert latest.core.metrics.superseded == 47
     await latest.turns(lambda: latest.is_idle(b"dash"))
 
 
@@ -200,8 +200,8 @@ async def test_a_last_value_that_was_pruned_is_told(disk: Backend) -> None:
         await broker.sleeper(b"log", b"log")
         await values(broker, b"dash/1", 1, 20)
         await values(broker, b"log", 1, 20)
-        await broker.hub.committer.drain()
-        await broker.hub.retention.prune()
+        await broker.core.committer.drain()
+        await broker.core.retention.prune()
         client = await broker.connect(b"dash")
         assert not client.connack.session_present
 
@@ -223,18 +223,18 @@ async def test_what_waited_too_long_is_not_delivered(disk: Backend, version: int
         client = await broker.connect(b"dash", version=version)
         assert await client.payloads(3) == [b"1", b"4", b"5"]
         await client.quiet()
-        assert broker.hub.figures.expired_messages == 3
+        assert broker.core.metrics.expired_messages == 3
 
 
 async def test_a_deadline_of_the_publisher_that_is_sooner_stays(disk: Backend) -> None:
     rules = (FilterRule(b"dash/#", 60_000),)
     async with running(disk, filters=rules) as broker:
         await broker.sleeper(b"dash", b"#")
-        publish = broker.hub.router.publish
+        publish = broker.core.router.publish
         now_ms = broker.clock.now_ms()
         publish(b"dash/1", b"soon", 1, expires_ms=now_ms + 10_000)
         publish(b"dash/1", b"late", 1, expires_ms=now_ms + 100_000)
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         found = await broker.store.inner.fetch([1, 2])
         assert [entry.expires_ms - now_ms for entry in found] == [10_000, 60_000]
 
@@ -243,8 +243,8 @@ async def test_a_retained_message_is_kept_whatever_the_rule_says(disk: Backend) 
     rules = (FilterRule(b"dash/#", 60_000),)
     async with running(disk, filters=rules) as broker:
         await broker.sleeper(b"dash", b"#")
-        broker.hub.router.publish(b"dash/1", b"on", 1, retain=True)
-        await broker.hub.committer.drain()
+        broker.core.router.publish(b"dash/1", b"on", 1, retain=True)
+        await broker.core.committer.drain()
         broker.clock.advance(ms=1000 * 100)
         client = await broker.subscriber(b"other", b"dash/#")
         assert await client.payloads(1) == [b"on"]
@@ -263,7 +263,7 @@ POISON = b"poison"
 
 
 async def letters(broker: Broker) -> list[tuple[bytes, Failure, int]]:
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     found = await broker.store.inner.outbox.dead_letters(SESSIONS)
     return [(m.message.payload, m.failure, m.attempts) for m in found if m.message is not None]
 
@@ -281,7 +281,7 @@ async def cut_with(client: Client, payload: bytes) -> None:
 async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
     strict: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What was under way beside it is not."""
+    """What was in flight beside it is not."""
     await strict.sleeper(b"dev", b"t")
     await (await strict.connect()).deliver(b"t", b"a", POISON, b"b")
     for _ in range(3):
@@ -290,7 +290,7 @@ async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
     assert await client.payloads(1) == [b"b"]
     await client.quiet()
     assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
-    assert strict.hub.figures.undeliverable == 1
+    assert strict.core.metrics.undeliverable == 1
     assert "entry 2 was not acknowledged in 3 attempts" in caplog.text
     assert "poison" not in caplog.text
     assert await strict.unsettled(b"dev") == []
@@ -312,7 +312,7 @@ async def test_attempts_are_counted_over_restarts_and_crashes(strict: Broker, st
     await (await strict.connect()).deliver(b"t", POISON, b"b")
     for _ in range(3):
         await cut_with(await strict.connect(b"dev"), POISON)
-        await strict.hub.committer.drain()
+        await strict.core.committer.drain()
         await getattr(strict, stop)()
     assert await (await strict.connect(b"dev")).payloads(1) == [b"b"]
     assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
@@ -341,7 +341,7 @@ async def test_a_qos_2_message_that_was_received_is_not_given_up(strict: Broker)
     assert await letters(strict) == []
 
 
-async def test_a_held_message_may_be_a_dead_letter(strict: Broker) -> None:
+async def test_a_retained_copy_may_be_a_dead_letter(strict: Broker) -> None:
     publisher = await strict.connect()
     publisher.publish(b"t", POISON, 1, retain=True)
     await publisher.next(Puback)
@@ -355,7 +355,7 @@ async def test_a_held_message_may_be_a_dead_letter(strict: Broker) -> None:
     assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
     snapshot = await strict.snapshot(b"dev")
     assert snapshot is not None
-    assert snapshot.held == {}
+    assert snapshot.copies == {}
 
 
 GROUP = b"$share/g/t"
@@ -373,7 +373,7 @@ async def test_attempts_count_whichever_member_had_the_message(
         client = await strict.connect(name, clean=clean)
         await client.subscribe((GROUP, 1))
         await cut_with(client, POISON)
-        await strict.hub.committer.drain()
+        await strict.core.committer.drain()
     client = await strict.connect(b"four")
     await client.subscribe((GROUP, 1))
     assert await client.payloads(1) == [b"next"]
@@ -392,7 +392,7 @@ async def test_attempts_of_a_group_are_counted_over_restarts(
     await (await strict.connect()).deliver(b"t", POISON, b"next", qos=qos)
     for _ in range(3):
         await cut_with(await strict.connect(b"dev"), POISON)
-        await strict.hub.committer.drain()
+        await strict.core.committer.drain()
         await getattr(strict, stop)()
     (packet,) = await (await strict.connect(b"dev")).publishes(1)
     assert packet.payload == b"next"

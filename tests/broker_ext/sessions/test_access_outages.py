@@ -58,7 +58,7 @@ async def test_one_of_two_backends_is_down(http):
     client = await http.broker.subscriber(b"c", b"a")
     http.status = in_turn(cycle([503, 200]))
     for payload in topics(b"a", 10):
-        http.broker.hub.router.publish(b"a", payload, 1)
+        http.broker.core.router.publish(b"a", payload, 1)
     for payload in topics(b"a", 10):
         assert await client.payloads(1) == [payload]
 
@@ -66,13 +66,13 @@ async def test_one_of_two_backends_is_down(http):
 @pytest.mark.parametrize("http", MODES, indirect=True)
 @pytest.mark.parametrize(("status", "dropped"), [(503, 0), (429, 0), (None, 0), (403, 1)])
 async def test_only_a_definite_no_drops_a_message(http, status, dropped):
-    hub = http.broker.hub
+    core = http.broker.core
     await http.broker.subscriber(b"c", b"a")
     http.status = lambda action: status if action == 1 else 200
-    hub.router.publish(b"a", b"", 1)
-    while not (hub.figures.forbidden or hub.losses.denied):  # noqa: ASYNC110 - a turn, not a time
+    core.router.publish(b"a", b"", 1)
+    while not (core.metrics.forbidden or core.losses.denied):  # noqa: ASYNC110 - a turn, not a time
         await asyncio.sleep(0)
-    assert hub.figures.forbidden == dropped
+    assert core.metrics.forbidden == dropped
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ async def test_publishes_wait_in_order_until_the_server_is_back(http, qos, statu
     device = await http.broker.connect(b"device")
     http.status = in_turn(chain([status] * 5, repeat(200)))
     await device.deliver(b"a", *topics(b"a", 3), qos=qos)
-    assert http.broker.hub.figures.dropped_publish_denied == 0
+    assert http.broker.core.metrics.dropped_publish_denied == 0
     assert await subscriber.payloads(3) == topics(b"a", 3)
     assert caplog.text.count("the access server fails") == 1
 
@@ -100,7 +100,7 @@ async def test_a_plugin_that_has_stopped_first_ends_no_connection(http, caplog):
     await http.broker.broker.plugins_manager.get_plugin("TopicAuthHttpPlugin").http.close()
     device.publish(b"a", b"reading", 1)
     assert await device.until_ping() + await device.until_ping() == []
-    assert list(http.broker.hub.registry.owners) == [b"device"]
+    assert list(http.broker.core.registry.owners) == [b"device"]
     assert "its plugin has stopped" in caplog.text
 
 
@@ -110,7 +110,7 @@ async def test_an_undecided_subscribe_is_0x80_and_keeps_the_stored_one(http, sta
     client = await http.broker.subscriber(b"c", b"a", version=5)
     http.status = lambda action: status if action == 4 else 200
     assert await client.subscribe(b"a") == bytes([code])
-    http.broker.hub.router.publish(b"a", b"still subscribed", 1)
+    http.broker.core.router.publish(b"a", b"still subscribed", 1)
     assert await client.payloads(1) == [b"still subscribed"]
 
 
@@ -140,7 +140,7 @@ async def test_an_undecided_publish_is_not_acknowledged(broker, publishing, qos,
     await device.next(answer)
     assert await subscriber.payloads(1) == [b"reading"]
     await subscriber.quiet()
-    assert broker.hub.figures.dropped_publish_denied == 0
+    assert broker.core.metrics.dropped_publish_denied == 0
 
 
 @pytest.mark.usefixtures("_short_pauses")
@@ -154,7 +154,7 @@ async def test_a_topic_that_stays_undecided_holds_its_publisher_up_once(broker, 
     assert await device.until_ping() == []
     broker.clock.advance(ms=HOUR_MS)
     assert await subscriber.payloads(2) == [b"good"] * 2
-    assert broker.hub.figures.dropped_publish_denied == 2
+    assert broker.core.metrics.dropped_publish_denied == 2
 
 
 async def test_an_undecided_qos0_message_holds_nothing_up(broker, publishing):
@@ -163,7 +163,7 @@ async def test_an_undecided_qos0_message_holds_nothing_up(broker, publishing):
     device.publish(b"bad", b"bad", 0)
     device.publish(b"good", b"good", 1)
     assert await subscriber.payloads(1) == [b"good"]
-    assert (publishing.questions, broker.hub.figures.dropped_publish_denied) == (3, 1)
+    assert (publishing.questions, broker.core.metrics.dropped_publish_denied) == (3, 1)
 
 
 class DeniesWithNone(BaseTopicPlugin):
@@ -176,9 +176,9 @@ async def test_another_plugins_none_skips_the_message_and_pauses_nothing(tmp_pat
     async with amqtt_broker.running(tmp_path, plugins=plugins) as broker:
         client = await broker.subscriber(b"c", b"a/#")
         for topic in (b"a/secret", b"a/open"):
-            broker.hub.router.publish(topic, topic, 1)
+            broker.core.router.publish(topic, topic, 1)
         assert await client.payloads(1) == [b"a/open"]
-        assert broker.hub.figures.forbidden == 1
+        assert broker.core.metrics.forbidden == 1
 
 
 async def test_a_plugin_that_contradicted_itself_is_asked_more_often(broker, site, monkeypatch):
@@ -195,15 +195,15 @@ async def test_an_undecided_topic_waits_for_the_grace_period(broker, site, monke
     answers = {b"a/0": None, b"a/1": True}
     monkeypatch.setattr(Guard, "may_receive", lambda _, topic: asyncio.sleep(0, answers[topic]))
     await site.publish(*answers)
-    await broker.turns(lambda: broker.hub.losses.denied or broker.hub.figures.forbidden)
-    assert broker.hub.figures.forbidden == 0
+    await broker.turns(lambda: broker.core.losses.denied or broker.core.metrics.forbidden)
+    assert broker.core.metrics.forbidden == 0
     await site.wait(HOUR_MS // 2)
     await site.paused()
     if recovers:
         answers[b"a/0"] = True
     await site.wait(HOUR_MS // 2)
     assert await client.payloads(1) == [b"a/0" if recovers else b"a/1"]
-    assert broker.hub.figures.forbidden == (0 if recovers else 1)
+    assert broker.core.metrics.forbidden == (0 if recovers else 1)
 
 
 async def test_two_short_outages_a_day_apart_drop_nothing(broker, site):
@@ -214,8 +214,8 @@ async def test_two_short_outages_a_day_apart_drop_nothing(broker, site):
     broker.clock.advance(ms=24 * HOUR_MS)
     client = await broker.connect(b"c")
     await site.wait()
-    assert broker.hub.figures.forbidden == 0
-    assert broker.hub.losses.denied[b"c"] > broker.clock.now_ms()
+    assert broker.core.metrics.forbidden == 0
+    assert broker.core.losses.denied[b"c"] > broker.clock.now_ms()
     await site.allow()
     assert await client.payloads(5) == topics(b"a", 5)
 
@@ -228,8 +228,8 @@ async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, site
     await site.publish(b"a/1")
     await client.payloads(1)
     await site.wait(HOUR_MS)
-    assert [lost.messages for lost in broker.hub.losses.recent] == [50]
-    assert broker.hub.figures.forbidden == 50
+    assert [lost.messages for lost in broker.core.losses.recent] == [50]
+    assert broker.core.metrics.forbidden == 50
 
 
 @pytest.mark.parametrize(("granted", "qos"), [(0, 0), (0, 1), (1, 0)])
@@ -243,11 +243,11 @@ async def test_what_is_not_queued_for_a_paused_subscription_is_counted(monkeypat
             await site.publish(b"a/0", b"a/1", qos=qos)
             assert await client.payloads(1) == [b"a/1"]
             await client.quiet()
-            assert broker.hub.figures.forbidden == connections
+            assert broker.core.metrics.forbidden == connections
         await site.allow()
         await site.publish(b"a/2", qos=qos)
         assert await client.payloads(1) == [b"a/2"]
-        assert broker.hub.figures.forbidden == 2
+        assert broker.core.metrics.forbidden == 2
 
 
 @pytest.fixture
@@ -286,7 +286,7 @@ class WillPlugin:
     def __init__(self, broker, answer=None):
         self.broker, self.answer = broker, answer
         self.sessions = []
-        broker.hub.wills.permits = self.permits
+        broker.core.wills.permits = self.permits
 
     async def permits(self, _, session):
         self.sessions.append(session)
@@ -296,13 +296,13 @@ class WillPlugin:
 
     async def wait(self, ms=30_000):
         self.broker.clock.advance(ms=ms)
-        self.broker.hub.wills.publish_due()
-        await self.broker.hub.wills.settle()
+        self.broker.core.wills.publish_due()
+        await self.broker.core.wills.settle()
 
 
 async def die(broker, client_id=b"c"):
     await (await broker.connect(client_id, will=will(b"w"))).cut()
-    await broker.hub.wills.settle()
+    await broker.core.wills.settle()
 
 
 @pytest.mark.parametrize("http", MODES, indirect=True)
@@ -311,8 +311,8 @@ async def test_a_503_does_not_delete_a_will(http):
     http.status = in_turn(chain([503] * 3, repeat(200)))
     client.abort()
     await http.broker.left(b"c")
-    await http.broker.hub.wills.settle()
-    assert getattr(http.broker.hub.figures, DropReason.PUBLISH_DENIED) == 0
+    await http.broker.core.wills.settle()
+    assert getattr(http.broker.core.metrics, DropReason.PUBLISH_DENIED) == 0
 
 
 @pytest.mark.parametrize("answer", [None, ConnectionRefusedError()])
@@ -325,7 +325,7 @@ async def test_a_will_is_published_after_an_outage(broker, answer):
     assert all(plugin.sessions)
     plugin.answer = True
     await plugin.wait()
-    assert (broker.hub.figures.wills, await wills(broker)) == (1, [])
+    assert (broker.core.metrics.wills, await wills(broker)) == (1, [])
 
 
 async def test_undecided_wills_are_bounded_in_time_and_number(broker, monkeypatch):
@@ -337,16 +337,16 @@ async def test_undecided_wills_are_bounded_in_time_and_number(broker, monkeypatc
     assert await wills(broker) == [b"gone"]
     await plugin.wait()
     assert await wills(broker) == []
-    assert getattr(broker.hub.figures, DropReason.PUBLISH_DENIED) == 2
+    assert getattr(broker.core.metrics, DropReason.PUBLISH_DENIED) == 2
 
 
 async def test_an_undecided_will_outlives_a_crash(durable_broker):
     WillPlugin(durable_broker)
     await die(durable_broker)
-    await durable_broker.hub.committer.drain()
+    await durable_broker.core.committer.drain()
     await durable_broker.crash_and_restart(publish_wills_after_crash=False)
     await WillPlugin(durable_broker, answer=True).wait()
-    assert durable_broker.hub.figures.wills == 1
+    assert durable_broker.core.metrics.wills == 1
 
 
 @pytest.mark.promise("P9")
@@ -358,11 +358,11 @@ async def test_an_undecided_will_never_follows_the_return_of_its_client(broker, 
     await broker.connect(b"c", clean=clean)
     plugin.answer = True
     await plugin.wait()
-    assert (broker.hub.figures.wills, await wills(broker)) == (0, [])
+    assert (broker.core.metrics.wills, await wills(broker)) == (0, [])
 
 
 async def test_a_hung_request_about_a_will_does_not_lock_its_client_out(broker, hung):
-    broker.hub.wills.permits = lambda *_: hung(5)
+    broker.core.wills.permits = lambda *_: hung(5)
     await broker.connect(b"c", will=will(b"w"))
     await broker.connect(b"c")
     assert await wills(broker) == []

@@ -41,7 +41,7 @@ async def test_a_retained_message_is_acknowledged_when_it_is_stored(
     gate.release()
     if qos:
         await publisher.next(Puback if qos == 1 else Pubrec)
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     assert [m.payload for m in await broker.store.inner.retained()] == [b"1"]
 
 

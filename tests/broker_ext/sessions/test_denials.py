@@ -23,7 +23,7 @@ class Site:
         self.broker = broker
         self.denied = ()
         self.questions = 0
-        broker.hub.router.guarded = True
+        broker.core.router.checks_acl = True
         monkeypatch.setattr(Guard, "may_subscribe", self.answer)
         monkeypatch.setattr(Guard, "may_receive", self.answer)
 
@@ -35,16 +35,16 @@ class Site:
     async def publish(self, *topics, qos=1, retain=False):
         """The payload of each message is its topic."""
         for topic in topics:
-            self.broker.hub.router.publish(topic, topic, qos, retain=retain)
-        await self.broker.hub.committer.drain()
+            self.broker.core.router.publish(topic, topic, qos, retain=retain)
+        await self.broker.core.committer.drain()
 
     async def paused(self):
-        await self.broker.turns(lambda: b"c" in self.broker.hub.losses.denied)
+        await self.broker.turns(lambda: b"c" in self.broker.core.losses.denied)
 
     async def wait(self, ms=RECHECK_MS_MAX):
         """Let time pass, and the broker ask again."""
         self.broker.clock.advance(ms=ms)
-        self.broker.hub.registry.recheck_denied()
+        self.broker.core.registry.recheck_denied()
         await self.broker.turns(lambda: self.broker.session(b"c").denials._task is None)
 
     async def allow(self):
@@ -52,12 +52,12 @@ class Site:
         await self.wait()
 
     async def prune_and_crash(self):
-        self.broker.hub._checkpoint()
-        await self.broker.hub.committer.drain()
+        self.broker.core._checkpoint()
+        await self.broker.core.committer.drain()
         self.broker.clock.advance(ms=10_000)
-        await self.broker.hub.retention.prune()
+        await self.broker.core.retention.prune()
         await self.broker.crash_and_restart()
-        self.broker.hub.router.guarded = True
+        self.broker.core.router.checks_acl = True
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ async def test_a_backlog_outlives_a_denial_while_other_subscriptions_flow(
     await site.publish(b"b/after")
     assert await client.payloads(1502) == [*topics(b"a", 1500), b"a/meanwhile", b"b/after"]
     await client.quiet()
-    assert (broker.hub.figures.forbidden, broker.hub.losses.denied) == (0, {})
+    assert (broker.core.metrics.forbidden, broker.core.losses.denied) == (0, {})
 
 
 @pytest.mark.parametrize("way", ["timer", "reconnect", "subscribe", "restart without an ACL"])
@@ -121,7 +121,7 @@ async def test_qos_0_of_a_paused_subscription_is_dropped_and_counted(broker, sit
     client = await broker.connect(b"c")
     await site.allow()
     assert await client.payloads(2) == [b"b", b"a/1"]
-    assert broker.hub.figures.forbidden == 1
+    assert broker.core.metrics.forbidden == 1
 
 
 async def test_one_wrong_answer_about_a_topic_loses_nothing(broker, site, monkeypatch):
@@ -137,7 +137,7 @@ async def test_a_denied_topic_of_an_allowed_subscription_is_skipped_and_counted(
     site.denied = (b"a/1",)
     await site.publish(*topics(b"a", 3))
     assert await client.payloads(2) == [b"a/0", b"a/2"]
-    assert (broker.hub.figures.forbidden, broker.hub.losses.denied) == (1, {})
+    assert (broker.core.metrics.forbidden, broker.core.losses.denied) == (1, {})
 
 
 @pytest.mark.promise("P6")
@@ -197,17 +197,17 @@ async def test_after_the_grace_period_the_backlog_is_a_recorded_loss(durable_bro
     site.denied = (b"a",)
     await site.publish(*topics(b"a", 5))
     await site.paused()
-    assert broker.hub.losses.denied == {b"c": broker.clock.now_ms() + HOUR_MS}
+    assert broker.core.losses.denied == {b"c": broker.clock.now_ms() + HOUR_MS}
     await site.wait(HOUR_MS - CONFIRM_MS)
     await site.prune_and_crash()  # which does not prolong the period
     client = await broker.connect(b"c")
-    await broker.turns(lambda: broker.session(b"c").out.parked)
-    assert broker.hub.figures.forbidden == 0
+    await broker.turns(lambda: broker.session(b"c").window.parked)
+    assert broker.core.metrics.forbidden == 0
     await site.wait(CONFIRM_MS)
     assert await broker.unsettled(b"c") == []
     (lost,) = await broker.store.losses()
     assert (lost.client_id, lost.kind, lost.messages) == (b"c", "denied", 6)
-    assert broker.hub.figures.forbidden == 6
+    assert broker.core.metrics.forbidden == 6
     await site.prune_and_crash()
     assert await broker.history() == []
     client = await broker.connect(b"c")
@@ -243,7 +243,7 @@ async def test_a_group_keeps_its_backlog_while_its_only_member_is_denied(broker,
     await client.quiet()
     await site.allow()
     assert await client.payloads(151) == [b"a/in-flight", *topics(b"a", 150)]
-    assert broker.hub.figures.forbidden == 0
+    assert broker.core.metrics.forbidden == 0
 
 
 class Device:
@@ -281,14 +281,14 @@ async def test_random_outages_and_crashes_deliver_all_once_and_in_order(disk, mo
             for _ in range(rng.randrange(6)):
                 await device.read(client)
             if rng.random() < 0.4:
-                await broker.turns(lambda: not broker.session(b"c")._gate.is_asking)
+                await broker.turns(lambda: not broker.session(b"c")._authorizer.is_asking)
                 site.denied = tuple(rng.sample(prefixes, rng.randrange(3)))
                 await site.wait()
             if rng.random() < 0.2:
                 await (client.cut() if rng.random() < 0.6 else site.prune_and_crash())
                 client = await broker.connect(b"c")
                 assert client.connack.session_present
-        while not broker.is_idle(b"c") or broker.hub.losses.denied:
+        while not broker.is_idle(b"c") or broker.core.losses.denied:
             await site.allow()
             await device.read(client)
         assert sorted(device.got, key=lambda t: t[:1]) == sorted(sent, key=lambda t: t[:1])
@@ -302,13 +302,13 @@ async def test_a_feed_does_not_move_past_messages_during_an_outage(broker, monke
     session = broker.session(b"c")
     site.denied = (b"a",)
     await site.publish(b"a/during")
-    await broker.turns(lambda: session.sealed or broker.hub.figures.forbidden)
-    assert broker.hub.figures.forbidden == 0
+    await broker.turns(lambda: session.has_ended or broker.core.metrics.forbidden)
+    assert broker.core.metrics.forbidden == 0
 
 
 async def test_more_qos_0_than_the_plugin_can_check_does_not_starve_qos_1(monkeypatch):
     async with running(max_queued_bytes=4096) as broker:
-        site, router = Site(broker, monkeypatch), broker.hub.router
+        site, router = Site(broker, monkeypatch), broker.core.router
         client = await broker.subscriber(b"c", b"#")
         asked = []
 
@@ -331,7 +331,7 @@ async def test_more_qos_0_than_the_plugin_can_check_does_not_starve_qos_1(monkey
 
 
 async def test_pausing_one_subscription_keeps_the_order_of_another(broker, monkeypatch):
-    site, router = Site(broker, monkeypatch), broker.hub.router
+    site, router = Site(broker, monkeypatch), broker.core.router
     client = await broker.subscriber(b"c", b"a", b"status")
     site.denied = (b"a",)
     router.publish(b"a", b"", 1)

@@ -17,7 +17,7 @@ ENDS = ["cut", "takeover", "stop", "crash"]
 
 
 def cases(*steps: str) -> list[tuple[str, str]]:
-    """Every step, ended every way; but a stop waits for what is under way (test_stop)."""
+    """Every step, ended every way; but a stop waits for what is in flight (test_stop)."""
     return [(s, e) for s in steps for e in ENDS if not (e == "stop" and "under way" in s)]
 
 
@@ -84,7 +84,7 @@ async def test_a_qos_2_message_of_a_publisher_is_taken_once(
         elif step == "released":
             publisher.send(Pubrel(5))
             assert len(await publisher.until_ping()) <= 1
-            await broker.hub.committer.drain()
+            await broker.core.committer.drain()
     await end(broker, publisher, how)
     if gate is not None:
         gate.release()
@@ -179,7 +179,7 @@ class Device:
                 elif type(packet) is Pubrel:
                     self.half.discard(packet.packet_id)
                     client.send(Pubcomp(packet.packet_id))
-            await broker.hub.committer.drain()
+            await broker.core.committer.drain()
 
 
 @pytest.mark.case("HK-23")
@@ -287,7 +287,7 @@ async def test_unsettled_deliveries_go_first_in_order_with_their_ids_and_dup(
     before = await subscriber.publishes(4, ack=False)
     subscriber.send(Puback(before[1].packet_id), Pubrec(before[3].packet_id))
     assert (await subscriber.next(Pubrel)).packet_id == before[3].packet_id
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     await end(broker, subscriber, how)
     publisher = await broker.connect(b"p", clean=True)
     if how != "takeover":
@@ -350,7 +350,7 @@ async def test_a_client_that_comes_and_goes_misses_nothing_and_gets_nothing_sett
             client.send(Puback(packet.packet_id))
             settled.append(packet.payload)
         await client.until_ping()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await end(broker, client, how)
         if len(settled) == count:
             break

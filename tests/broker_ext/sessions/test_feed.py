@@ -83,7 +83,7 @@ async def test_a_client_goes_on_from_its_own_position(kept: Broker) -> None:
     got = await client.publishes(4)
     assert [p.payload for p in got] == [b"6", b"7", b"8", b"9"]
     assert [p.qos for p in got] == [1, 2, 1, 2]
-    generation = broker.hub.opened.log.generation
+    generation = broker.core.opened.log.generation
     assert [place(p) for p in got] == [(generation, n) for n in (7, 8, 9, 10)]
     await client.cut()
     await sender.deliver(b"k/0", b"while away")
@@ -142,7 +142,7 @@ async def test_a_delivery_keeps_its_properties_identifiers_and_options(kept: Bro
     assert packet.properties.get(Property.MESSAGE_EXPIRY_INTERVAL) == 60
     assert packet.properties.all(Property.USER_PROPERTY) == (
         (b"position", b"1"),
-        (b"generation", kept.hub.opened.log.generation.encode()),
+        (b"generation", kept.core.opened.log.generation.encode()),
         (b"position", b"theirs"),
     )
 
@@ -164,7 +164,7 @@ async def test_a_granted_qos_0_reads_the_history_too(kept: Broker) -> None:
     client = await reader(kept)
     assert (await ask(client, last(1), (b"k/#", 0))).reasons == b"\0"
     (packet,) = await client.publishes(1)
-    assert (packet.qos, place(packet)) == (0, (kept.hub.opened.log.generation, 1))
+    assert (packet.qos, place(packet)) == (0, (kept.core.opened.log.generation, 1))
 
 
 async def test_no_local_holds_for_what_is_read(kept: Broker) -> None:
@@ -186,8 +186,8 @@ async def test_what_waits_for_a_slow_reader_is_a_position(kept: Broker) -> None:
     await ask(client, last(2_000), b"k/#")
     got = await client.publishes(2, ack=False)
     await client.quiet()
-    session: Any = kept.hub.registry.owners[b"r"]
-    assert not session.out.ready
+    session: Any = kept.core.registry.owners[b"r"]
+    assert not session.window.ready
     for packet in got:
         client.send(Puback(packet.packet_id))
     got += await client.publishes(1_998)
@@ -203,10 +203,10 @@ async def test_0x83_a_position_whose_messages_are_gone_is_refused() -> None:
         sender = await publisher(broker)
         for number in range(10):
             await sender.deliver(b"k/1", b"%d" % number)
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         await broker.restart()  # so that none is left in memory
         client = await reader(broker)
-        generation = broker.hub.opened.log.generation
+        generation = broker.core.opened.log.generation
         suback = await ask(client, after((generation, 3)), b"k/#", b"k/2")
         assert suback.reasons == bytes((REFUSED, REFUSED))
         text, pairs = verdict(suback)
@@ -215,12 +215,12 @@ async def test_0x83_a_position_whose_messages_are_gone_is_refused() -> None:
         assert (await ask(client, after((generation, 3)), b"k/2")).reasons == b"\1"  # lost nothing
         assert (await ask(client, after((generation, 7)), b"k/#")).reasons == b"\1"
         assert await client.payloads(3) == [b"7", b"8", b"9"]
-        assert broker.hub.figures.feeds_refused == 1
+        assert broker.core.metrics.feeds_refused == 1
 
 
 async def test_a_position_of_another_generation_or_ahead_is_refused(kept: Broker) -> None:
     client = await reader(kept)
-    generation = kept.hub.opened.log.generation
+    generation = kept.core.opened.log.generation
     suback = await ask(client, after(("0" * 32, 0)), b"k/#")
     assert suback.reasons == bytes((REFUSED,))
     text, pairs = verdict(suback)
@@ -228,7 +228,7 @@ async def test_a_position_of_another_generation_or_ahead_is_refused(kept: Broker
     assert pairs[b"generation"] == generation.encode()
     suback = await ask(client, after((generation, 1)), b"k/#")
     assert verdict(suback)[0] == b"resume: 409 position-ahead"
-    assert not kept.hub.registry.owners[b"r"].subscriptions
+    assert not kept.core.registry.owners[b"r"].subscriptions
 
 
 async def test_a_filter_that_is_not_always_logged_cannot_be_resumed(kept: Broker) -> None:
@@ -236,7 +236,7 @@ async def test_a_filter_that_is_not_always_logged_cannot_be_resumed(kept: Broker
     sender = await publisher(kept)
     await sender.deliver(b"other", b"m")
     client = await reader(kept)
-    suback = await ask(client, after((kept.hub.opened.log.generation, 0)), b"other")
+    suback = await ask(client, after((kept.core.opened.log.generation, 0)), b"other")
     assert verdict(suback)[0] == b"resume: 410 history-pruned"
     assert (await ask(client, last(1), b"other")).reasons == b"\1"  # what there is
     assert await client.payloads(1) == [b"m"]
@@ -275,7 +275,7 @@ async def test_a_session_that_is_kept_has_a_position_of_its_own(kept: Broker) ->
 
 
 async def test_only_what_the_client_may_subscribe_is_read(kept: Broker) -> None:
-    kept.hub.router.guarded = True
+    kept.core.router.checks_acl = True
     sender = await publisher(kept)
     await kept.sleeper(b"s", b"#")
     await sender.deliver(b"secret", b"m")
@@ -310,7 +310,7 @@ async def test_a_loss_while_reading_ends_the_connection_with_the_verdict() -> No
         (packet,) = await client.publishes(1, ack=False)
         for _ in range(60):  # more than is kept in memory
             await sender.deliver(b"k/1", *(bytes(10_000) for _ in range(10)))
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         client.send(Puback(packet.packet_id))
         while not isinstance(packet := await client.any(), Disconnect):
             client.send(Puback(packet.packet_id))
@@ -326,7 +326,7 @@ async def test_a_store_that_does_not_answer_refuses_or_closes(kept: Broker) -> N
     await kept.restart()
     client = await reader(kept)
     kept.store.fail_read(StoreUnavailable("I/O error"))
-    suback = await ask(client, after((kept.hub.opened.log.generation, 0)), b"k/#")
+    suback = await ask(client, after((kept.core.opened.log.generation, 0)), b"k/#")
     assert suback.reasons == b"\x80"
     kept.store.heal()
     assert (await ask(client, last(1), b"k/#")).reasons == b"\1"
@@ -358,11 +358,11 @@ async def test_a_reader_leaves_nothing_behind(broker: Broker) -> None:
     for end in ("disconnect", "cut", "takeover"):
         client = await reader(broker)
         await ask(client, last(0), b"a/#", b"b")
-        assert len(broker.hub.router._places) == 2
+        assert len(broker.core.router._places) == 2
         if end == "takeover":
             await broker.connect(b"r", clean=True)
             await client.closed()
         else:
             await getattr(client, end)()
-        assert len(broker.hub.router._places) == 0
-        assert not broker.hub.history._open
+        assert len(broker.core.router._places) == 0
+        assert not broker.core.history._open

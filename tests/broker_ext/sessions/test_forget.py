@@ -1,4 +1,4 @@
-"""An operator deletes sessions: those of one client, of one user, or of who stayed away."""
+"""An operator deletes sessions: those of one client, of one user, or of who stayed offline."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ DELAYED = will(b"gone")._replace(properties=Properties(((Property.WILL_DELAY_INT
 
 
 async def forgotten(broker: Broker, **which: Any) -> int:
-    return int((await forget(broker.hub, **which))["forgotten"])
+    return int((await forget(broker.core, **which))["forgotten"])
 
 
-async def test_a_session_at_rest_is_gone_and_its_client_is_told(durable_broker: Broker) -> None:
+async def test_an_offline_session_is_gone_and_its_client_is_told(durable_broker: Broker) -> None:
     broker = durable_broker
     await broker.sleeper(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
@@ -27,14 +27,14 @@ async def test_a_session_at_rest_is_gone_and_its_client_is_told(durable_broker: 
     assert await forgotten(broker, client_id="dev") == 0
     assert await broker.snapshot(b"dev") is None
     broker.clock.advance(ms=1)
-    await broker.hub.retention.prune()
+    await broker.core.retention.prune()
     assert await broker.history() == [], "nobody needs it any more"
     await publisher.deliver(b"a", b"nobody waits")
     assert await broker.history() == []
     client = await broker.connect(b"dev")
     assert not client.connack.session_present
     await client.quiet()
-    assert broker.hub.figures.resumed == 0
+    assert broker.core.metrics.resumed == 0
 
 
 async def test_its_client_id_is_free_for_another_user(durable_broker: Broker) -> None:
@@ -73,7 +73,7 @@ async def test_a_will_that_waits_for_its_client_is_published(durable_broker: Bro
     watcher = await broker.subscriber(b"watcher", b"gone")
     client = await broker.connect(b"dev", version=5, will=DELAYED)
     await client.cut()
-    await broker.turns(lambda: b"dev" not in broker.hub.registry.owners)
+    await broker.turns(lambda: b"dev" not in broker.core.registry.owners)
     await watcher.quiet()
     assert await forgotten(broker, client_id="dev") == 1
     assert await watcher.payloads(1) == [b"gone"]
@@ -86,10 +86,10 @@ async def test_what_it_had_retained_stays(durable_broker: Broker) -> None:
     client.publish(b"a", b"kept", retain=True)
     await client.quiet()
     await forgotten(broker, client_id="dev")
-    assert broker.hub.retained.may_have(b"a")
+    assert broker.core.retained.may_have(b"a")
 
 
-async def test_sessions_of_a_user_and_of_who_stayed_away(durable_broker: Broker) -> None:
+async def test_sessions_of_a_user_and_of_who_stayed_offline(durable_broker: Broker) -> None:
     broker = durable_broker
     for client_id, user in ((b"a1", b"ann"), (b"b1", b"bob"), (b"a2", b"ann"), (b"a3", b"ann")):
         await (await broker.connect(client_id, user=user)).disconnect()
@@ -97,7 +97,7 @@ async def test_sessions_of_a_user_and_of_who_stayed_away(durable_broker: Broker)
     await broker.connect(b"a3", user=b"ann")
 
     async def left() -> list[bytes]:
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         found = await broker.store.inner.consumers()
         return [consumer.client_id for consumer in found if consumer.next_packet_id]
 

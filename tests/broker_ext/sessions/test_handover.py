@@ -67,7 +67,7 @@ async def test_an_operator_gives_a_session_to_another_user(durable_broker, is_co
     await alice.publishes(1, ack=False)
     if not is_connected:
         await alice.cut()
-    assert await broker.hub.assign(b"dev", b"bob")
+    assert await broker.core.assign(b"dev", b"bob")
     if is_connected:
         assert (await alice.next(Disconnect)).reason == Reason.ADMINISTRATIVE_ACTION
     await broker.crash_and_restart()
@@ -78,7 +78,7 @@ async def test_an_operator_gives_a_session_to_another_user(durable_broker, is_co
 async def test_only_persistent_sessions_can_be_assigned(broker):
     transient = await broker.connect(b"dev", clean=True)
     await broker.subscriber(b"member", b"$share/g/t")
-    group = broker.hub.groups.groups[b"$share/g/t"].record.client_id
+    group = broker.core.groups.groups[b"$share/g/t"].record.client_id
     for client_id in (b"dev", b"unknown", group):
-        assert not await broker.hub.assign(client_id, b"bob")
+        assert not await broker.core.assign(client_id, b"bob")
     await transient.quiet()

@@ -20,9 +20,9 @@ async def dead_letter(broker: Broker, client_id: bytes = b"s", qos: int = 1) -> 
     client = await broker.connect(client_id, clean=False, version=5, properties=SMALL)
     await client.subscribe((b"t", 2))
     (await publisher(broker)).publish(b"t", LARGE, qos)
-    await broker.turns(lambda: broker.hub.figures.too_large == 1)
+    await broker.turns(lambda: broker.core.metrics.too_large == 1)
     await broker.turns(lambda: broker.is_idle(client_id))
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     (letter,) = await broker.store.inner.outbox.dead_letters(SESSIONS)
     await client.disconnect()
     return letter.id
@@ -37,26 +37,26 @@ async def test_a_client_that_takes_small_packets_does_not_fill_the_disk(
         sender = await publisher(broker)
         for number in range(50):
             sender.publish(b"t", b"%03d" % number + LARGE)
-        await broker.turns(lambda: broker.hub.figures.too_large == 50)
+        await broker.turns(lambda: broker.core.metrics.too_large == 50)
         await broker.turns(lambda: broker.is_idle(b"s"))
-        await broker.hub.committer.drain()
-        await broker.hub.sinks.look()
+        await broker.core.committer.drain()
+        await broker.core.sinks.look()
         kept = await broker.store.inner.outbox.dead_letters(SESSIONS)
         numbers = [int(letter.message.payload[:3]) for letter in kept if letter.message]
         assert numbers == list(range(41, 50)), "the newest, as many as there is room for"
-        assert broker.hub.figures.dead_letters_deleted == 41
+        assert broker.core.metrics.dead_letters_deleted == 41
         assert "max_dead_bytes" in caplog.text
         assert await broker.store.inner.check() == []
         batches = len(broker.store.batches)
-        await broker.hub.sinks.look()
+        await broker.core.sinks.look()
         assert len(broker.store.batches) == batches, "nothing is written when nothing is to go"
 
 
 async def reissue(broker: Broker, message_id: int) -> None:
-    await broker.hub.committer.apply(Reissue(message_id, broker.clock.now_ms(), b"ann"))
+    await broker.core.committer.apply(Reissue(message_id, broker.clock.now_ms(), b"ann"))
 
 
-async def figures(broker: Broker) -> Backlog:
+async def counts(broker: Broker) -> Backlog:
     (found,) = await broker.store.inner.outbox.backlog()
     return found
 
@@ -71,23 +71,23 @@ async def test_a_reissued_letter_comes_to_its_client(durable_broker: Broker, qos
     broker = durable_broker
     await reissue(broker, await dead_letter(broker, qos=qos))
     client = await returned(broker)
-    await broker.hub.reissued.look()
+    await broker.core.reissued.look()
     (got,) = await client.publishes(1)
     assert (got.topic, got.payload, got.qos, got.retain) == (b"t", LARGE, qos, False)
-    assert await figures(broker) == Backlog(SESSIONS, done=1, reissued=1)
-    await broker.hub.reissued.look()
+    assert await counts(broker) == Backlog(SESSIONS, done=1, reissued=1)
+    await broker.core.reissued.look()
     await client.quiet()
 
 
-async def test_it_waits_while_its_client_is_away(durable_broker: Broker) -> None:
+async def test_it_waits_while_its_client_is_offline(durable_broker: Broker) -> None:
     broker = durable_broker
     await reissue(broker, await dead_letter(broker))
     for _ in range(10):
-        await broker.hub.reissued.look()
+        await broker.core.reissued.look()
         broker.clock.advance(ms=120_000)
-    assert (await figures(broker)).waiting == 1
+    assert (await counts(broker)).waiting == 1
     client = await returned(broker)
-    await broker.hub.reissued.look()
+    await broker.core.reissued.look()
     assert [p.payload for p in await client.publishes(1)] == [LARGE]
 
 
@@ -96,9 +96,9 @@ async def test_it_is_the_sessions_from_then_on(durable_broker: Broker) -> None:
     broker = durable_broker
     await reissue(broker, await dead_letter(broker))
     client = await returned(broker)
-    await broker.hub.reissued.look()
+    await broker.core.reissued.look()
     await client.publishes(1, ack=False)
-    assert (await figures(broker)).done == 1
+    assert (await counts(broker)).done == 1
     await client.disconnect()
     again = await returned(broker)
     (got,) = await again.publishes(1)
@@ -116,8 +116,8 @@ async def test_one_that_nobody_wants_is_a_dead_letter_again(
         await client.unsubscribe(b"t")
     else:
         await client.disconnect()
-    await broker.hub.reissued.look()
-    found = await figures(broker)
+    await broker.core.reissued.look()
+    found = await counts(broker)
     assert (found.dead, found.waiting, found.reissued) == (1, 0, 1)
 
 
@@ -131,19 +131,19 @@ async def test_one_of_a_group_comes_to_a_durable_member(durable_broker: Broker, 
     for other in broker.clients[:1]:
         await other.disconnect()
     (await publisher(broker)).publish(b"t", LARGE, qos)
-    await broker.turns(lambda: broker.hub.figures.too_large == 1)
-    await broker.hub.committer.drain()
+    await broker.turns(lambda: broker.core.metrics.too_large == 1)
+    await broker.core.committer.drain()
     (letter,) = await broker.store.inner.outbox.dead_letters(SESSIONS)
     await client.disconnect()
     await broker.restart()
     await reissue(broker, letter.id)
     await (await broker.connect(b"passing", clean=True)).subscribe(shared)
-    await broker.hub.reissued.look()
-    assert (await figures(broker)).waiting == 1, "a transient member cannot hold it"
+    await broker.core.reissued.look()
+    assert (await counts(broker)).waiting == 1, "a transient member cannot hold it"
     broker.clock.advance(ms=120_000)
     other = await broker.connect(b"other")
-    await broker.hub.reissued.look()
-    assert (await figures(broker)).done == 1
+    await broker.core.reissued.look()
+    assert (await counts(broker)).done == 1
     await broker.crash_and_restart()
     (got,) = await (await broker.connect(b"other")).publishes(1)
     assert (got.topic, got.payload, got.qos) == (b"t", LARGE, qos)
@@ -155,11 +155,11 @@ async def test_one_of_a_group_that_is_gone_is_a_dead_letter_again(durable_broker
     client = await broker.connect(b"s", clean=False, version=5, properties=SMALL)
     await client.subscribe((b"$share/g/t", 2))
     (await publisher(broker)).publish(b"t", LARGE, 1)
-    await broker.turns(lambda: broker.hub.figures.too_large == 1)
-    await broker.hub.committer.drain()
+    await broker.turns(lambda: broker.core.metrics.too_large == 1)
+    await broker.core.committer.drain()
     (letter,) = await broker.store.inner.outbox.dead_letters(SESSIONS)
     await client.unsubscribe(b"$share/g/t")
     await reissue(broker, letter.id)
-    await broker.hub.reissued.look()
-    found = await figures(broker)
+    await broker.core.reissued.look()
+    found = await counts(broker)
     assert (found.dead, found.waiting, found.reissued) == (1, 0, 1)

@@ -45,22 +45,22 @@ async def test_online_follows_the_will_offline(broker, is_online):
     assert await backend.payloads(2) == [b"Offline", b"Online"]
 
 
-@pytest.mark.parametrize("guarded", [False, True])
+@pytest.mark.parametrize("checks_acl", [False, True])
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("window", [2, 100])
-async def test_live_messages_keep_their_order(monkeypatch, window, clean, guarded):
+async def test_live_messages_keep_their_order(monkeypatch, window, clean, checks_acl):
     monkeypatch.setattr(subscriber, "AHEAD_MIN", 4)  # with the small window it lags
     async with running(max_inflight=window) as broker:
-        broker.hub.router.guarded = guarded
+        broker.core.router.checks_acl = checks_acl
         client = await broker.subscriber(b"c", b"t", clean=clean)
         sent = await publish_mixed(broker, 120)
         assert await client.payloads(120) == sent
-        out = broker.session(b"c").out
-        assert (out.qos0_bytes, out.unsent_bytes) == (0, 0)
+        session_window = broker.session(b"c").window
+        assert (session_window.qos0_bytes, session_window.unsent_bytes) == (0, 0)
 
 
 @pytest.mark.parametrize("granted", [0, 1])
-async def test_a_member_of_a_group_with_room_gets_them_in_order(broker, granted):
+async def test_a_member_of_a_group_with_send_quota_gets_them_in_order(broker, granted):
     await broker.sleeper(b"offline", b"$share/g/t")
     member = await broker.subscriber(b"c", (b"$share/g/t", granted))
     sent = await publish_mixed(broker, 80)
@@ -128,4 +128,4 @@ async def test_qos_0_overtakes_when_too_much_of_it_waits():
         await publisher.quiet()
         await client.quiet()
         await client.cut()
-        assert broker.hub.figures.dropped_qos0 == 1
+        assert broker.core.metrics.dropped_qos0 == 1

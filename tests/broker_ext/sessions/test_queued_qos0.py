@@ -1,4 +1,5 @@
-"""What is published with QoS 0 for who is away (``queue_qos0``): once at most, in nobody's way."""
+"""What is published with QoS 0 for who is offline (``queue_qos0``): once at most, in nobody's
+way."""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ def at_most_once(*payloads: bytes) -> list[tuple[bytes, int]]:
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("restart", ["", "restart", "crash_and_restart"])
 @pytest.mark.promise("P18")
-async def test_who_was_away_gets_it_once_with_qos_0(
+async def test_an_offline_client_gets_it_once_with_qos_0(
     durable_broker: Broker, qos: int, restart: str
 ) -> None:
     broker = durable_broker
@@ -48,14 +49,14 @@ async def test_who_was_away_gets_it_once_with_qos_0(
     await publish(publisher, *numbered(3), topic=b"t/1")
     await publisher.deliver(b"t/1", b"sure", qos=1)
     await publish(publisher, *numbered(2, 3), topic=b"t/2")
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     if restart:
         await getattr(broker, restart)()
     device = await broker.connect(b"dev")
     got = [(packet.payload, packet.qos) for packet in await device.publishes(6)]
     assert sorted(got) == sorted([*at_most_once(*numbered(5)), (b"sure", 1)])
     assert [payload for payload, qos in got if not qos] == numbered(5)
-    assert broker.hub.figures.queued_qos0 == 5
+    assert broker.core.metrics.queued_qos0 == 5
     await device.quiet()
     await device.disconnect()
     device = await broker.connect(b"dev")
@@ -116,7 +117,7 @@ async def test_what_a_subscription_of_qos_0_had_is_not_read_for_one_that_is_more
         assert broker.session(b"dev").cursor.catches_up
         if leaves == "amid":
             await device.cut()
-            await broker.turns(lambda: b"dev" not in broker.hub.registry.owners)
+            await broker.turns(lambda: b"dev" not in broker.core.registry.owners)
         gate.release()
         if leaves != "amid":
             await device.next(Suback)
@@ -142,11 +143,11 @@ async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, b"had")
     assert told(await device.publishes(1)) == at_most_once(b"had")
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     await broker.crash_and_restart()
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, b"missed")
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     await broker.crash_and_restart()
     device = await broker.connect(b"dev")
     assert told(await device.publishes(1)) == at_most_once(b"missed")
@@ -182,8 +183,8 @@ async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broke
     await publish(publisher, b"meanwhile")
     assert session.cursor.catches_up
     await device.cut()
-    await broker.turns(lambda: b"dev" not in broker.hub.registry.owners)
-    sent = broker.hub.figures.queued_qos0
+    await broker.turns(lambda: b"dev" not in broker.core.registry.owners)
+    sent = broker.core.metrics.queued_qos0
     assert 0 < sent < len(LARGE)
     await publish(publisher, b"later")
     device = await broker.connect(b"dev")
@@ -204,10 +205,10 @@ async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -
         await publisher.quiet()
     assert session.cursor.catches_up
     assert session.cursor.reading is None
-    assert 0 < broker.hub.figures.queued_qos0 < len(LARGE)
+    assert 0 < broker.core.metrics.queued_qos0 < len(LARGE)
     await publish(publisher, b"last")
     assert told(await device.publishes(len(LARGE) + 1)) == at_most_once(*LARGE, b"last")
-    assert broker.hub.figures.dropped_qos0 == 0
+    assert broker.core.metrics.dropped_qos0 == 0
     assert not session.cursor.catches_up
 
 
@@ -220,12 +221,12 @@ async def test_while_the_store_cannot_write_it_flows_and_is_not_kept() -> None:
         publisher = await broker.connect(b"pub", clean=True)
         broker.store.fill()
         await publish(publisher, b"kept")
-        await broker.turns(lambda: broker.hub.committer.failing_since is not None)
+        await broker.turns(lambda: broker.core.committer.failing_since is not None)
         lost = [b"%d " % n + bytes(5000) for n in range(40)]
         await publish(publisher, *lost)
         assert told(await here.publishes(41)) == at_most_once(b"kept", *lost)
         broker.store.heal()
-        await broker.hub.committer.drain()
+        await broker.core.committer.drain()
         await publish(publisher, b"kept, too")
         device = await broker.connect(b"dev")
         assert told(await device.publishes(2)) == at_most_once(b"kept", b"kept, too")
@@ -237,7 +238,7 @@ async def test_a_commit_that_hangs_leaves_room_for_what_is_promised() -> None:
         publisher = await broker.connect(b"pub", clean=True)
         gate = broker.store.hang_submit()
         await publish(publisher, *(bytes(5000) for _ in range(40)))
-        assert 25_000 < broker.hub.committer.waiting_bytes < 75_000
+        assert 25_000 < broker.core.committer.waiting_bytes < 75_000
         gate.release()
 
 
@@ -247,8 +248,8 @@ async def test_pruned_it_is_missed_by_nobody() -> None:
         await broker.sleeper(b"dev", b"t")
         publisher = await broker.connect(b"pub", clean=True)
         await publish(publisher, *numbered(50))
-        await broker.hub.committer.drain()
-        await broker.hub.retention.prune()
+        await broker.core.committer.drain()
+        await broker.core.retention.prune()
         await broker.restart(max_messages=5)
         device = await broker.connect(b"dev")
         assert device.connack.session_present
@@ -290,14 +291,14 @@ async def test_it_expires() -> None:
         device = await broker.connect(b"dev")
         assert told(await device.publishes(1)) == at_most_once(b"kept")
         await device.quiet()
-        assert broker.hub.figures.expired_messages == 2
+        assert broker.core.metrics.expired_messages == 2
 
 
 async def test_it_is_kept_for_what_is_subscribed_with_qos_1_or_2_only(broker: Broker) -> None:
     await broker.sleeper(b"dev", (b"zero", 0), (b"one", 1))
     publisher = await broker.connect(b"pub", clean=True)
     for topic in (b"zero", b"one", b"none", b"$SYS/x"):
-        broker.hub.router.publish(topic, topic, 0)
+        broker.core.router.publish(topic, topic, 0)
     await publish(publisher, b"other", topic=b"other")
     assert await broker.history() == [b"one"]
     device = await broker.connect(b"dev")
@@ -325,7 +326,7 @@ async def test_nothing_is_kept_for_sinks_groups_and_readers() -> None:
         await publish(publisher, b"live")
         assert told(await member.publishes(1)) == at_most_once(b"live")
         await member.disconnect()
-        async with broker.hub.history.subscribe("t") as reader:
+        async with broker.core.history.subscribe("t") as reader:
             await publish(publisher, b"lost")
             assert await broker.history() == []
             await broker.sleeper(b"dev", b"t")
@@ -343,7 +344,7 @@ async def test_topic_plugins_are_asked(broker: Broker) -> None:
     publisher = await broker.connect(b"pub", clean=True)
     for topic in (b"open", b"secret"):
         await publish(publisher, topic, topic=topic)
-    broker.hub.router.guarded = True
+    broker.core.router.checks_acl = True
     device = await broker.connect(b"dev")
     assert told(await device.publishes(1)) == at_most_once(b"open")
     await device.quiet()
@@ -358,7 +359,7 @@ async def test_what_a_subscription_asks_for_holds_for_it(broker: Broker) -> None
     transient = await broker.connect(b"dev/2", version=5, clean=True)
     transient.publish(b"t", b"retained", 0, retain=True)
     await publish(transient, b"plain", bytes(100))
-    broker.hub.router.publish(b"t", b"own", 0, origin=b"dev")
+    broker.core.router.publish(b"t", b"own", 0, origin=b"dev")
     device = await broker.connect(
         b"dev", version=5, properties=Properties(((Property.MAXIMUM_PACKET_SIZE, 50),))
     )
@@ -367,7 +368,7 @@ async def test_what_a_subscription_asks_for_holds_for_it(broker: Broker) -> None
     assert (second.payload, second.retain) == (b"plain", False)
     assert first.properties == second.properties == identifier
     await device.quiet()
-    assert broker.hub.figures.too_large == 1
+    assert broker.core.metrics.too_large == 1
 
 
 async def test_switched_off_it_is_as_if_it_had_not_been() -> None:

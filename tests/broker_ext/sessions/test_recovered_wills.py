@@ -32,11 +32,11 @@ async def recover(broker):
     broker.recover_wills()
     await wills(broker)
     heard = [packet.payload for packet in await listener.until_ping()]
-    return heard, broker.hub.retained.get(b"state").payload
+    return heard, broker.core.retained.get(b"state").payload
 
 
 def outcomes(broker):
-    events = broker.hub.events.after(kind="will_recovered")
+    events = broker.core.events.after(kind="will_recovered")
     return [(event.client_id, event.about["outcome"]) for event in events]
 
 
@@ -78,7 +78,7 @@ async def test_a_will_without_retain_is_published(broker):
     await broker.restart()
     await application(broker, b"second")
     assert await recover(broker) == ([b"offline"], b"online")
-    (event,) = broker.hub.events.after(kind="will_recovered")
+    (event,) = broker.core.events.after(kind="will_recovered")
     assert event.about == {"outcome": "published", "topic": "state"}
 
 
@@ -94,7 +94,7 @@ async def test_the_will_of_a_lost_node(broker, returns):
 @pytest.mark.parametrize("returns", [False, True])
 async def test_a_will_whose_number_has_no_boot(broker, returns):
     message = Entry(0, b"state", b"offline", 1, RETAINED)
-    await broker.hub.committer.apply(StoreWill(Will(b"old", bytes(16), b"", message, number=1)))
+    await broker.core.committer.apply(StoreWill(Will(b"old", bytes(16), b"", message, number=1)))
     await set_state(await broker.connect(clean=True))
     await broker.restart()
     if returns:

@@ -70,27 +70,27 @@ async def test_a_lost_backlog_is_counted_and_its_reason_outlives_a_crash(
     await publisher.deliver(b"t", b"1", b"2", b"3")
     if reason == "expired":
         broker.clock.advance(ms=61_000)
-        await broker.hub._expire()
+        await broker.core._expire()
     elif reason == "deleted":
-        await broker.hub.forget(b"c")
+        await broker.core.forget(b"c")
     else:
         finding = Finding(Verdict.RESET, reason, ResumeHistoryUnavailable(1, 4))
-        await broker.hub.registry.forget(b"c", reset_by(finding))
-    assert getattr(broker.hub.figures, counter) == 3
+        await broker.core.registry.forget(b"c", reset_by(finding))
+    assert getattr(broker.core.metrics, counter) == 3
     await broker.crash_and_restart()
     client = await broker.connect(b"c", version=5)
     assert told(client) == (False, b"410 " + reason.encode())
     broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
     await client.quiet()
     await broker.restart()
-    assert not broker.hub.losses.resets_to_report
+    assert not broker.core.losses.resets_to_report
 
 
 async def test_a_clean_start_counts_the_backlog_that_it_discards(broker):
     await broker.sleeper(b"c", b"t")
     await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2")
     assert told(await broker.connect(b"c", version=5, clean=True)) == (False, None)
-    assert broker.hub.figures.dropped_session_ended == 2
+    assert broker.core.metrics.dropped_session_ended == 2
 
 
 @pytest.mark.parametrize("topic_filter", [b"t", b"$share/g/t"])
@@ -100,16 +100,16 @@ async def test_what_a_clean_session_leaves_unacknowledged_is_counted(broker, top
     first, *_ = await client.publishes(3, ack=False)
     client.send(Pubrec(first.packet_id))
     await client.disconnect()
-    assert broker.hub.figures.dropped_session_ended == 2
+    assert broker.core.metrics.dropped_session_ended == 2
 
 
 async def test_the_backlog_of_a_filter_that_is_unsubscribed_counts_as_one_drop(broker):
     client = await broker.subscriber(b"c", b"t", b"idle")
-    broker.session(b"c").out.limit = 1
+    broker.session(b"c").window.limit = 1
     await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2", b"3")
     await client.publishes(1, ack=False)
     await client.unsubscribe(b"t", b"idle")
-    assert broker.hub.figures.dropped_session_ended == 1
+    assert broker.core.metrics.dropped_session_ended == 1
 
 
 @pytest.mark.promise("P9")

@@ -30,7 +30,7 @@ async def stored(broker: Broker, client_id: bytes) -> dict[bytes, int]:
 
 def counted(broker: Broker, *filters: bytes) -> list[int]:
     """How many durable consumers the router counts for each filter."""
-    places = [broker.hub.router._places.get(topic_filter) for topic_filter in filters]
+    places = [broker.core.router._places.get(topic_filter) for topic_filter in filters]
     return [place.durable if place is not None else 0 for place in places]
 
 
@@ -69,7 +69,7 @@ async def test_a_subscribe_that_cannot_be_saved_is_refused_and_changes_nothing(
     assert await client.payloads(1) == [b"4"]
 
 
-async def test_messages_that_come_while_a_refused_subscribe_was_under_way_are_delivered(
+async def test_messages_that_come_while_a_refused_subscribe_was_in_flight_are_delivered(
     broker: Broker,
 ) -> None:
     client = await broker.subscriber(b"c", b"kept")
@@ -130,7 +130,7 @@ async def test_an_unsuback_waits_for_the_commit_and_is_not_sent_if_it_fails(
     await again.unsubscribe(b"b")
     assert await stored(broker, b"c") == {}
     assert counted(broker, b"b") == [0]
-    assert len(broker.hub.router._places) == 0
+    assert len(broker.core.router._places) == 0
 
 
 async def test_a_topic_that_was_unsubscribed_is_not_logged_any_more(broker: Broker) -> None:
@@ -188,7 +188,11 @@ async def test_a_subscription_in_memory_is_in_force_as_soon_as_it_is_read(
     """Two clients' bytes arrive in one turn of the loop: the message was sent after it."""
     subscriber = await broker.connect(b"s", version=version, clean=True)
     publisher = await broker.connect(b"p", version=version, clean=True)
-    of = {c.session.client_id: c for c in broker.hub.reception.connections if c.session is not None}
+    of = {
+        c.session.client_id: c
+        for c in broker.core.connection_set.connections
+        if c.session is not None
+    }
     of[b"s"].data_received(encode(Subscribe(1, (SubscribeFilter(b"a", 0),)), version))
     of[b"p"].data_received(encode(Publish(0, b"a", 0, b"x"), version))
     assert (await subscriber.next(Suback)).reasons == b"\0"
@@ -211,7 +215,7 @@ async def test_what_follows_a_malformed_packet_is_not_read_and_what_precedes_it_
     assert [type(p) for p in client._packets][:1] == [Suback]
     assert await broker.history() == [b"before"]
     assert await stored(broker, b"c") == {b"a": 1}
-    assert broker.hub.figures.malformed == 1
+    assert broker.core.metrics.malformed == 1
 
 
 # ------------------------------------------------------------------- nothing lost, nothing twice
@@ -283,7 +287,7 @@ async def test_a_new_filter_gets_nothing_from_before_it_was_subscribed(broker: B
     await client.quiet()
 
 
-async def test_a_filter_that_was_removed_and_added_again_starts_anew(broker: Broker) -> None:
+async def test_a_filter_that_was_removed_and_added_again_starts_again(broker: Broker) -> None:
     await broker.sleeper(b"c", b"a", b"b")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
@@ -294,13 +298,13 @@ async def test_a_filter_that_was_removed_and_added_again_starts_anew(broker: Bro
         Unsubscribe(1, (b"a",)),
         Subscribe(2, (SubscribeFilter(b"a", 1),)),
     )
-    await broker.turns(lambda: b"c" in broker.hub.registry.owners)
-    await broker.hub.committer.drain()
+    await broker.turns(lambda: b"c" in broker.core.registry.owners)
+    await broker.core.committer.drain()
     await publisher.deliver(b"a", b"3")
-    await broker.turns(lambda: len(broker.session(b"c").out.flights) >= 2)
+    await broker.turns(lambda: len(broker.session(b"c").window.inflights) >= 2)
     got = [p.payload for p in await client.until_ping() if type(p) is Publish]
     assert b"2" in got
-    assert b"3" in got  # and b"1" may have been under way already
+    assert b"3" in got  # and b"1" may have been in flight already
     assert len(set(got)) == len(got)
 
 
@@ -332,9 +336,9 @@ async def test_a_session_may_have_ten_thousand_filters(broker: Broker) -> None:
     await broker.restart()
     again = await broker.connect(b"c")
     assert await again.payloads(1) == [b"1"]
-    assert len(broker.hub.router._places) == 10_000
+    assert len(broker.core.router._places) == 10_000
     await again.unsubscribe(*(b"a/%d/+" % n for n in range(10_000)))
-    assert len(broker.hub.router._places) == 0
+    assert len(broker.core.router._places) == 0
 
 
 async def test_the_router_counts_the_same_after_a_restart(durable_broker: Broker) -> None:
@@ -349,7 +353,7 @@ async def test_the_router_counts_the_same_after_a_restart(durable_broker: Broker
     await client.quiet()
 
 
-async def test_a_subscribe_under_way_when_the_session_is_reset_leaves_no_count_behind(
+async def test_a_subscribe_in_flight_when_the_session_is_reset_leaves_no_count_behind(
     broker: Broker,
 ) -> None:
     client = await broker.subscriber(b"c", b"a")
@@ -363,10 +367,10 @@ async def test_a_subscribe_under_way_when_the_session_is_reset_leaves_no_count_b
     await client.closed()
     assert await broker.snapshot(b"c") is None
     await broker.turns(lambda: counted(broker, b"a", b"b") == [0, 0])
-    assert len(broker.hub.router._places) == 0
+    assert len(broker.core.router._places) == 0
 
 
-async def test_a_clean_start_while_a_subscribe_is_under_way_leaves_no_count_behind(
+async def test_a_clean_start_while_a_subscribe_is_in_flight_leaves_no_count_behind(
     broker: Broker,
 ) -> None:
     client = await broker.subscriber(b"c", b"a", b"b")
@@ -380,7 +384,7 @@ async def test_a_clean_start_while_a_subscribe_is_under_way_leaves_no_count_behi
     await newer.any()
     await newer.quiet()
     await broker.turns(lambda: counted(broker, b"a", b"b", b"c") == [0, 0, 0])
-    assert len(broker.hub.router._places) == 0
+    assert len(broker.core.router._places) == 0
 
 
 # ------------------------------------------------------------------------------- retained
@@ -429,7 +433,7 @@ async def test_retained_messages_survive_a_restart(durable_broker: Broker) -> No
     for _ in range(1500):
         await publisher.next(Puback)
     await broker.restart()
-    assert len(broker.hub.retained) == 1500
+    assert len(broker.core.retained) == 1500
     client = await broker.connect(b"c", clean=True)
     await client.subscribe((b"a/+", 0))
     assert sorted(await client.payloads(1500)) == sorted(b"%d" % n for n in range(1500))
@@ -452,7 +456,7 @@ async def test_more_retained_messages_than_the_window_all_come(clean: bool) -> N
 
 
 @pytest.mark.parametrize("how", ["cut", "restart", "crash"])
-async def test_a_retained_message_under_way_comes_again_under_its_id(
+async def test_a_retained_message_in_flight_comes_again_under_its_id(
     broker: Broker, how: str
 ) -> None:
     publisher = await broker.connect(b"p", clean=True)
@@ -465,9 +469,9 @@ async def test_a_retained_message_under_way_comes_again_under_its_id(
     client = await broker.connect(b"c")
     await client.subscribe((b"#", 2))
     before = await client.publishes(2, ack=False)
-    publisher.publish(b"a", b"3", 1, retain=True)  # the copy under way is held for this client
-    await broker.turns(lambda: len(broker.session(b"c").out.flights) == 3)
-    await broker.hub.committer.drain()
+    publisher.publish(b"a", b"3", 1, retain=True)  # the copy in flight is held for this client
+    await broker.turns(lambda: len(broker.session(b"c").window.inflights) == 3)
+    await broker.core.committer.drain()
     if how == "cut":
         await client.cut()
     elif how == "restart":
@@ -483,7 +487,7 @@ async def test_a_retained_message_under_way_comes_again_under_its_id(
     await again.quiet()
     snapshot = await broker.snapshot(b"c")
     assert snapshot is not None
-    assert (snapshot.claims, snapshot.held) == ((), {})
+    assert (snapshot.claims, snapshot.copies) == ((), {})
 
 
 async def test_a_retained_message_that_was_replaced_during_the_walk_comes_once(
@@ -515,8 +519,8 @@ async def test_retained_messages_beyond_the_limit_are_delivered_and_not_retained
         for n in range(5):
             publisher.publish(b"%d" % n, b"%d" % n, 1, retain=True)
         assert await listener.payloads(5) == [b"%d" % n for n in range(5)]
-        assert len(broker.hub.retained) == 2
-        assert broker.hub.figures.refused_retained == 3
+        assert len(broker.core.retained) == 2
+        assert broker.core.metrics.refused_retained == 3
         assert caplog.text.count("retained messages are full") == 1
 
 
@@ -535,9 +539,9 @@ async def test_a_state_that_no_longer_fits_leaves_no_stale_one(durable_broker):
 
 async def test_a_state_is_replaced_above_a_limit_that_was_lowered(durable_broker):
     broker = durable_broker
-    broker.hub.router.publish(b"lamp", b"off", 1, retain=True)
+    broker.core.router.publish(b"lamp", b"off", 1, retain=True)
     await broker.restart(max_retained_bytes=1)
-    broker.hub.router.publish(b"lamp", b"on", 1, retain=True)
+    broker.core.router.publish(b"lamp", b"on", 1, retain=True)
     backend = await broker.subscriber(b"backend", b"#")
     assert await backend.payloads(1) == [b"on"]
 
@@ -550,7 +554,7 @@ async def retained(broker: Broker, count: int) -> None:
     for number in range(count):
         sender.publish(b"r/%04d" % number, b"%d" % number, 1, retain=True)
     await sender.until_ping()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
 
 
 async def test_retained_messages_that_all_fit_cost_no_commit_of_their_own(broker: Broker) -> None:
@@ -585,11 +589,11 @@ async def test_an_unsubscribe_amid_retained_messages_ends_them(
                 break
             came += 1
         for packet in await client.until_ping():
-            assert isinstance(packet, Publish)  # what was under way already
+            assert isinstance(packet, Publish)  # what was in flight already
             client.send(Puback(packet.packet_id))
         await client.quiet()
         assert came <= 20
-        session: Any = broker.hub.registry.owners[b"s"]
+        session: Any = broker.core.registry.owners[b"s"]
         assert not session.subscriber.retained
 
 

@@ -30,7 +30,7 @@ async def test_the_newest_connection_owns_the_client_id(broker: Broker, clean: b
     assert newer.connack.session_present is not clean
     await older.closed()
     await newer.quiet()
-    assert list(broker.hub.registry.owners) == [b"c"]
+    assert list(broker.core.registry.owners) == [b"c"]
     assert broker.ends == [(b"c", "taken over")]
 
 
@@ -96,10 +96,10 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
         tasks = [asyncio.ensure_future(fate(client)) for client in clients]
         await asyncio.gather(*tasks, return_exceptions=True)
         owner = broker.session(b"c")
-        assert len(broker.hub.registry.owners) == 1
-        assert broker.hub.registry._lines == {}
-        assert len(broker.hub.reception.connections) == 1
-        assert owner.peer in broker.hub.reception.connections
+        assert len(broker.core.registry.owners) == 1
+        assert broker.core.registry._lines == {}
+        assert len(broker.core.connection_set.connections) == 1
+        assert owner.peer in broker.core.connection_set.connections
         assert len(await broker.store.consumers()) == 1
         snapshot = await broker.snapshot(b"c")
         assert snapshot is not None
@@ -108,17 +108,17 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
             s.filter for s in snapshot.subscriptions
         )
         for topic_filter in owner.subscriptions:
-            place = broker.hub.router._places.get(topic_filter)
+            place = broker.core.router._places.get(topic_filter)
             assert place is not None
             assert place.durable == 1
-        assert len(broker.hub.router._places) == len(owner.subscriptions)
+        assert len(broker.core.router._places) == len(owner.subscriptions)
         await winners[-1].quiet()
 
 
 @pytest.mark.promise("P7")
 async def test_one_that_gave_up_keeps_its_place_until_its_predecessor_is_done() -> None:
     async with running(takeover_timeout_s=0.2) as broker:
-        line = broker.hub.registry._lines
+        line = broker.core.registry._lines
         gate = broker.store.hang_submit()
         clients = [await broker.dial() for _ in range(4)]
         for client in clients:
@@ -150,7 +150,7 @@ async def test_one_whose_client_left_while_it_waited_takes_nothing_over(
     await gate.reached.wait()
     waiting = await broker.dial()
     waiting.send(waiting.connect_packet(b"c", clean=clean, will=will(b"w")))
-    line = broker.hub.registry._lines
+    line = broker.core.registry._lines
     foremost = line[b"c"]
     await broker.turns(lambda: line[b"c"] is not foremost)
     await waiting.cut()
@@ -158,7 +158,7 @@ async def test_one_whose_client_left_while_it_waited_takes_nothing_over(
     assert (await first.next(Connack)).reason == 0
     await first.quiet()
     await broker.turns(lambda: not line)
-    assert broker.session(b"c").peer in broker.hub.reception.connections
+    assert broker.session(b"c").peer in broker.core.connection_set.connections
     assert [type(op) for batch in broker.store.batches for op in batch.ops] == [Acquire]
 
 
@@ -172,15 +172,15 @@ async def test_a_client_that_leaves_while_its_session_is_loaded_leaves_it_as_it_
     await gate.reached.wait()
     await client.cut()
     gate.release()
-    await broker.turns(lambda: not broker.hub.registry._lines)
-    assert broker.hub.registry.owners == {}
+    await broker.turns(lambda: not broker.core.registry._lines)
+    assert broker.core.registry.owners == {}
     snapshot = await broker.snapshot(b"c")
     assert snapshot is not None
     assert snapshot.consumer.detached_ms
     assert [s.filter for s in snapshot.subscriptions] == [b"#"]
     assert await broker.history() == []
     await broker.restart()
-    assert broker.hub.opened.wills == ()
+    assert broker.core.opened.wills == ()
 
 
 @pytest.mark.promise("P7")
@@ -216,7 +216,7 @@ async def test_a_clean_start_deletes_what_was_stored_before_it_is_answered(
     gate.release()
     assert not (await client.next(Connack)).session_present
     assert await broker.snapshot(b"c") is None
-    assert len(broker.hub.router._places) == 0
+    assert len(broker.core.router._places) == 0
     await client.deliver(b"a", b"1")
     assert await broker.history() == []
     await client.disconnect()
@@ -252,7 +252,7 @@ async def test_a_connect_while_the_store_cannot_be_read_is_refused(broker: Broke
     assert again.connack.session_present
 
 
-async def test_a_stop_while_connects_are_under_way_leaves_no_task(broker: Broker) -> None:
+async def test_a_stop_while_connects_are_in_flight_leaves_no_task(broker: Broker) -> None:
     gate = broker.store.hang_submit()
     clients = [await broker.dial() for _ in range(3)]
     for client in clients:
@@ -283,14 +283,14 @@ async def test_a_late_write_of_an_older_incarnation_changes_nothing(
     await newer.publishes(1, ack=False)
     before = await broker.snapshot(b"c")
     # a hand that is faster than the seal: as if the session had not been told
-    session.client.state = SessionState.ACTIVE
+    session.client.state = SessionState.ONLINE
     record = session.record
     assert record is not None
     record.consumer_id = session.consumer_id
     if late == "save":
         record.receive_inbound(9)
     elif late == "settle":
-        session.out.puback(1)
+        session.window.puback(1)
     elif late == "subscribe":
         from broker_ext.sessions.peer import Grant  # noqa: PLC0415
 
@@ -299,10 +299,10 @@ async def test_a_late_write_of_an_older_incarnation_changes_nothing(
         assert await session.unsubscribe([b"a"]) == [0x80]
     else:
         record.submit(Detach(session.consumer_id, session.incarnation, 1))
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     session.client.state = SessionState.ENDED
     assert await broker.snapshot(b"c") == before
-    assert broker.hub.figures.fenced == 1
+    assert broker.core.metrics.fenced == 1
     await publisher.deliver(b"b", b"2")
     assert await broker.history() == [b"1"]
     await newer.quiet()
@@ -313,11 +313,11 @@ async def test_a_session_whose_write_is_fenced_is_closed_and_acknowledges_nothin
     broker: Broker,
 ) -> None:
     client = await broker.subscriber(b"c", b"a")
-    await broker.hub.committer.apply(Acquire(b"c", b"Z" * 16, b"", 0))
+    await broker.core.committer.apply(Acquire(b"c", b"Z" * 16, b"", 0))
     client.publish(b"a", b"1", 2)
     await client.closed()
     assert not client._packets
-    assert broker.hub.figures.fenced
+    assert broker.core.metrics.fenced
 
 
 @pytest.mark.promise("P7")
@@ -362,7 +362,7 @@ async def test_another_user_who_presents_a_client_id_is_refused_and_changes_noth
     else:
         broker.recover_wills()  # hers is still there
         listener = await broker.connect(b"l", user=b"alice")
-        assert broker.hub.figures.wills == 1
+        assert broker.core.metrics.wills == 1
         await listener.quiet()
     again = await broker.connect(b"c", user=b"alice")
     assert again.connack.session_present
@@ -379,8 +379,8 @@ async def test_a_client_that_is_not_authorized_is_told_so(broker: Broker) -> Non
 async def test_a_record_that_nobody_has_claimed_yet_is_its_first_client_s(
     broker: Broker, clean: bool
 ) -> None:
-    await broker.hub.committer.apply(Acquire(b"c", b"Z" * 16, UNCLAIMED, 0))
-    await broker.hub.committer.apply(api.Subscribe(1, b"Z" * 16, (api.Subscription(b"a", 0, 0),)))
+    await broker.core.committer.apply(Acquire(b"c", b"Z" * 16, UNCLAIMED, 0))
+    await broker.core.committer.apply(api.Subscribe(1, b"Z" * 16, (api.Subscription(b"a", 0, 0),)))
     client = await broker.connect(b"c", user=b"alice", clean=clean)
     assert client.connack.session_present is not clean
 
@@ -393,7 +393,7 @@ async def test_an_empty_client_id_is_for_clean_sessions_only(broker: Broker) -> 
     second = await broker.connect(b"", clean=True)
     await first.quiet()
     await second.quiet()
-    assert len(broker.hub.registry.owners) == 2
+    assert len(broker.core.registry.owners) == 2
 
 
 async def test_a_client_id_has_a_maximum() -> None:
@@ -436,7 +436,7 @@ async def test_another_user_uses_up_nothing_of_the_allowance_of_a_client_id(onli
             thief = await broker.dial()
             assert (await thief.connect(b"c", user=b"mallory")).reason == NOT_AUTHORIZED
         assert (await broker.connect(b"c", user=b"alice")).connack.session_present
-        assert broker.hub.figures.connects_delayed == 0
+        assert broker.core.metrics.connects_delayed == 0
 
 
 async def test_a_connect_whose_client_has_left_does_not_take_over_its_retry(broker):
@@ -445,7 +445,7 @@ async def test_a_connect_whose_client_has_left_does_not_take_over_its_retry(brok
     first.send(first.connect_packet(b"sensor"))
     first.publish(b"t", b"old", 0)
     await first.close()
-    connections = broker.hub.reception.connections
+    connections = broker.core.connection_set.connections
     await broker.turns(lambda: any(one.has_hung_up for one in connections))
     broker.authenticating = None
     retry = await broker.connect(b"sensor")

@@ -23,8 +23,8 @@ from tests.storage.model.memory import MemoryStore
 
 async def wills(broker: Broker) -> list[bytes]:
     """Payloads of the wills in the store, once everything is written."""
-    await broker.hub.wills.settle()
-    await broker.hub.committer.drain()
+    await broker.core.wills.settle()
+    await broker.core.committer.drain()
     store: Any = broker.store.inner
     if isinstance(store, MemoryStore):
         found = list(store._tables.wills)
@@ -58,9 +58,9 @@ async def _malformed(client: Client) -> None:
 
 
 async def _silence(client: Client) -> None:
-    hub = client.broker.hub
+    core = client.broker.core
     for _ in range(3):
-        hub._look_for_silence()
+        core._look_for_silence()
         client.broker.clock.advance(ms=100_000)
     await client.closed()
 
@@ -106,7 +106,7 @@ async def test_a_will_and_its_deletion_share_one_commit(broker: Broker) -> None:
     client = await broker.connect(b"c", will=will(b"w"))
     before = len(broker.store.batches)
     await client.cut()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     (batch,) = [b for b in broker.store.batches[before:] if b.entries]
     assert [type(op).__name__ for op in batch.ops if type(op).__name__ == "DropWill"] == [
         "DropWill"
@@ -142,7 +142,7 @@ async def test_after_a_crash_a_will_is_published_once_the_time_to_return_is_over
         await broker.connect(name, will=will(b"w", name))
     await broker.crash_and_restart()
     back = await broker.connect(b"2", will=will(b"w", b"2 again"))
-    broker.hub.wills.publish_due()
+    broker.core.wills.publish_due()
     listener = await broker.connect(b"l")
     await listener.quiet()
     broker.recover_wills()
@@ -163,7 +163,7 @@ async def test_who_came_back_is_told_when_the_will_that_waited_is_gone(broker: B
     client = await broker.dial()
     client.send(client.connect_packet(b"1"))
     await gate.reached.wait()
-    assert b"1" not in broker.hub.registry.owners
+    assert b"1" not in broker.core.registry.owners
     gate.release()
     await client.next(Connack)
     assert await wills(broker) == []
@@ -221,7 +221,7 @@ async def delayed(
 
 def pass_time(broker: Broker, seconds: int) -> None:
     broker.clock.advance(ms=1000 * seconds)
-    broker.hub.wills.publish_due()
+    broker.core.wills.publish_due()
 
 
 @pytest.mark.parametrize("restart", [False, True])
@@ -318,7 +318,7 @@ async def test_a_session_that_expires_after_a_crash_publishes_its_will(broker: B
     broker.recover_wills()
     broker.clock.advance(ms=20_000)
     assert await broker.history() == []
-    await broker.hub._expire()
+    await broker.core._expire()
     assert await broker.history() == [b"gone"]
     assert await wills(broker) == []
 
@@ -353,7 +353,7 @@ async def test_the_delay_of_a_connection_that_died_with_the_broker_begins_at_the
     assert await wills(broker) == []
 
 
-async def test_a_will_that_was_due_while_the_broker_was_away_waits_for_its_client(
+async def test_a_will_that_was_due_while_the_broker_was_offline_waits_for_its_client(
     broker: Broker,
 ) -> None:
     await broker.sleeper(b"l", b"w")
@@ -371,10 +371,10 @@ async def test_a_will_that_was_due_while_the_broker_was_away_waits_for_its_clien
 async def test_clients_that_come_and_go_leave_no_deadlines_behind(broker: Broker) -> None:
     for _ in range(50):
         await (await delayed(broker, 100_000)).cut()
-    assert len(broker.hub.wills._due) == 1
+    assert len(broker.core.wills._due) == 1
     pass_time(broker, 100_000)
     assert await wills(broker) == []
-    assert broker.hub.figures.wills == 1
+    assert broker.core.metrics.wills == 1
 
 
 # ------------------------------------------------------------------- several of one client
@@ -397,7 +397,7 @@ async def reconnect_and_crash(broker: Broker, payload: bytes, **options: Any) ->
     client.send(client.connect_packet(b"c", will=will(b"w", payload), **options))
     await gate.reached.wait()
     connecting = [
-        c.handshake.task for c in broker.hub.reception.connections if c.handshake is not None
+        c.handshake.task for c in broker.core.connection_set.connections if c.handshake is not None
     ]
     for task in connecting:
         task.cancel()
@@ -460,15 +460,15 @@ async def test_a_client_is_answered_after_its_last_will_is_published(broker: Bro
             await answer.wait()
         return True
 
-    broker.hub.wills.permits = permits
+    broker.core.wills.permits = permits
     await (await broker.connect(b"c", will=will(b"w", b"offline"))).cut()
     await broker.turns(lambda: asked)
     back = await broker.dial()
     back.send(back.connect_packet(b"c"))
     back.publish(b"w", b"online")
     await (await broker.connect(b"other", will=will(b"w", b"another's"))).cut()
-    await broker.turns(lambda: broker.hub.figures.wills == 1)
-    assert b"c" not in broker.hub.registry.owners
+    await broker.turns(lambda: broker.core.metrics.wills == 1)
+    assert b"c" not in broker.core.registry.owners
     answer.set()
     await back.next(Connack)
     await back.next(Puback)
@@ -498,7 +498,7 @@ async def test_a_will_of_a_time_when_the_store_fails_is_published_when_it_is_ove
     client = await broker.connect(b"c", will=will(b"w"))
     broker.store.fail_submit(StoreUnavailable("I/O error"), times=2)
     await client.cut()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     assert await broker.history() == [b"gone"]
     assert await wills(broker) == []
 
@@ -537,7 +537,7 @@ async def test_a_will_is_published_only_if_the_topic_plugins_permit_it_then(
         assert session.client_id == will.client_id
         return not will.message.topic.startswith(b"forbidden")
 
-    broker.hub.wills.permits = permits
+    broker.core.wills.permits = permits
     for topic in (b"forbidden", b"free"):
         client = await broker.connect(b"c", will=will(topic, topic))
         await client.cut()
@@ -552,7 +552,7 @@ async def test_nobody_is_shown_a_will_twice_over_many_crashes() -> None:
             await other.connect(b"c", will=will(b"w", b"%d" % n, 2))
             await other.crash_and_restart()
             other.recover_wills()
-            await other.hub.committer.drain()
+            await other.core.committer.drain()
         listener = await other.connect(b"l")
         assert [p.payload for p in await listener.publishes(5)] == [b"%d" % n for n in range(5)]
         await listener.quiet()
@@ -585,8 +585,8 @@ async def test_a_stored_will_costs_no_memory_for_its_message(
             await client.cut()
     if restart:
         await broker.crash_and_restart()
-    await broker.hub.committer.drain()
-    assert bytes_held(vars(broker.hub.wills)) < 2_000
+    await broker.core.committer.drain()
+    assert bytes_held(vars(broker.core.wills)) < 2_000
     assert len(await wills(broker)) == 10
 
 
@@ -617,9 +617,9 @@ async def test_0x97_wills_with_a_delay_are_bounded_for_each_user(limits: dict[st
         await other.disconnect()
         assert await refused_with(broker, b"third") == 0
         pass_time(broker, 30)
-        await broker.hub.wills.settle()
-        await broker.hub.committer.drain()
-        assert not broker.hub.wills._kept
+        await broker.core.wills.settle()
+        await broker.core.committer.drain()
+        assert not broker.core.wills._kept
 
 
 async def test_wills_that_a_start_finds_count(durable_broker: Broker) -> None:
@@ -640,7 +640,7 @@ async def test_a_will_cannot_forge_a_topic_of_the_broker(broker: Broker, retain:
     client.publish(topic, b"forged", retain=retain)
     await client.cut()
     assert await broker.history() == []
-    assert broker.hub.retained.get(topic) is None
+    assert broker.core.retained.get(topic) is None
     assert await wills(broker) == []
 
 

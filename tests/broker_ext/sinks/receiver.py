@@ -52,8 +52,8 @@ class Receiver:
         self.default = Answer()
         self.decide: Callable[[Request], Answer] | None = None
         self.port = 0
-        self.under_way = 0
-        self.most_under_way = 0
+        self.in_flight = 0
+        self.most_in_flight = 0
         self._runner: web.AppRunner | None = None
         self._came = asyncio.Event()
 
@@ -83,8 +83,8 @@ class Receiver:
         seen = Request(headers, await request.read(), request.raw_path)
         self.requests.append(seen)
         self._came.set()
-        self.under_way += 1
-        self.most_under_way = max(self.most_under_way, self.under_way)
+        self.in_flight += 1
+        self.most_in_flight = max(self.most_in_flight, self.in_flight)
         try:
             if self.decide is not None:
                 answer = self.decide(seen)
@@ -99,7 +99,7 @@ class Receiver:
                 status=answer.status or 204, headers=answer.headers, body=answer.body
             )
         finally:
-            self.under_way -= 1
+            self.in_flight -= 1
 
     async def until(self, condition: Callable[[Self], Any]) -> None:
         """Wait until the requests are such."""

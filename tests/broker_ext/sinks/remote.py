@@ -55,7 +55,7 @@ class Remote:
         self.connects: list[Connect] = []
         self.seen: list[Publish] = []
         self.taken: list[Publish] = []
-        self.most_under_way = 0
+        self.most_in_flight = 0
         self.decide: Callable[[Publish], int | str] = lambda _: 0
         self.ids: set[int] = set()
         self.has_session = False
@@ -93,7 +93,7 @@ class Remote:
             peer.take(packet, 0)
 
     def changed(self) -> None:
-        self.most_under_way = max(self.most_under_way, len(self.kept))
+        self.most_in_flight = max(self.most_in_flight, len(self.kept))
         self._changed.set()
 
     async def until(self, condition: Callable[[Self], Any]) -> None:
@@ -126,7 +126,7 @@ class _Peer(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         packets = self.decoder.feed(data)
-        if self.decoder.holds:
+        if self.decoder.is_buffering:
             packets += self.decoder.accept()
         for packet in packets:
             if self.transport.is_closing() or self.remote.mute:

@@ -15,7 +15,7 @@ TURN_S: Final = 0.002
 
 
 def sink(broker: Broker, name: str = "alerts") -> Sink:
-    return next(s for s in broker.hub.sinks.sinks if s.name == name)
+    return next(s for s in broker.core.sinks.sinks if s.name == name)
 
 
 async def publish(
@@ -23,8 +23,8 @@ async def publish(
 ) -> None:
     """Publish, and wait until it is stored."""
     for payload in payloads:
-        broker.hub.router.publish(topic, payload, more.get("qos", 1), **_without(more, "qos"))
-    await broker.hub.committer.drain()
+        broker.core.router.publish(topic, payload, more.get("qos", 1), **_without(more, "qos"))
+    await broker.core.committer.drain()
 
 
 def _without(options: dict[str, Any], name: str) -> dict[str, Any]:
@@ -46,23 +46,23 @@ async def until(condition: Callable[[], Any], what: str = "") -> Any:
 
 async def drained(broker: Broker) -> None:
     """Everything that was written is committed."""
-    await broker.hub.committer.drain()
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
+    await broker.core.committer.drain()
 
 
 async def advance(broker: Broker, *, ms: int) -> None:
     """Time goes on, and the broker looks at its sinks."""
     broker.clock.advance(ms=ms)
-    await broker.hub.sinks.look()
+    await broker.core.sinks.look()
 
 
 async def after_pauses(broker: Broker, condition: Callable[[], Any], *, ms: int = 4_000) -> None:
-    """Let time go on whenever nothing is under way, until something is so."""
+    """Let time go on whenever nothing is in flight, until something is so."""
 
     async def is_so() -> bool:
         if condition():
             return True
-        if not sink(broker).dispatcher.held:
+        if not sink(broker).dispatcher.leased:
             await advance(broker, ms=ms)
         return False
 
@@ -89,7 +89,7 @@ async def dead_letters(broker: Broker, name: str = "alerts") -> list[Message]:
 
 
 async def record(broker: Broker, name: str = "alerts") -> Snapshot | None:
-    await broker.hub.committer.drain()
+    await broker.core.committer.drain()
     return await broker.store.inner.snapshot(SINK_PREFIX + name.encode())
 
 

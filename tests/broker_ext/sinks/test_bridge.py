@@ -77,7 +77,7 @@ async def test_nothing_is_done_before_it_is_acknowledged(backend: Backend) -> No
 
 @VERSIONS
 @QOS
-async def test_after_a_lost_connection_what_was_under_way_comes_first_in_order(
+async def test_after_a_lost_connection_what_was_in_flight_comes_first_in_order(
     backend: Backend, version: int, qos: int
 ) -> None:
     async with (
@@ -93,7 +93,7 @@ async def test_after_a_lost_connection_what_was_under_way_comes_first_in_order(
         await done(broker, 30, "up")
         assert [packet.payload for packet in remote.seen] == [b"%d" % n for n in range(30)]
         assert [bool(packet.dup) for packet in remote.seen] == 10 * [True] + 20 * [False]
-        assert sink(broker, "up").figures.retried == 0, "a lost connection is no attempt"
+        assert sink(broker, "up").metrics.retried == 0, "a lost connection is no attempt"
 
 
 @pytest.mark.promise("P17")
@@ -122,7 +122,7 @@ async def test_qos_2_is_exactly_once_over_lost_connections(backend: Backend) -> 
         )
 
 
-async def test_qos_2_is_exactly_once_over_a_broker_that_is_away_for_long(
+async def test_qos_2_is_exactly_once_over_a_broker_that_is_offline_for_long(
     backend: Backend,
 ) -> None:
     """PUBREL arrived, PUBCOMP did not; then many attempts to connect fail."""
@@ -161,7 +161,7 @@ async def test_a_broker_that_restarts_gets_everything(backend: Backend) -> None:
         await done(broker, 10, "up")
         await remote.stop()
         await publish(broker, *(b"%d" % n for n in range(10, 500)))
-        assert sink(broker, "up").figures.fed <= 500
+        assert sink(broker, "up").metrics.fed <= 500
         await remote.start()
         await done(broker, 500, "up")
         assert remote.payloads() == [b"%d" % n for n in range(500)]
@@ -177,7 +177,7 @@ async def test_nothing_is_claimed_while_there_is_no_connection(
     await remote.stop()
     async with running(backend, sinks=to(remote, outstanding=20)) as broker:
         await publish(broker, *(b"%d" % n for n in range(100)))
-        await until(lambda: sink(broker, "up").figures.fed == 20)
+        await until(lambda: sink(broker, "up").metrics.fed == 20)
         await until(lambda: "sink_paused" in caplog.text)
         assert (await backlog(broker, "up"))[1:3] == (20, 0)
         await remote.start()
@@ -236,9 +236,9 @@ async def test_a_refused_message_is_no_done_one_and_the_others_go_on(
         remote.decide = lambda p: {b"not allowed": 0x87, b"odd": 0x80}.get(p.payload, 0)
         await publish(broker, b"1", b"not allowed", b"odd", b"2", qos=qos)
         await done(broker, 2, "up")
-        await until(lambda: sink(broker, "up").figures.retried)
+        await until(lambda: sink(broker, "up").metrics.retried)
         await advance(broker, ms=1_100)
-        await until(lambda: sink(broker, "up").figures.dead == 2)
+        await until(lambda: sink(broker, "up").metrics.dead == 2)
         letters = {m.failure: m.attempts for m in await dead_letters(broker, "up")}
         assert letters == {Failure.REJECTED: 1, Failure.INDETERMINATE: 2}
         assert remote.payloads() == [b"1", b"2"]
@@ -257,15 +257,15 @@ async def test_a_message_that_costs_the_connection_each_time_does_not_block_the_
         remote.decide = lambda p: "drop" if p.payload == b"poison" else 0
         await publish(broker, b"1", b"poison", b"2", b"3")
         await done(broker, 3, "up")
-        await until(lambda: sink(broker, "up").figures.retried == 1)
+        await until(lambda: sink(broker, "up").metrics.retried == 1)
         await advance(broker, ms=1_100)
-        await until(lambda: sink(broker, "up").figures.dead == 1)
+        await until(lambda: sink(broker, "up").metrics.dead == 1)
         (letter,) = await dead_letters(broker, "up")
         assert (letter.failure, letter.attempts) == (Failure.INDETERMINATE, 2)
         assert set(remote.payloads()) == {b"1", b"2", b"3"}
 
 
-async def test_no_more_are_under_way_than_the_other_broker_takes(backend: Backend) -> None:
+async def test_no_more_are_in_flight_than_the_other_broker_takes(backend: Backend) -> None:
     async with (
         scripted(receive_max=7) as remote,
         running(backend, sinks=to(remote, inflight=50)) as broker,
@@ -277,7 +277,7 @@ async def test_no_more_are_under_way_than_the_other_broker_takes(backend: Backen
         remote.decide = lambda _: 0
         remote.answer_kept()
         await done(broker, 40, "up")
-        assert remote.most_under_way == 7
+        assert remote.most_in_flight == 7
 
 
 @pytest.mark.promise("P17")
@@ -290,7 +290,7 @@ async def test_a_message_that_the_other_broker_has_no_room_for_costs_no_connecti
     ):
         await publish(broker, b"1", bytes(100), b"2")
         await done(broker, 2, "up")
-        await until(lambda: sink(broker, "up").figures.dead == 1)
+        await until(lambda: sink(broker, "up").metrics.dead == 1)
         (letter,) = await dead_letters(broker, "up")
         assert letter.failure is Failure.REJECTED
         assert remote.payloads() == [b"1", b"2"]
@@ -383,7 +383,7 @@ async def test_a_stop_leaves_what_was_sent_to_its_lease(
         remote.decide = lambda _: "keep"
         await publish(broker, b"1", b"2")
         await remote.until(lambda r: len(r.kept) == 2)
-        await broker.hub.sinks.stop()
+        await broker.core.sinks.stop()
         await drained(broker)
         assert [(await message(broker, n)).state for n in (1, 2)] == 2 * [State.CLAIMED]
         remote.decide = lambda _: 0
@@ -394,7 +394,7 @@ async def test_a_stop_leaves_what_was_sent_to_its_lease(
 
 @QOS
 @pytest.mark.promise("P17")
-async def test_after_a_crash_what_was_under_way_comes_first_in_order(
+async def test_after_a_crash_what_was_in_flight_comes_first_in_order(
     backend: Backend, qos: int
 ) -> None:
     async with scripted() as remote, running(backend, sinks=to(remote, qos=qos)) as broker:
@@ -416,7 +416,7 @@ async def test_a_broker_that_does_not_answer_delays_no_stop(backend: Backend) ->
             await publish(broker, b"1")
             await until(lambda: remote.peers)
             async with asyncio.timeout(20):
-                await broker.hub.sinks.stop()
+                await broker.core.sinks.stop()
 
 
 async def test_between_two_brokers_of_ours(backend: Backend) -> None:

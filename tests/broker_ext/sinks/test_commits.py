@@ -43,39 +43,39 @@ async def broker(backend: Backend, receiver: Receiver) -> AsyncIterator[Broker]:
 
 
 async def test_a_lone_message_costs_one_commit_beside_its_own(broker: Broker) -> None:
-    before = broker.hub.committer.batches
-    broker.hub.router.publish(b"alerts/a", b"lone", 1)
+    before = broker.core.committer.batches
+    broker.core.router.publish(b"alerts/a", b"lone", 1)
     await done(broker, 2)
     await drained(broker)
-    assert broker.hub.committer.batches - before == 2
+    assert broker.core.committer.batches - before == 2
 
 
 async def test_a_hundred_in_a_row_cost_no_commit_but_their_own(
     broker: Broker, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "SETTLE_S", 60)  # however slow the machine is
-    before = broker.hub.committer.batches
+    before = broker.core.committer.batches
     for number in range(100):
-        broker.hub.router.publish(b"alerts/a", b"%d" % number, 1)
+        broker.core.router.publish(b"alerts/a", b"%d" % number, 1)
         await receiver.count(number + 2)
-        await until(lambda: not sink(broker).dispatcher.held)
+        await until(lambda: not sink(broker).dispatcher.leased)
     await drained(broker)
-    assert broker.hub.committer.batches - before == 100
-    assert sink(broker).figures.done == 100, "the last one waits for another message"
+    assert broker.core.committer.batches - before == 100
+    assert sink(broker).metrics.done == 100, "the last one waits for another message"
 
 
 async def test_a_hundred_at_once_cost_half_as_many_commits(
     broker: Broker, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "SETTLE_S", 60)
-    before = broker.hub.committer.batches
+    before = broker.core.committer.batches
     for number in range(100):
-        broker.hub.router.publish(b"alerts/a", b"%d" % number, 1)
+        broker.core.router.publish(b"alerts/a", b"%d" % number, 1)
     await receiver.count(101)
-    await until(lambda: not sink(broker).dispatcher.held)
+    await until(lambda: not sink(broker).dispatcher.leased)
     await drained(broker)
     # 4 workers claim 8 with the first commit, then 2 or more with each until nothing is due
-    assert broker.hub.committer.batches - before <= 50
+    assert broker.core.committer.batches - before <= 50
 
 
 @pytest.mark.promise("P17")
@@ -85,14 +85,14 @@ async def test_a_crash_before_an_answer_is_written_sends_the_message_again(
     receiver.decide = lambda request: Answer(422 if request.body == b"poison" else 204)
     with monkeypatch.context() as patch:
         patch.setattr(dispatcher, "SETTLE_S", 60)
-        broker.hub.router.publish(b"alerts/a", b"2", 1)
-        broker.hub.router.publish(b"alerts/a", b"poison", 1)
+        broker.core.router.publish(b"alerts/a", b"2", 1)
+        broker.core.router.publish(b"alerts/a", b"poison", 1)
         await receiver.count(3)
-        await until(lambda: not sink(broker).dispatcher.held)
+        await until(lambda: not sink(broker).dispatcher.leased)
         await broker.crash_and_restart()
-    broker.hub.router.publish(b"alerts/a", b"last", 1)  # settlements go with it
+    broker.core.router.publish(b"alerts/a", b"last", 1)  # settlements go with it
     await done(broker, 3)
-    await until(lambda: sink(broker).figures.dead)
+    await until(lambda: sink(broker).metrics.dead)
     assert sorted(bodies(receiver)) == [b"2", b"2", b"first", b"last", b"poison", b"poison"]
     (letter,) = await dead_letters(broker)
     assert (letter.failure, letter.attempts) == (Failure.REJECTED, 2)
@@ -105,7 +105,7 @@ async def test_no_commit_takes_all_of_a_flood_and_nothing_is_missed(
         await publish(broker, b"0")
         await done(broker, 1)
         for number in range(1, 1000):
-            broker.hub.router.publish(b"alerts/a", b"%d" % number, 1)
+            broker.core.router.publish(b"alerts/a", b"%d" % number, 1)
         await done(broker, 1000)
         assert bodies(receiver) == [b"%d" % number for number in range(1000)]
         fed = [

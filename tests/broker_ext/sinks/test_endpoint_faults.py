@@ -47,7 +47,7 @@ async def test_a_reload_tries_the_new_token_at_once(tmp_path):
             await publish(broker, *PAYLOADS)
             await until(lambda: sink(broker).trouble)
             token.write_text("fresh")
-            broker.hub.sinks.reload()
+            broker.core.sinks.reload()
             await done(broker, len(PAYLOADS))
 
 
@@ -58,8 +58,8 @@ async def test_dead_letter_on_makes_a_status_the_fault_of_the_message():
         async with running(sinks=sinks) as broker:
             await publish(broker, b"unknown device", b"known device")
             await done(broker, 1)
-            await until(lambda: sink(broker).figures.dead)
-            assert broker.hub.router.figures.dropped_sink_failed == 1
+            await until(lambda: sink(broker).metrics.dead)
+            assert broker.core.router.metrics.dropped_sink_failed == 1
             assert not sink(broker).trouble
 
 
@@ -67,7 +67,7 @@ async def test_an_endpoint_that_rejects_everything_does_not_use_up_the_backlog()
     async with answering() as receiver, running(sinks=hook(receiver, workers=1)) as broker:
         receiver.default = Answer(400)
         await publish(broker, *[b"x"] * (REJECTIONS_MAX + 50))
-        await until(lambda: sink(broker).figures.dead >= REJECTIONS_MAX)
+        await until(lambda: sink(broker).metrics.dead >= REJECTIONS_MAX)
         assert sink(broker).trouble == "every message is rejected (HTTP 400)"
         receiver.default = Answer()
         await after_pauses(broker, lambda: not sink(broker).trouble)
@@ -82,7 +82,7 @@ async def test_a_short_retry_after_does_not_shorten_the_schedule(status):
         running(sinks=hook(receiver, retry=(600,))) as broker,
     ):
         await publish(broker, b"1")
-        await until(lambda: sink(broker).figures.retried)
+        await until(lambda: sink(broker).metrics.retried)
         assert (await message(broker)).due_ms >= broker.clock.now_ms() + 540_000
 
 

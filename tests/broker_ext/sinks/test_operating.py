@@ -20,7 +20,7 @@ from tests.storage.harness import Backend
 
 
 async def ask(broker: Broker, name: str, **arguments: Any) -> Any:
-    answer = await OPERATIONS[name](broker.hub, **arguments)
+    answer = await OPERATIONS[name](broker.core, **arguments)
     json.dumps(answer)
     return answer
 
@@ -39,7 +39,7 @@ async def died(broker: Broker, number: int) -> None:
     await until(enough)
 
 
-async def test_figures_and_dead_letters_are_told_without_a_payload(backend: Backend) -> None:
+async def test_metrics_and_dead_letters_are_told_without_a_payload(backend: Backend) -> None:
     async with answering() as receiver:
         rejecting(receiver, b"poison")
         async with running(backend, sinks=hook(receiver, workers=1)) as broker:
@@ -116,7 +116,7 @@ async def test_a_session_s_dead_letter_is_shown_and_reissued(backend: Backend) -
         (entry,) = (
             await broker.store.inner.read(0, lambda _: 1, entries_max=1, bytes_max=1)
         ).entries
-        await broker.hub.committer.apply(
+        await broker.core.committer.apply(
             Advance(
                 session.consumer_id,
                 session.incarnation,
@@ -154,4 +154,4 @@ async def test_a_purge_deletes_what_is_old_enough_of_one_sink_or_all(
             assert (await backlog(broker, "more")).done == 1
             assert (await ask(broker, "outbox_purge", **keep))["messages"] == 2
             assert [r for r in caplog.records if r.name == "amqtt_durable.store"] == []
-            assert sink(broker).figures.dead == 1
+            assert sink(broker).metrics.dead == 1

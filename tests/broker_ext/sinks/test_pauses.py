@@ -41,7 +41,7 @@ def test_a_destination_may_ask_for_a_time(failure: Failure) -> None:
     assert pauses.until_ms == 90_000
 
 
-def test_sends_that_were_under_way_make_a_pause_no_longer_unless_they_are_asked_to() -> None:
+def test_sends_that_were_in_flight_make_a_pause_no_longer_unless_they_are_asked_to() -> None:
     pauses = Pauses()
     pauses.note(BUSY, 0)
     assert not any(pauses.note(BUSY, 500) for _ in range(20))

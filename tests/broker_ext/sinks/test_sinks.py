@@ -61,10 +61,10 @@ async def test_what_matches_is_delivered_once_and_its_history_may_go(backend: Ba
         assert len({request.event_id for request in receiver.requests}) == 50
         assert (await backlog(broker))[1:] == (0, 0, 50, 0, 0, 0, 0, 0, 0)
         assert (await message(broker)).message is None, "the body of what is done is erased"
-        broker.hub.sinks.checkpoint()
+        broker.core.sinks.checkpoint()
         await drained(broker)
         broker.clock.advance(ms=1)
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         assert (await broker.store.log()).floor == (await broker.store.log()).head == 50
 
 
@@ -78,7 +78,7 @@ async def test_workers_send_at_once_and_no_more_than_there_are(backend: Backend)
             assert (await backlog(broker)).claimed == 6, "as many again wait for their turn"
             gate.set()
             await done(broker, 20)
-        assert receiver.most_under_way == 3
+        assert receiver.most_in_flight == 3
         assert sorted(bodies(receiver)) == sorted(b"%d" % n for n in range(20))
 
 
@@ -89,13 +89,13 @@ async def test_a_receiver_that_is_down_costs_a_cursor_and_no_attempts(backend: B
     options = hook(receiver, outstanding=20)
     async with running(backend, sinks=options) as broker:
         await publish(broker, *(b"%d" % n for n in range(300)))
-        await until(lambda: sink(broker).figures.released)
-        await until(lambda: sink(broker).figures.fed == 20)
+        await until(lambda: sink(broker).metrics.released)
+        await until(lambda: sink(broker).metrics.fed == 20)
         snapshot = await record(broker)
         assert snapshot is not None
         assert snapshot.consumer.cursor == 20
         await broker.restart()  # and over a restart
-        await until(lambda: sink(broker).figures.released)
+        await until(lambda: sink(broker).metrics.released)
         queue = await backlog(broker)
         assert queue.waiting + queue.claimed == 20
         await receiver.start()
@@ -114,12 +114,12 @@ async def test_what_is_claimed_while_a_pause_begins_is_given_back(backend: Backe
         await publish(broker, b"1")
         await receiver.count(1)
         held_up = broker.store.hang_submit()
-        broker.hub.router.publish(b"alerts/a", b"2", 1)
+        broker.core.router.publish(b"alerts/a", b"2", 1)
         await asyncio.wait_for(held_up.reached.wait(), 20)
         gate.set()
         await until(lambda: sink(broker).dispatcher.pauses.is_failing)
         held_up.release()
-        await until(lambda: sink(broker).figures.retried and sink(broker).figures.released)
+        await until(lambda: sink(broker).metrics.retried and sink(broker).metrics.released)
         await advance(broker, ms=60_000)
         await done(broker, 2)
     await receiver.stop()
@@ -136,7 +136,7 @@ async def test_one_goes_first_after_a_pause(backend: Backend) -> None:
         await receiver.start()
         await advance(broker, ms=60_000)
         await receiver.count(1)
-        assert sink(broker).dispatcher.held == 1
+        assert sink(broker).dispatcher.leased == 1
         gate.set()
         await done(broker, 9)
     await receiver.stop()
@@ -150,7 +150,7 @@ async def test_retry_after_is_respected(backend: Backend, status: int) -> None:
         running(backend, sinks=hook(receiver, workers=1)) as broker,
     ):
         await publish(broker, b"1", b"2")
-        await until(lambda: sink(broker).figures.retried == 1)
+        await until(lambda: sink(broker).metrics.retried == 1)
         until_ms = broker.clock.now_ms() + 600_000
         assert (await message(broker)).due_ms == until_ms
         assert sink(broker).dispatcher.pauses.until_ms == until_ms, "for every message"
@@ -174,7 +174,7 @@ async def test_a_retry_after_of_more_than_a_day_does_not_stop_a_sink(
         running(backend, sinks=hook(receiver, workers=1)) as broker,
     ):
         await publish(broker, b"1", b"2")
-        await until(lambda: sink(broker).figures.retried == 1)
+        await until(lambda: sink(broker).metrics.retried == 1)
         await advance(broker, ms=60_000)
         await done(broker, 2)
 
@@ -189,7 +189,7 @@ async def test_a_rejected_message_is_dead_at_once_and_the_others_go_on(backend: 
         async with running(backend, sinks=hook(receiver)) as broker:
             await publish(broker, b"1", b"poison", b"2")
             await done(broker, 2)
-            await until(lambda: sink(broker).figures.dead)
+            await until(lambda: sink(broker).metrics.dead)
             (letter,) = await dead_letters(broker)
             assert letter.failure is Failure.REJECTED
             assert letter.attempts == 1
@@ -205,11 +205,11 @@ async def test_attempts_follow_the_schedule_and_end(backend: Backend) -> None:
         async with running(backend, sinks=hook(receiver, retry=(5, 30))) as broker:
             await publish(broker, b"1")
             for attempt, delay_ms in ((1, 5_000), (2, 30_000)):
-                await until(lambda n=attempt: sink(broker).figures.retried == n)
+                await until(lambda n=attempt: sink(broker).metrics.retried == n)
                 due_ms = (await message(broker)).due_ms - broker.clock.now_ms()
                 assert 0.9 * delay_ms <= due_ms <= 1.1 * delay_ms
                 await advance(broker, ms=due_ms)
-            await until(lambda: sink(broker).figures.dead)
+            await until(lambda: sink(broker).metrics.dead)
             (letter,) = await dead_letters(broker)
             assert (letter.attempts, letter.failure) == (3, Failure.INDETERMINATE)
         assert [request.attempt for request in receiver.requests] == [1, 2, 3]
@@ -228,7 +228,7 @@ async def test_what_may_have_been_taken_is_sent_again_under_the_same_id(
         running(backend, sinks=hook(receiver, timeout=0.3)) as broker,
     ):
         await publish(broker, b"1")
-        await until(lambda: sink(broker).figures.retried)
+        await until(lambda: sink(broker).metrics.retried)
         assert (await message(broker)).failure is Failure.INDETERMINATE
         await advance(broker, ms=6_000)
         await done(broker, 1)
@@ -268,7 +268,7 @@ async def test_a_stop_gives_back_what_was_not_begun_and_leaves_the_rest_to_its_l
         receiver.answers.append(Answer(stall=gate))
         await publish(broker, b"1", b"2", b"3")
         await receiver.count(1)
-        await broker.hub.sinks.stop()
+        await broker.core.sinks.stop()
         await drained(broker)
         first, *others = [await message(broker, number) for number in (1, 2, 3)]
         assert (first.state, first.attempts) == (State.CLAIMED, 0)
@@ -286,7 +286,7 @@ async def test_a_stop_gives_back_what_was_not_begun_and_leaves_the_rest_to_its_l
 
 
 @pytest.mark.promise("P17")
-async def test_a_crash_repeats_what_was_under_way_and_loses_nothing(backend: Backend) -> None:
+async def test_a_crash_repeats_what_was_in_flight_and_loses_nothing(backend: Backend) -> None:
     gate = asyncio.Event()
     async with answering() as receiver:
         receiver.default = Answer(stall=gate)
@@ -302,12 +302,14 @@ async def test_a_crash_repeats_what_was_under_way_and_loses_nothing(backend: Bac
 
 
 @pytest.mark.promise("P16")
-async def test_what_a_plugin_held_when_the_broker_died_is_due_at_once(backend: Backend) -> None:
+async def test_what_a_plugin_had_leased_when_the_broker_died_is_due_at_once(
+    backend: Backend,
+) -> None:
     async with running(backend) as broker:
-        await Producer(broker.hub.committer, b"mail").enqueue(Entry(0, b"t", b"x", 1))
-        assert (await Worker(broker.hub.committer, b"mail").claim()).messages
+        await Producer(broker.core.committer, b"mail").enqueue(Entry(0, b"t", b"x", 1))
+        assert (await Worker(broker.core.committer, b"mail").claim()).messages
         await broker.crash_and_restart()
-        (again,) = (await Worker(broker.hub.committer, b"mail").claim()).messages
+        (again,) = (await Worker(broker.core.committer, b"mail").claim()).messages
         assert (again.id, again.attempts) == (1, 1)
 
 
@@ -350,9 +352,9 @@ async def test_a_message_that_our_own_code_fails_on_ends_without_a_word_of_it(
         await publish(broker, SECRET, b"2")
         await done(broker, 1)
         for attempt in (1, 2):
-            await until(lambda n=attempt: sink(broker).figures.retried == n)
+            await until(lambda n=attempt: sink(broker).metrics.retried == n)
             await advance(broker, ms=1_100)
-        await until(lambda: sink(broker).figures.dead)
+        await until(lambda: sink(broker).metrics.dead)
         (letter,) = await dead_letters(broker)
         assert (letter.failure, letter.attempts) == (Failure.UNEXPECTED, 3)
     assert "unexpected ValueError at " in caplog.text
@@ -367,7 +369,7 @@ async def test_while_the_disk_is_full_nothing_is_lost_and_it_goes_on_by_itself(
         await publish(broker, b"1")
         await done(broker, 1)
         broker.store.fail_submit(StoreFull("no space"), times=3)
-        broker.hub.router.publish(b"alerts/a", b"2", 1)
+        broker.core.router.publish(b"alerts/a", b"2", 1)
         await drained(broker)
         await done(broker, 2)
         gate = asyncio.Event()
@@ -390,12 +392,12 @@ async def test_what_a_failed_write_had_is_fed_again_in_order(
         await done(broker, 1)
         broker.store.fail_submit(ValueError("a bug of ours"))
         broker.store.fail_submit(ValueError("a bug of ours"), nth=3)  # what feeds, by itself
-        broker.hub.router.publish(b"alerts/a", b"2", 1)
+        broker.core.router.publish(b"alerts/a", b"2", 1)
         await broker.turns(lambda: len(broker.store.batches[-1].ops) == 1)
-        broker.hub.router.publish(b"alerts/a", b"3", 1)
+        broker.core.router.publish(b"alerts/a", b"3", 1)
         await done(broker, 3)
         assert bodies(receiver) == [b"1", b"2", b"3"]
-        assert sink(broker).figures.fed == 3
+        assert sink(broker).metrics.fed == 3
 
 
 async def test_what_expired_in_the_outbox_takes_no_room(
@@ -408,7 +410,7 @@ async def test_what_expired_in_the_outbox_takes_no_room(
         running(backend, sinks=hook(receiver, workers=1, retry=(1800,))) as broker,
     ):
         await publish(broker, b"tried again in half an hour")
-        await until(lambda: sink(broker).figures.retried)
+        await until(lambda: sink(broker).metrics.retried)
         await publish(broker, b"under way")
         await receiver.count(2)
         deadline_ms = broker.clock.now_ms() + 1_000
@@ -416,7 +418,7 @@ async def test_what_expired_in_the_outbox_takes_no_room(
             await publish(broker, b"x" * 1_000, expires_ms=deadline_ms)
         broker.clock.advance(ms=1_000)
         gate.set()
-        await until(lambda: sink(broker).figures.expired == 4)
+        await until(lambda: sink(broker).metrics.expired == 4)
         await publish(broker, b"last")
         await done(broker, 2)
         assert bodies(receiver)[-1] == b"last"
@@ -427,14 +429,14 @@ async def test_what_expired_in_the_history_does_not_enter_the_outbox(backend: Ba
     await receiver.stop()
     async with running(backend, sinks=hook(receiver, outstanding=1)) as broker:
         await publish(broker, b"1")
-        await until(lambda: sink(broker).figures.released)
+        await until(lambda: sink(broker).metrics.released)
         await publish(broker, b"2", b"3", expires_ms=broker.clock.now_ms() + 1_000)
         await publish(broker, b"4")
         await receiver.start()
         await advance(broker, ms=60_000)
         await done(broker, 2)
         assert bodies(receiver) == [b"1", b"4"]
-        assert (sink(broker).figures.expired, (await backlog(broker)).expired) == (2, 0)
+        assert (sink(broker).metrics.expired, (await backlog(broker)).expired) == (2, 0)
     await receiver.stop()
 
 
@@ -454,9 +456,9 @@ async def test_a_message_is_not_sent_after_its_deadline(backend: Backend) -> Non
             await until(both_claimed)
             broker.clock.advance(ms=1_000)
             gate.set()
-            await until(lambda: sink(broker).figures.expired == 2)
+            await until(lambda: sink(broker).metrics.expired == 2)
             assert (await backlog(broker)).expired == 2
-            await until(lambda: broker.hub.router.figures.expired_messages == 2)
+            await until(lambda: broker.core.router.metrics.expired_messages == 2)
             await publish(broker, b"last", expires_ms=broker.clock.now_ms() + 1_000)
             await done(broker, 2)
         assert bodies(receiver) == [b"first", b"last"]
@@ -519,26 +521,26 @@ async def test_a_sink_that_is_no_longer_configured_is_kept_for_a_week(
         assert "'alerts' is no longer configured" in caplog.text
         await publish(broker, b"2")
         broker.clock.advance(ms=(UNUSED_S - 1) * 1000)
-        await broker.hub._expire()
+        await broker.core._expire()
         await broker.restart(sinks=hook(receiver))
         await done(broker, 2)
         await broker.restart(sinks=())
         broker.clock.advance(ms=UNUSED_S * 1000)
-        await broker.hub._expire()
+        await broker.core._expire()
         assert await record(broker) is None
         await publish(broker, b"not logged")
         assert await broker.history() == [b"1", b"2"]
         assert bodies(receiver) == [b"1", b"2"]
 
 
-async def test_a_sink_that_was_away_for_long_has_its_position(backend: Backend) -> None:
+async def test_a_sink_that_was_offline_for_long_has_its_position(backend: Backend) -> None:
     async with answering() as receiver, running(backend, sinks=hook(receiver)) as broker:
         await publish(broker, b"1")
         await done(broker, 1)
         await broker.stop()
         broker.clock.advance(ms=10 * UNUSED_S * 1000)
         await broker.start()
-        await broker.hub._expire()
+        await broker.core._expire()
         await publish(broker, b"2")
         await done(broker, 2)
 
@@ -558,7 +560,7 @@ async def test_history_that_is_pruned_behind_a_sink_is_told(
     async with running(backend, **options) as broker:
         for number in range(50):  # each its own block
             await publish(broker, b"%d" % number)
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         await broker.restart()
         await receiver.start()
         await publish(broker, b"last")
@@ -566,13 +568,13 @@ async def test_history_that_is_pruned_behind_a_sink_is_told(
             {b"%d" % n for n in range(40, 50)} if policy == "skip" else set()
         )
         await after_pauses(broker, lambda: set(bodies(receiver)) == expected)
-        figures = sink(broker).figures
+        metrics = sink(broker).metrics
         if policy == "reset":
-            assert figures.resets == 1
+            assert metrics.resets == 1
             assert "reset client=" in caplog.text
-            assert broker.hub.router.figures.dropped_session_reset > 0
+            assert broker.core.router.metrics.dropped_session_reset > 0
         else:
-            assert figures.gaps == broker.hub.router.figures.dropped_retention > 0
+            assert metrics.gaps == broker.core.router.metrics.dropped_retention > 0
             assert "skipped client=" in caplog.text
     await receiver.stop()
 
@@ -589,7 +591,7 @@ async def test_another_generation_is_resumed_or_reset_as_for_sessions(
     }
     async with running(backend, **options) as broker:
         await publish(broker, *(b"%d" % n for n in range(5)))
-        await until(lambda: sink(broker).figures.fed)
+        await until(lambda: sink(broker).metrics.fed)
         await broker.stop()
         backend.back_up()
         backend.restore()
@@ -600,13 +602,13 @@ async def test_another_generation_is_resumed_or_reset_as_for_sessions(
             {b"%d" % n for n in range(5)} if policy == "resume" else set()
         )
         await after_pauses(broker, lambda: set(bodies(receiver)) == expected)
-        assert sink(broker).figures.resets == (policy == "reset")
+        assert sink(broker).metrics.resets == (policy == "reset")
         if policy == "resume":
             await publish(broker, b"more")
             await done(broker, len(expected) + 1)
             snapshot = await record(broker)
             assert snapshot is not None
-            assert snapshot.consumer.generation == broker.hub.opened.log.generation
+            assert snapshot.consumer.generation == broker.core.opened.log.generation
     await receiver.stop()
 
 
@@ -617,7 +619,7 @@ async def test_a_quiet_sink_follows_the_head(backend: Backend) -> None:
     ):
         await publish(broker, *(b"%d" % n for n in range(20)), topic=b"other")
         await until(lambda: sink(broker).cursor.at == 20)
-        broker.hub.sinks.checkpoint()
+        broker.core.sinks.checkpoint()
         await drained(broker)
         snapshot = await record(broker)
         assert snapshot is not None
@@ -632,7 +634,7 @@ async def test_no_mqtt_client_can_have_the_id_of_a_sink(backend: Backend) -> Non
         client = await broker.dial()
         client.send(client.connect_packet(SINK_PREFIX + b"alerts"))
         await client.closed()
-        assert sink(broker).client_id not in broker.hub.registry.owners
+        assert sink(broker).client_id not in broker.core.registry.owners
 
 
 # ------------------------------------------------------------------------------ the rest
@@ -647,16 +649,16 @@ async def test_what_ended_long_ago_is_purged(backend: Backend) -> None:
         async with running(backend, sinks=hook(receiver)) as broker:
             await publish(broker, b"dead", *(b"%d" % n for n in range(250)))
             await done(broker, 250)
-            await until(lambda: sink(broker).figures.dead)
+            await until(lambda: sink(broker).metrics.dead)
             day_ms = 86_400_000
             broker.clock.advance(ms=30 * day_ms)
-            await broker.hub.sinks.purge()
+            await broker.core.sinks.purge()
             assert (await backlog(broker)).done == 250
             broker.clock.advance(ms=1)
-            await broker.hub.sinks.purge()
+            await broker.core.sinks.purge()
             assert (await backlog(broker))[3:5] == (0, 1)
             broker.clock.advance(ms=60 * day_ms)
-            await broker.hub.sinks.purge()
+            await broker.core.sinks.purge()
             assert (await backlog(broker))[3:5] == (0, 0)
 
 
@@ -676,10 +678,10 @@ async def test_no_payload_secret_or_url_is_ever_logged(
         }
         async with running(backend, sinks=hook(receiver, **options)) as broker:
             await publish(broker, SECRET, SECRET, SECRET)
-            await after_pauses(broker, lambda: sink(broker).figures.done == 2, ms=1_100)
+            await after_pauses(broker, lambda: sink(broker).metrics.done == 2, ms=1_100)
             await receiver.stop()
             await publish(broker, SECRET)
-            await until(lambda: sink(broker).figures.released)
+            await until(lambda: sink(broker).metrics.released)
             for thing in (sink(broker).dispatcher._waiting, broker.store.batches):
                 assert SECRET.decode() not in repr(thing)
     ours = [r for r in caplog.records if r.name.startswith("amqtt_durable")]
@@ -699,10 +701,10 @@ async def test_a_new_sink_starts_behind_what_was_compacted_and_is_not_reset(back
         await publish(broker, b"stored", topic=b"alerts/kept")
         await done(broker, 2, "old")
         broker.clock.advance(ms=60_000)
-        await broker.hub.retention.prune()
+        await broker.core.retention.prune()
         assert await broker.history() == [b"holds the floor", b"stored"]
         receiver.requests.clear()
         await broker.restart(sinks=hook(receiver, start="earliest"))
         await done(broker, 1)
         assert bodies(receiver) == [b"stored"]
-        assert (sink(broker).figures.resets, sink(broker).figures.gaps) == (0, 0)
+        assert (sink(broker).metrics.resets, sink(broker).metrics.gaps) == (0, 0)

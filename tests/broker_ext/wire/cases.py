@@ -53,7 +53,7 @@ class Malformed(NamedTuple):
 def feed(reader: Decoder, data: bytes) -> list[Packet]:
     """As a broker does that accepts everybody: what follows a CONNECT is read, too."""
     packets = reader.feed(data)
-    return packets + reader.accept() if reader.holds else packets
+    return packets + reader.accept() if reader.is_buffering else packets
 
 
 def packet(first: int, *fields: bytes) -> bytes:

@@ -38,19 +38,19 @@ def test_what_follows_a_connect_stays_bytes_until_its_client_is_accepted() -> No
     assert reader.error is not None
 
 
-def test_a_packet_that_is_held_comes_out_alone_when_it_is_asked_for() -> None:
+def test_a_packet_that_is_buffered_comes_out_alone_when_it_is_asked_for() -> None:
     reader = Decoder(connect_bytes_max=200)
     reader.feed(encode(Connect(5, b"a")))
     auth = encode(Auth(0x18, Properties(((21, b"method"),))), 5)
     for byte in auth:
-        assert reader.next_held() is None
+        assert reader.next_buffered() is None
         reader.feed(bytes((byte,)))
     reader.feed(auth)
-    assert type(reader.next_held()) is Auth
+    assert type(reader.next_buffered()) is Auth
     assert reader.pending_bytes == len(auth)
-    assert type(reader.next_held()) is Auth
+    assert type(reader.next_buffered()) is Auth
     reader.feed(b"\xf0\xff\x01")
-    assert reader.next_held() is None
+    assert reader.next_buffered() is None
     assert reader.error is not None
     assert reader.error.reason_code == 0x95
     assert reader.pending_bytes == 0

@@ -12,7 +12,7 @@ from storage.api import Acquire, Acquired, Advance, Entry, Outcome, Retain, Stor
 from storage.api.errors import Fenced, StoreError, StoreFull, StoreUnavailable
 from storage.commit import committer as committer_module
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, LAZY_MS, TAIL_BYTES_MAX, Committer
-from storage.commit.recent import STRETCH_ENTRIES_MAX
+from storage.commit.recent import RANGE_ENTRIES_MAX
 from tests.clock import ManualClock
 from tests.storage.faults import FaultyStore
 from tests.storage.model.memory import MemoryStore
@@ -116,7 +116,7 @@ async def test_what_comes_in_one_turn_of_the_loop_shares_one_commit(
     assert (committer.head, committer.last) == (5, 5)
 
 
-async def test_what_comes_while_a_batch_is_under_way_shares_the_next_one_in_order(
+async def test_what_comes_while_a_batch_is_in_flight_shares_the_next_one_in_order(
     store: FaultyStore, committer: Committer
 ) -> None:
     gate = store.hang_submit()
@@ -304,7 +304,7 @@ async def test_lazy_work_goes_alone_after_a_moment(
     assert len(store.batches) == 1
 
 
-async def test_lazy_work_behind_a_batch_under_way_is_not_forgotten(
+async def test_lazy_work_behind_a_batch_in_flight_is_not_forgotten(
     committer: Committer, store: FaultyStore
 ) -> None:
     gate = store.hang_submit()
@@ -583,7 +583,7 @@ async def test_who_feeds_is_stopped_above_the_limit_and_called_when_there_is_roo
     committer.append(b"t", bytes(6000), 1)
     assert committer.must_wait()
     room = asyncio.Event()
-    committer.when_room(room.set)
+    committer.when_has_capacity(room.set)
     await asyncio.sleep(0)
     assert not room.is_set()
     gate.release()
@@ -602,7 +602,7 @@ async def test_pressure_stays_until_half_of_it_is_gone(
     committer.append(b"t", bytes(7000), 1)
     assert committer.must_wait()
     room = asyncio.Event()
-    committer.when_room(room.set)
+    committer.when_has_capacity(room.set)
     first.release()
     await second.reached.wait()
     assert not room.is_set(), "7,000 of 10,000 bytes are still there"
@@ -678,7 +678,7 @@ async def test_what_is_wanted_since_an_offset_is_found_by_topic_in_order(
         for _ in range(count):
             entries.append(committer.append(topics[len(entries) % 3], b"", 1))
 
-    append(STRETCH_ENTRIES_MAX - 4)
+    append(RANGE_ENTRIES_MAX - 4)
     await committed(committer)
     append(7)
     await committed(committer)
@@ -690,12 +690,12 @@ async def test_what_is_wanted_since_an_offset_is_found_by_topic_in_order(
     for wanted in ((b"b",), (b"c", b"a"), (b"d",), topics, None):
         accepted = topics[1:] if wanted is None else wanted
         for offset in (0, 1, 2, *range(first - 5, len(entries) + 1)):
-            found = committer.since(offset, accepted.__contains__, wanted, stretches_max=2)
+            found = committer.since(offset, accepted.__contains__, wanted, ranges_max=2)
             assert found is not None
             assert list(found) == [e for e in entries[offset:] if e.topic in accepted]
 
     def is_near(offset: int, most: int) -> bool:
-        return committer.since(offset, bool, stretches_max=most) is not None
+        return committer.since(offset, bool, ranges_max=most) is not None
 
     assert not is_near(first - 1, 1)
     assert is_near(first, 1)

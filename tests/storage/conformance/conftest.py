@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.storage.harness import BACKENDS, SEALED, Database, scratch
+from tests.storage.harness import BACKENDS, ENCRYPTED, Database, scratch
 
-EVERY_BACKEND = BACKENDS | SEALED
+EVERY_BACKEND = BACKENDS | ENCRYPTED
 
 
 @pytest.fixture(params=EVERY_BACKEND)

@@ -51,19 +51,19 @@ async def test_holders_are_told_in_the_order_of_their_ids(db: Database) -> None:
     fast = await db.subscriber(b"fast", b"a")
     await db.append_each(*(message(b"a") for _ in range(5)))
     await db.move(fast, 4)
-    under_way = Claim(1, (Delivery(2, 1, 1), Delivery(4, 2, 1)))
-    await db.do(Advance(slow.id, A, cursor=4, claims=[under_way], checkpoint=True))
+    in_flight = Claim(1, (Delivery(2, 1, 1), Delivery(4, 2, 1)))
+    await db.do(Advance(slow.id, A, cursor=4, claims=[in_flight], checkpoint=True))
 
     def told(holder: BacklogOwner) -> tuple[object, ...]:
-        return holder.position, holder.client_id, holder.after, holder.filters, holder.under_way
+        return holder.position, holder.client_id, holder.after, holder.filters, holder.in_flight
 
-    found = await db.store.holders()
+    found = await db.store.backlog_owners()
     assert [told(holder) for holder in found] == [
         (1, b"slow", 1, ((b"a", 0), (b"b/#", 0)), (2, 4)),
         (4, b"fast", 4, ((b"a", 0),), ()),
     ]
-    assert await db.store.holders(limit=1) == found[:1]
-    assert await db.store.holders(after=found[0][:2]) == found[1:]
+    assert await db.store.backlog_owners(limit=1) == found[:1]
+    assert await db.store.backlog_owners(after=found[0][:2]) == found[1:]
 
 
 # ----------------------------------------------------------------------------------- erasing

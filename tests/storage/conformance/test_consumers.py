@@ -101,7 +101,7 @@ async def test_acquire_of_a_record_that_is_there_gives_all_of_it_to_the_new_owne
     assert after == await db.snapshot()
     assert acquired.dropped == ()
     assert (after.subscriptions, after.claims) == (before.subscriptions, before.claims)
-    assert (after.held, after.inbound) == (before.held, before.inbound)
+    assert (after.copies, after.inbound) == (before.copies, before.inbound)
     assert (after.consumer.incarnation, after.consumer.version) == (B, 5)
     assert after.consumer.expiry_s is None
     assert after.consumer.id == consumer.id
@@ -129,10 +129,10 @@ async def test_a_clean_acquire_starts_with_nothing(db: Database) -> None:
     assert acquired.snapshot == await db.snapshot()
     consumer = acquired.snapshot.consumer
     assert (consumer.cursor, consumer.created_ms, consumer.incarnation) == (2, NOW_MS + 1, B)
-    assert (consumer.next_claim, consumer.next_held, consumer.next_packet_id) == (1, 1, 1)
+    assert (consumer.next_claim, consumer.next_copy, consumer.next_packet_id) == (1, 1, 1)
     assert acquired.snapshot.subscriptions == ()
     assert acquired.snapshot.claims == ()
-    assert acquired.snapshot.held == {}
+    assert acquired.snapshot.copies == {}
     assert acquired.snapshot.inbound == frozenset()
     assert consumer.id != old.id, "an id is never used again"
     assert counts(await db.reopen()) == {}
@@ -284,7 +284,7 @@ async def test_a_record_made_after_a_discard_has_nothing_of_the_old_one(db: Data
     await fill(db, old)
     await db.do(Discard(old.id, A))
     new = await db.acquire(incarnation=A)
-    assert (new.subscriptions, new.claims, new.held, new.inbound) == ((), (), {}, frozenset())
+    assert (new.subscriptions, new.claims, new.copies, new.inbound) == ((), (), {}, frozenset())
     assert await db.do(Advance(old.id, A, received=[1])) == Fenced(old.id)
 
 
@@ -302,7 +302,7 @@ async def test_detach_says_when_and_keeps_the_rest(db: Database) -> None:
     assert after.consumer.expiry_s == 60
     assert after.consumer.incarnation == A
     assert (after.claims, after.subscriptions) == (before.claims, before.subscriptions)
-    assert (after.held, after.inbound) == (before.held, before.inbound)
+    assert (after.copies, after.inbound) == (before.copies, before.inbound)
 
 
 @pytest.mark.parametrize("expiry_s", [0, 5, 4_294_967_295, None])
@@ -335,7 +335,7 @@ async def test_of_an_owner_that_did_not_say_it_is_not_known_what_it_was_given_wi
     assert (await db.snapshot()).consumer.qos0_after == 3  # it died
     await db.append(message(b"a", qos=0))
     await db.reopen()
-    assert (await db.snapshot()).consumer.qos0_after == 3  # it was away
+    assert (await db.snapshot()).consumer.qos0_after == 3  # it was offline
 
 
 @pytest.mark.case("HK-11")

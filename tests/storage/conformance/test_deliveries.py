@@ -1,4 +1,4 @@
-"""Advance: cursor, claims, held messages and inbound ids of one consumer, together."""
+"""Advance: cursor, claims, retained copies and inbound ids of one consumer, together."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
-    HELD,
     RECEIVED,
     RETAINED,
+    RETAINED_COPY,
     SENT,
     Advance,
     Claim,
@@ -53,8 +53,8 @@ async def test_a_delivery_comes_back_with_every_field(db: Database, consumer_id:
         (
             Delivery(5, 65_535, 2, RECEIVED, 255),
             Delivery(4, 1, 1, SENT, 1),
-            Delivery(1, 2, 2, HELD | SENT, 0),
-            Delivery(2, 300, 2, HELD | RECEIVED, 7),
+            Delivery(1, 2, 2, RETAINED_COPY | SENT, 0),
+            Delivery(2, 300, 2, RETAINED_COPY | RECEIVED, 7),
             Delivery((1 << 62) + 1, 256, 1),
         ),
     )
@@ -245,18 +245,18 @@ async def test_the_next_packet_id_is_remembered(
     assert (await db.snapshot()).consumer.next_packet_id == packet_id
 
 
-async def test_held_messages_come_and_go_by_number(db: Database, consumer_id: int) -> None:
+async def test_retained_copies_come_and_go_by_number(db: Database, consumer_id: int) -> None:
     first = message(b"r/1", b"", qos=2, flags=RETAINED, origin=b"p", expires_ms=9, properties=b"\1")
     second, third = message(b"r/2", bytes(300_000)), message(b"r/3")
     await advance(db, consumer_id, held=[(1, first), (2, second)])
     await advance(db, consumer_id, held=[(3, third)], unheld=[2])
     snapshot = await db.snapshot()
-    assert snapshot.held == {1: first, 3: third}
-    assert snapshot.consumer.next_held == 4
+    assert snapshot.copies == {1: first, 3: third}
+    assert snapshot.consumer.next_copy == 4
     await advance(db, consumer_id, unheld=[1, 3])
     await db.reopen()
     snapshot = await db.snapshot()
-    assert (snapshot.held, snapshot.consumer.next_held) == ({}, 4)
+    assert (snapshot.copies, snapshot.consumer.next_copy) == ({}, 4)
 
 
 async def test_inbound_ids_come_and_go(db: Database, consumer_id: int) -> None:
@@ -283,29 +283,27 @@ async def test_ids_of_one_consumer_are_not_those_of_another(db: Database, consum
     )
     mine, others = await db.snapshot(), await db.snapshot(b"other")
     assert mine.inbound == {1}
-    assert mine.held == {}
+    assert mine.copies == {}
     assert others.inbound == {2, 3}
-    assert others.held == {1: message(b"other")}
+    assert others.copies == {1: message(b"other")}
 
 
-async def test_a_held_copy_of_a_retained_message_outlives_it(
-    db: Database, consumer_id: int
-) -> None:
+async def test_a_retained_copy_outlives_it(db: Database, consumer_id: int) -> None:
     other = (await db.acquire(b"other")).consumer
     big = message(b"r", b"big" * 1000, qos=2)._replace(offset=7)
     copy = big._replace(flags=RETAINED, properties=b"\x0b\x05")
     await db.do(Retain(big))
     await advance(db, consumer_id, held=[(1, copy)])
     await db.do(Advance(other.id, A, held=[(1, big), (2, big)]))
-    assert (await db.snapshot()).held == {1: copy._replace(offset=0)}
+    assert (await db.snapshot()).copies == {1: copy._replace(offset=0)}
     await db.do(Retain(message(b"r", b"new" * 1000)._replace(offset=8)))
     await advance(db, consumer_id, held=[(2, copy)])  # claimed before it was replaced
     await db.do(Retain(message(b"r", b"")))
     await advance(db, consumer_id, unheld=[1])
     await db.reopen()
-    assert (await db.snapshot()).held == {2: copy._replace(offset=0)}
+    assert (await db.snapshot()).copies == {2: copy._replace(offset=0)}
     await advance(db, consumer_id, held=[(3, copy)])
     await db.do(Discard(other.id, A))
-    assert (await db.snapshot()).held == dict.fromkeys((2, 3), copy._replace(offset=0))
+    assert (await db.snapshot()).copies == dict.fromkeys((2, 3), copy._replace(offset=0))
     await advance(db, consumer_id, unheld=[2, 3])
-    assert (await db.snapshot()).held == {}
+    assert (await db.snapshot()).copies == {}

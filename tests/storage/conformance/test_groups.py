@@ -87,7 +87,7 @@ async def test_members_whose_record_is_gone_are_told(db: Database, group_id: int
     assert acquired.snapshot.gone == {one}
 
 
-async def test_a_record_that_is_made_anew_is_another_member(db: Database, group_id: int) -> None:
+async def test_a_record_that_is_made_again_is_another_member(db: Database, group_id: int) -> None:
     old = await member(db)
     await db.do(Advance(group_id, A, cursor=1, claims=[Claim(1, (Delivery(1, 7, 1),), old)]))
     await db.acquire(b"dev", A, clean=True)

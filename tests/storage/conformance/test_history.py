@@ -109,7 +109,7 @@ async def test_read_takes_at_most_the_entries_it_was_asked_for(db: Database) -> 
         assert await db.read_all(0, everything, entries_max=entries_max) == appended
 
 
-async def test_read_ends_a_chunk_when_it_has_enough_bytes(db: Database) -> None:
+async def test_read_ends_a_range_when_it_has_enough_bytes(db: Database) -> None:
     appended = await db.append(*(message(payload=bytes(1000)) for _ in range(50)))
     chunk = await db.read(bytes_max=10_000)
     assert 1 <= len(chunk.entries) <= 10
@@ -117,7 +117,7 @@ async def test_read_ends_a_chunk_when_it_has_enough_bytes(db: Database) -> None:
     assert await db.read_all(0, everything, bytes_max=10_000) == appended
 
 
-async def test_a_chunk_has_an_entry_however_large_it_is(db: Database) -> None:
+async def test_a_range_has_an_entry_however_large_it_is(db: Database) -> None:
     small, large, other = await db.append_each(
         message(b"no"), message(payload=bytes(400_000)), message(payload=bytes(400_000))
     )
@@ -127,7 +127,7 @@ async def test_a_chunk_has_an_entry_however_large_it_is(db: Database) -> None:
     assert await db.read_all(0, everything, bytes_max=1) == [small, large, other]
 
 
-async def test_a_chunk_has_an_entry_however_far_away_it_is(db: Database) -> None:
+async def test_a_range_has_an_entry_however_far_away_it_is(db: Database) -> None:
     await db.append(*(message(b"other", bytes(1000)) for _ in range(700)))
     (wanted,) = await db.append(message(b"t"))
     chunk = await db.read(0, matching(b"t"), entries_max=1, bytes_max=1)

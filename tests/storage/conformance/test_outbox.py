@@ -74,7 +74,7 @@ async def test_a_message_comes_back_as_it_was_enqueued(outbox: Outbox) -> None:
         0,
         0,
     )
-    assert await outbox.figures() == Backlog(HOOK, waiting=1, oldest_due_ms=NOW_MS)
+    assert await outbox.counts() == Backlog(HOOK, waiting=1, oldest_due_ms=NOW_MS)
 
 
 async def test_a_key_that_is_known_enqueues_nothing_whatever_became_of_it(outbox: Outbox) -> None:
@@ -106,7 +106,7 @@ async def test_not_before_is_not_due_before(outbox: Outbox) -> None:
     await outbox.enqueue(not_before_ms=NOW_MS + 10)
     await outbox.enqueue(not_before_ms=NOW_MS - 10)
     assert ids(await outbox.claim()) == [2]
-    assert (await outbox.figures()).oldest_due_ms == NOW_MS + 10
+    assert (await outbox.counts()).oldest_due_ms == NOW_MS + 10
     outbox.now_ms += 9
     assert ids(await outbox.claim()) == []
     outbox.now_ms += 1
@@ -122,7 +122,7 @@ async def test_a_newer_message_supersedes_those_that_wait(outbox: Outbox) -> Non
     gone = await outbox.show(first.id)
     assert (gone.state, gone.message, gone.ended_ms) == (State.SUPERSEDED, None, NOW_MS)
     assert ids(await outbox.claim()) == [2, newer.id]
-    assert await outbox.figures() == Backlog(HOOK, claimed=2, superseded=1)
+    assert await outbox.counts() == Backlog(HOOK, claimed=2, superseded=1)
 
 
 @pytest.mark.parametrize("is_settled_first", [False, True])
@@ -207,14 +207,14 @@ async def test_what_expired_is_not_claimed(outbox: Outbox) -> None:
     assert gone.attempts == 0
 
 
-async def test_figures_say_when_to_come_back(outbox: Outbox) -> None:
+async def test_counts_say_when_to_come_back(outbox: Outbox) -> None:
     assert await outbox.db.store.outbox.backlog() == []
     await outbox.some(2, not_before_ms=NOW_MS + 50)
     await outbox.enqueue(not_before_ms=NOW_MS + 20)
-    assert (await outbox.figures()).oldest_due_ms == NOW_MS + 20
+    assert (await outbox.counts()).oldest_due_ms == NOW_MS + 20
     outbox.now_ms += 60
     await outbox.claim()
-    assert await outbox.figures() == Backlog(HOOK, claimed=3)
+    assert await outbox.counts() == Backlog(HOOK, claimed=3)
 
 
 # --------------------------------------------------------------------------------- settling
@@ -259,7 +259,7 @@ async def test_the_last_attempt_that_fails_makes_a_dead_letter(outbox: Outbox) -
     dead = await outbox.show(one.id)
     assert (dead.attempts, dead.failure, dead.ended_ms) == (2, Failure.THROTTLED, NOW_MS)
     assert dead.message == message()
-    assert await outbox.figures() == Backlog(HOOK, dead=1, dead_bytes=2)
+    assert await outbox.counts() == Backlog(HOOK, dead=1, dead_bytes=2)
 
 
 async def test_without_a_limit_it_is_tried_for_ever(outbox: Outbox) -> None:
@@ -360,7 +360,7 @@ async def test_purge_deletes_what_ended_long_enough_ago_in_steps(outbox: Outbox)
     ]
     assert await outbox.db.do(Purge(0, NOW_MS + 10, 10)) == PurgeOutcome(0, 0, more=False)
     assert await outbox.db.do(Purge(0, NOW_MS + 11, 10)) == PurgeOutcome(1, 0, more=False)
-    assert await outbox.figures() == Backlog(HOOK, waiting=1, done=1, oldest_due_ms=NOW_MS + 10**9)
+    assert await outbox.counts() == Backlog(HOOK, waiting=1, done=1, oldest_due_ms=NOW_MS + 10**9)
 
 
 async def test_purge_of_one_queue_leaves_the_others(outbox: Outbox) -> None:
@@ -368,7 +368,7 @@ async def test_purge_of_one_queue_leaves_the_others(outbox: Outbox) -> None:
         await outbox.dead(queue=queue)
     purge = Purge(NOW_MS + 1, NOW_MS + 1, 10, queue=HOOK)
     assert await outbox.db.do(purge) == PurgeOutcome(2, 0, more=False)
-    assert (await outbox.figures(b"hoo")).dead == 1
+    assert (await outbox.counts(b"hoo")).dead == 1
     assert await outbox.db.do(Purge(NOW_MS + 1, NOW_MS + 1, 10, queue=b"never")) == (0, 0, False)
 
 
@@ -394,10 +394,10 @@ async def test_trim_goes_by_the_bytes_of_bodies_too(outbox: Outbox) -> None:
     for size in (100, 10, 10, 10):
         await outbox.dead(body=message(payload=bytes(size), topic=b"t"))
         outbox.now_ms += 1
-    assert (await outbox.figures()).dead_bytes == 134
+    assert (await outbox.counts()).dead_bytes == 134
     assert await outbox.db.do(Trim(9, 33, 9, 99, 9)) == Trimmed(((HOOK, 1),), more=False)
     assert await outbox.db.do(Trim(9, 32, 9, 99, 9)) == Trimmed(((HOOK, 1),), more=False)
-    assert (await outbox.figures()).dead_bytes == 22
+    assert (await outbox.counts()).dead_bytes == 22
 
 
 async def test_trim_of_all_queues_takes_the_oldest_wherever_it_is(outbox: Outbox) -> None:
@@ -406,7 +406,7 @@ async def test_trim_of_all_queues_takes_the_oldest_wherever_it_is(outbox: Outbox
         outbox.now_ms += 1
     trim = Trim(9, 999, 1, 999, 9)
     assert await outbox.db.do(trim) == Trimmed(((b"hoo", 2), (HOOK, 1)), more=False)
-    assert (await outbox.figures()).dead == 1
+    assert (await outbox.counts()).dead == 1
 
 
 # -------------------------------------------------------------------------------- operating
@@ -415,9 +415,9 @@ async def test_trim_of_all_queues_takes_the_oldest_wherever_it_is(outbox: Outbox
 async def test_dead_letters_are_told_in_pages_in_the_order_they_died(outbox: Outbox) -> None:
     await outbox.some(5)
     await outbox.some(1, queue=b"hoo")
-    held = (await outbox.claim()).messages
+    leased = (await outbox.claim()).messages
     for place in (3, 1, 4, 0, 2):
-        await outbox.settle(held[place], Failure.REJECTED)
+        await outbox.settle(leased[place], Failure.REJECTED)
         outbox.now_ms += place % 2
     reads = outbox.db.store.outbox
     told = []
@@ -548,7 +548,7 @@ async def test_a_session_gives_a_delivery_up_as_a_dead_letter(db: Database, outb
     assert (kept.destination, kept.offset, kept.failure) == (b"dev", 1, Failure.TOO_LARGE)
     assert (kept.message, kept.attempts) == (entry._replace(offset=0), 3)
     assert (erased.message, erased.failure) == (None, Failure.UNDELIVERABLE)
-    assert await outbox.figures(SESSIONS) == Backlog(SESSIONS, dead=2, dead_bytes=5)
+    assert await outbox.counts(SESSIONS) == Backlog(SESSIONS, dead=2, dead_bytes=5)
     assert isinstance(await db.do(Reissue(kept.id, NOW_MS, b"ann")), ReissueOutcome)
     refused = await db.do(Reissue(erased.id, NOW_MS, b"ann"))
     assert refused == ReissueRefused(erased.id, "erased")
@@ -578,7 +578,7 @@ async def test_a_dead_letter_is_dropped_for_good_and_recorded(outbox: Outbox) ->
     waiting = await outbox.enqueue()
     assert await outbox.db.do(Drop(dead.id, NOW_MS, b"ann")) is None
     assert await outbox.db.store.outbox.show(dead.id) is None
-    assert (await outbox.figures()).dead == 0
+    assert (await outbox.counts()).dead == 0
     for message_id, found in ((dead.id, "gone"), (waiting.id, "waiting")):
         refused = await outbox.db.do(Drop(message_id, NOW_MS, b"ann"))
         assert refused == ReissueRefused(message_id, found)

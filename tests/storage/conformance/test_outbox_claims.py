@@ -33,8 +33,8 @@ from tests.storage.outbox.harness import ACTS, HOOK, LEASE_MS, Handles, Outbox
 
 @pytest.fixture(params=BACKENDS)
 async def db(request: pytest.FixtureRequest) -> AsyncIterator[Database]:
-    """A new, open database of each backend. Not sealed besides: a seal is on bodies, and claims are
-    of rows; test_outbox has both."""
+    """A new, open database of each backend. Not encrypted besides: a seal is on bodies, and claims
+    are of rows; test_outbox has both."""
     with scratch() as path:
         database = Database(BACKENDS[request.param](path))
         await database.open()
@@ -54,11 +54,11 @@ def act(request: pytest.FixtureRequest) -> Any:
     return ACTS[request.param]
 
 
-async def refuses(outbox: Outbox, act: Any, held: Credential, found: str) -> None:
+async def refuses(outbox: Outbox, act: Any, leased: Credential, found: str) -> None:
     """Refused, and not a byte is different."""
     before = await outbox.stored()
-    refused = ClaimNotHeld(0, held.claim or 0, held.message_id or 0, found)
-    assert await outbox.db.do(act(held, outbox.now_ms)) == refused
+    refused = ClaimNotHeld(0, leased.claim or 0, leased.message_id or 0, found)
+    assert await outbox.db.do(act(leased, outbox.now_ms)) == refused
     assert await outbox.stored() == before
 
 
@@ -85,7 +85,7 @@ async def test_a_claim_that_was_taken_by_another_worker_settles_nothing(
     assert await outbox.settle(mine) is State.DONE
 
 
-async def test_a_claim_that_was_made_anew_refuses_the_older_one(outbox: Outbox, act: Any) -> None:
+async def test_a_claim_that_was_made_again_refuses_the_older_one(outbox: Outbox, act: Any) -> None:
     await outbox.enqueue()
     old = await outbox.claim_one()
     await outbox.db.do(Release(old.credential, NOW_MS))
@@ -401,7 +401,7 @@ async def test_a_refused_ack_ends_nothing_but_itself(db: Database) -> None:
     for each in (node, other):
         each.clock.advance(ms=1)
     await node.turn()
-    assert (await outbox.figures()).done == 3
+    assert (await outbox.counts()).done == 3
     assert node.worker.refused == 3
 
 
@@ -467,7 +467,7 @@ async def test_poison_becomes_a_dead_letter_and_the_others_go_on(
     assert (dead.state, dead.attempts) == (State.DEAD, dead.attempts_max)
     assert dead.failure is (Failure.LAPSED if kills else Failure.UNEXPECTED)
     assert [attempts for message_id, attempts in sent if message_id == 1] == list(range(6))
-    assert (await outbox.figures()).done == 2
+    assert (await outbox.counts()).done == 2
 
 
 @pytest.mark.case("HK-10")

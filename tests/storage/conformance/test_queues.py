@@ -44,8 +44,8 @@ async def test_handles_carry_a_message_from_enqueue_to_reissue(
     assert await worker.failed(second, Failure.REJECTED) is State.DEAD
     assert await worker.extend(third)
     assert await worker.failed(third, Failure.THROTTLED, retry_at_ms=NOW_MS + 7) is State.WAITING
-    (figures,) = await handles.outbox.backlog()
-    assert (figures.waiting, figures.done, figures.dead, figures.oldest_due_ms) == (
+    (counts,) = await handles.outbox.backlog()
+    assert (counts.waiting, counts.done, counts.dead, counts.oldest_due_ms) == (
         1,
         1,
         1,

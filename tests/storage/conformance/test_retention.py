@@ -64,7 +64,7 @@ async def test_what_a_consumer_has_not_had_is_kept(db: Database) -> None:
     assert await loss(db, b"fast") is None
 
 
-async def test_a_consumer_that_is_away_holds_history_as_one_that_is_here(db: Database) -> None:
+async def test_a_consumer_that_is_offline_holds_history_as_one_that_is_here(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await ten(db)
     await db.move(consumer, 3)
@@ -102,7 +102,7 @@ async def test_an_unsettled_delivery_holds_history_though_the_cursor_is_past_it(
     assert (await db.snapshot()).loss is None
 
 
-async def test_a_held_message_holds_no_history(db: Database) -> None:
+async def test_a_retained_copy_holds_no_history(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await ten(db)
     claim = Claim(1, (Delivery(1, 1, 1, 0x80),))
@@ -490,7 +490,7 @@ async def test_a_topic_that_comes_back_keeps_its_mark(db: Database) -> None:
     assert (await db.read(0, matching(b"a"), filters=[b"a"])).loss == Loss(b"a", 1)
 
 
-async def test_a_chunk_tells_what_is_lost_after_its_start(db: Database) -> None:
+async def test_a_range_tells_what_is_lost_after_its_start(db: Database) -> None:
     await db.append_each(message(b"a"), message(b"b"), message(b"a"), message(b"b"), message(b"a"))
     await db.prune(through=3)
     for topic_filter, after, expected in (
@@ -546,7 +546,7 @@ async def test_a_reader_is_asked_about_topics_that_were_forgotten(db: Database) 
     assert asked == [(b"", 2)]
 
 
-async def test_pruning_while_a_replay_runs_is_told_in_the_next_chunk(db: Database) -> None:
+async def test_pruning_while_a_replay_runs_is_told_in_the_next_range(db: Database) -> None:
     await ten(db)
     chunk = await db.read(0, matching(b"t"), filters=[b"t"], entries_max=3)
     assert (chunk.through, chunk.loss) == (3, None)
@@ -629,7 +629,7 @@ async def test_marks_are_kept_through_a_restart(db: Database) -> None:
         assert (await db.read(0, matching(topic), filters=[topic])).loss == Loss(topic, mark)
 
 
-async def test_a_chunk_tells_of_the_coarse_floor_too(db: Database) -> None:
+async def test_a_range_tells_of_the_coarse_floor_too(db: Database) -> None:
     await db.append_each(*(message(b"t/%d" % n) for n in range(1, 4)))
     await db.prune(through=3, marks_max=0)
     for after, is_lost in ((0, True), (2, True), (3, False)):

@@ -118,7 +118,9 @@ async def test_a_log_without_its_database_is_refused(tmp_path: Path) -> None:
     assert not (tmp_path / "history.sqlite").exists()
 
 
-async def test_a_database_that_is_missing_beside_its_sidecar_is_not_made_anew(files: Files) -> None:
+async def test_a_database_that_is_missing_beside_its_sidecar_is_not_made_again(
+    files: Files,
+) -> None:
     await made(files)
     files.file.unlink()
     for path in files.directory.glob("*-*"):

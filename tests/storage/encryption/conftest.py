@@ -22,6 +22,6 @@ BOTH: Final = Keyring([NEW, OLD])
 
 @pytest.fixture(params=KINDS)
 def files(request: pytest.FixtureRequest) -> Iterator[Files]:
-    """A data directory that is sealed with the old key."""
+    """A data directory that is encrypted with the old key."""
     with scratch() as path:
         yield Files(path, request.param, Keyring([OLD]))

@@ -1,4 +1,5 @@
-"""Check, backup, migration, repair and rekey of a sealed directory, with its keys and without."""
+"""Check, backup, migration, repair and rekey of an encrypted directory, with its keys and
+without."""
 
 from __future__ import annotations
 
@@ -44,7 +45,7 @@ async def test_check_finds_a_flipped_bit_with_the_key_only(files: Files) -> None
     assert inspect(files.data, files.keyring).violations == ["the block of 3 is damaged"]
 
 
-async def test_check_without_keys_finds_what_is_not_sealed(files: Files) -> None:
+async def test_check_without_keys_finds_what_is_not_encrypted(files: Files) -> None:
     await populate(files)
     files.write(lambda txn: txn.put(Space.CLIENT, b"nobody", bytes(8)))
     assert inspect(files.data).violations == ["6 rows of kind client, consumers have 5"]
@@ -65,7 +66,9 @@ async def test_backup_and_restore_need_no_key(files: Files) -> None:
 
 
 @pytest.mark.parametrize("with_keys", [True, False])
-async def test_a_migration_moves_sealed_rows_as_they_are(files: Files, *, with_keys: bool) -> None:
+async def test_a_migration_moves_encrypted_rows_as_they_are(
+    files: Files, *, with_keys: bool
+) -> None:
     before = await populate(files)
     migrate(
         files.data,
@@ -101,7 +104,7 @@ async def test_a_repair_needs_the_keys_and_leaves_out_what_does_not_open(files: 
 # --------------------------------------------------------------------------------- outbox
 
 
-async def test_a_body_in_the_outbox_is_sealed_and_erased_when_it_is_done(files: Files) -> None:
+async def test_a_body_in_the_outbox_is_encrypted_and_erased_when_it_is_done(files: Files) -> None:
     store = files.store()
     await store.open()
     await store.do(Enqueue(b"hook", message(TOPIC, SECRET), NOW_MS))

@@ -135,7 +135,7 @@ def test_what_looks_like_a_key_is_known() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "nonce", "bound", "sealed"),
+    ("key", "nonce", "bound", "encrypted"),
     [
         (
             b"\x01" * 32,
@@ -151,17 +151,17 @@ def test_what_looks_like_a_key_is_known() -> None:
         ),
     ],
 )
-def test_the_cipher_is_xaes_256_gcm(key: bytes, nonce: bytes, bound: bytes, sealed: str) -> None:
+def test_the_cipher_is_xaes_256_gcm(key: bytes, nonce: bytes, bound: bytes, encrypted: str) -> None:
     """The vectors of https://c2sp.org/XAES-256-GCM."""
-    value = HEAD.pack(0xFF, 1, 1, nonce[:12], nonce[12:]) + bytes.fromhex(sealed)
-    assert Xaes(Key("vector", key), 1).open(value, bound) == b"XAES-256-GCM"
+    value = HEAD.pack(0xFF, 1, 1, nonce[:12], nonce[12:]) + bytes.fromhex(encrypted)
+    assert Xaes(Key("vector", key), 1).decrypt(value, bound) == b"XAES-256-GCM"
 
 
 def test_no_two_rows_have_one_nonce() -> None:
     key = Key("a", bytes(32))
-    nonces = {Xaes(key, 1).seal(b"x", b"")[4:28] for _ in range(5)}
+    nonces = {Xaes(key, 1).encrypt(b"x", b"")[4:28] for _ in range(5)}
     xaes = Xaes(key, 1)
-    nonces |= {xaes.seal(b"x", b"")[4:28] for _ in range(35)}
+    nonces |= {xaes.encrypt(b"x", b"")[4:28] for _ in range(35)}
     assert len(nonces) == 40
     assert len({nonce[:12] for nonce in nonces}) == 5 + 1
 
@@ -170,7 +170,7 @@ def test_no_two_threads_take_one_nonce() -> None:
     xaes = Xaes(Key("a", bytes(32)), 1)
     with ThreadPoolExecutor(4) as pool:
         found = list(
-            pool.map(lambda _: [xaes.seal(b"x", b"")[4:28] for _ in range(2500)], range(4))
+            pool.map(lambda _: [xaes.encrypt(b"x", b"")[4:28] for _ in range(2500)], range(4))
         )
     assert len({nonce for some in found for nonce in some}) == 10_000
 

@@ -1,4 +1,5 @@
-"""Rotation: everything is sealed with the new key beside traffic, and the old one is not needed."""
+"""Rotation: everything is encrypted with the new key beside traffic, and the old one is not
+needed."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from storage.api.errors import SealKeyMissing, SealKeyWrong
 from storage.disk.lmdb import LmdbDatabase
 from storage.disk.sqlite import SqliteDatabase
 from storage.disk.store import DurableStore
-from storage.encryption.cipher import is_sealed, number_in
+from storage.encryption.cipher import is_encrypted, number_in
 from storage.encryption.database import key_ids
 from storage.encryption.keys import Key, Keyring
 from storage.encryption.rekey import RekeyStep
@@ -31,9 +32,9 @@ def sealing(store: Database) -> DurableStore:
 
 
 async def to_the_end(store: Database) -> list[RekeyStep]:
-    steps = [await sealing(store).reseal()]
+    steps = [await sealing(store).reencrypt()]
     while not steps[-1].is_done:
-        steps.append(await sealing(store).reseal())
+        steps.append(await sealing(store).reencrypt())
     return steps
 
 
@@ -42,14 +43,14 @@ def in_order(dump: Dump) -> Dump:
     return content(replace(dump, retained=sorted(dump.retained)))
 
 
-def sealed_with(files: Files) -> set[int]:
-    """Numbers of the keys of all rows that must be sealed; 0 = not sealed."""
+def encrypted_with(files: Files) -> set[int]:
+    """Numbers of the keys of all rows that must be encrypted; 0 = not encrypted."""
     found: set[int] = set()
 
     def work(txn: ReadTxn) -> None:
         for space in MESSAGE_SPACES:
             for _, raw in txn.scan(space):
-                found.add(number_in(raw) if is_sealed(raw) else 0)
+                found.add(number_in(raw) if is_encrypted(raw) else 0)
 
     files.read(work)
     return found
@@ -66,7 +67,7 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.encryption.rekey.STEP_ROWS", 7)
 
 
-async def test_what_is_sealed_with_a_key_that_comes_just_before_it_is_read_is_no_damage(
+async def test_what_is_encrypted_with_a_key_that_comes_just_before_it_is_read_is_no_damage(
     files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = files.store()
@@ -77,7 +78,7 @@ async def test_what_is_sealed_with_a_key_that_comes_just_before_it_is_read_is_no
     rotations = [BOTH]
 
     async def rotate(keyring: Keyring) -> None:
-        await sealing(store).seal_with(keyring)
+        await sealing(store).encrypt_with(keyring)
         await store.write(entries=[message(b"t", b"new")._replace(offset=1)])
 
     def read(database: Any, work: Any) -> Any:
@@ -101,7 +102,7 @@ async def test_after_a_rekey_the_old_key_is_not_needed(files: Files) -> None:
     assert steps[-1].key_ids == ["2026"]
     assert sum(step.unreadable for step in steps) == 0
     assert max(step.looked_at for step in steps) == 7, "a step is bounded"
-    assert sealed_with(files) == {2}
+    assert encrypted_with(files) == {2}
     assert ids(files) == ["2026"]
     files.keyring = Keyring([NEW])
     assert in_order(await files.dump()) == in_order(before)
@@ -115,7 +116,7 @@ async def test_until_it_is_over_the_old_key_is_needed(files: Files) -> None:
     files.keyring = BOTH
     store = files.store()
     await store.open()
-    await sealing(store).reseal()
+    await sealing(store).reencrypt()
     await store.stop()
     files.keyring = Keyring([NEW])
     with pytest.raises(SealKeyMissing, match="2025"):
@@ -127,7 +128,7 @@ async def test_after_a_crash_a_rekey_writes_only_what_is_left(files: Files) -> N
     files.keyring = BOTH
     store = files.store()
     await store.open()
-    first = [await sealing(store).reseal() for _ in range(5)]
+    first = [await sealing(store).reencrypt() for _ in range(5)]
     await store.stop()
     store = files.store()
     await store.open()
@@ -138,28 +139,28 @@ async def test_after_a_crash_a_rekey_writes_only_what_is_left(files: Files) -> N
     assert sum(step.written for step in first) == 35
     assert sum(step.written for step in second) == rows - 35
     assert sum(step.written for step in third) == 0
-    assert sealed_with(files) == {2}
+    assert encrypted_with(files) == {2}
     files.keyring = Keyring([NEW])
     assert in_order(await files.dump()) == in_order(before)
 
 
 async def test_a_key_that_comes_during_a_rekey_seals_everything(files: Files) -> None:
-    """What was sealed with the second key by then must not be forgotten with it."""
+    """What was encrypted with the second key by then must not be forgotten with it."""
     before = await populate(files)
     files.keyring = BOTH
     store = files.store()
     await store.open()
     for _ in range(5):
-        await sealing(store).reseal()
+        await sealing(store).reencrypt()
     third = Key("2027", b"3" * 32)
-    await sealing(store).seal_with(Keyring([third, NEW, OLD]))
+    await sealing(store).encrypt_with(Keyring([third, NEW, OLD]))
     assert (await to_the_end(store))[-1].key_ids == ["2027"]
     await store.stop()
     files.keyring = Keyring([third])
     assert in_order(await files.dump()) == in_order(before)
 
 
-async def test_a_database_from_before_sealing_is_sealed_by_rekey(files: Files) -> None:
+async def test_a_database_from_before_encryption_is_encrypted_by_rekey(files: Files) -> None:
     keyring, files.keyring = files.keyring, None
     before = await populate(files)
     files.keyring = keyring
@@ -167,7 +168,7 @@ async def test_a_database_from_before_sealing_is_sealed_by_rekey(files: Files) -
     await store.open()
     await to_the_end(store)
     await store.stop()
-    assert sealed_with(files) == {1}
+    assert encrypted_with(files) == {1}
     assert in_order(await files.dump()) == in_order(before)
 
 
@@ -176,7 +177,7 @@ async def test_a_rekey_beside_writes_and_reads_loses_nothing(files: Files) -> No
     store = files.store()
     await store.open()
     head = (await store.store.log()).head
-    assert await sealing(store).seal_with(BOTH) == ["2026", "2025"]
+    assert await sealing(store).encrypt_with(BOTH) == ["2026", "2025"]
     rekey = asyncio.ensure_future(to_the_end(store))
     wrote = 0
     while not rekey.done() or wrote < 20:
@@ -189,7 +190,7 @@ async def test_a_rekey_beside_writes_and_reads_loses_nothing(files: Files) -> No
         assert len(await store.history()) == head + wrote
     await rekey
     await store.stop()
-    assert sealed_with(files) == {2}
+    assert encrypted_with(files) == {2}
     files.keyring = Keyring([NEW])
     store = files.store()
     await store.open()
@@ -204,9 +205,9 @@ async def test_a_ring_without_the_old_key_is_not_taken_over(files: Files) -> Non
     store = files.store()
     await store.open()
     with pytest.raises(SealKeyMissing):
-        await sealing(store).seal_with(Keyring([NEW]))
+        await sealing(store).encrypt_with(Keyring([NEW]))
     with pytest.raises(SealKeyWrong):
-        await sealing(store).seal_with(Keyring([NEW, OTHER]))
+        await sealing(store).encrypt_with(Keyring([NEW, OTHER]))
     await store.append(message(b"t", b"still with the old one"))
     await store.stop()
     files.keyring = Keyring([OLD])
@@ -239,8 +240,8 @@ async def test_a_third_key_may_come_before_the_second_one_is_everywhere(files: F
     await store.append(message(b"a/1", b"new"))
     third = Key("2027", b"3" * 32)
     with pytest.raises(SealKeyMissing):
-        await sealing(store).seal_with(Keyring([third, NEW]))
-    await sealing(store).seal_with(Keyring([third, NEW, OLD]))
+        await sealing(store).encrypt_with(Keyring([third, NEW]))
+    await sealing(store).encrypt_with(Keyring([third, NEW, OLD]))
     await to_the_end(store)
     await store.stop()
     files.keyring = Keyring([third])

@@ -1,4 +1,4 @@
-"""Sealed rows on disk: nothing can be read, moved, changed or put in their place."""
+"""Encrypted rows on disk: nothing can be read, moved, changed or put in their place."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from storage.api import (
-    HELD,
+    RETAINED_COPY,
     Acquire,
     Acquired,
     Advance,
@@ -21,7 +21,7 @@ from storage.api import (
 )
 from storage.api.errors import EntryDamaged, RecordDamaged, SealKeyMissing, SealKeyWrong
 from storage.disk.identity import new_identity
-from storage.encryption.cipher import is_sealed
+from storage.encryption.cipher import is_encrypted
 from storage.encryption.database import DatabaseKeys, key_ids, unlock
 from storage.encryption.keys import Keyring
 from storage.maintenance.files import open_database
@@ -54,7 +54,7 @@ async def everything_once(files: Files) -> None:
                 dev.id,
                 A,
                 cursor=(await store.store.log()).head,
-                claims=[Claim(1, (Delivery(1, 10, 1, HELD),))] if size == 1 else (),
+                claims=[Claim(1, (Delivery(1, 10, 1, RETAINED_COPY),))] if size == 1 else (),
                 held=[(1, secret)],
                 checkpoint=True,
             )
@@ -92,27 +92,27 @@ async def everything_once_unsealed(files: Files) -> None:
 async def test_everything_comes_back(files: Files) -> None:
     plain = Files(files.path / "plain", files.kind)
     before = await populate(plain)
-    sealed = await populate(files)
-    assert content(sealed) == replace(
+    encrypted = await populate(files)
+    assert content(encrypted) == replace(
         content(before),
         consumers={
             client_id: replace(
                 snapshot,
                 consumer=replace(
-                    snapshot.consumer, generation=sealed.consumers[client_id].consumer.generation
+                    snapshot.consumer, generation=encrypted.consumers[client_id].consumer.generation
                 ),
             )
             for client_id, snapshot in before.consumers.items()
         },
-        retained=sealed.retained,
+        retained=encrypted.retained,
     )
-    assert sorted(sealed.retained) == sorted(before.retained)
+    assert sorted(encrypted.retained) == sorted(before.retained)
 
 
 # ----------------------------------------------------------------------------------- starting
 
 
-async def test_a_sealed_database_is_not_opened_without_its_key(files: Files) -> None:
+async def test_an_encrypted_database_is_not_opened_without_its_key(files: Files) -> None:
     await populate(files)
     before = raw_bytes(files)
     for keyring, error in (
@@ -131,7 +131,7 @@ async def test_a_sealed_database_is_not_opened_without_its_key(files: Files) -> 
     await files.dump()
 
 
-async def test_a_database_from_before_sealing_stays_readable(files: Files) -> None:
+async def test_a_database_from_before_encryption_stays_readable(files: Files) -> None:
     keyring, files.keyring = files.keyring, None
     before = await populate(files)
     files.keyring = keyring
@@ -142,7 +142,9 @@ async def test_a_database_from_before_sealing_stays_readable(files: Files) -> No
     store = files.store()
     await store.open()
     await store.append(message(b"a/1", SECRET))
-    await store.do(Retain(message(b"state", SECRET)))  # takes the place of one that is not sealed
+    await store.do(
+        Retain(message(b"state", SECRET))
+    )  # takes the place of one that is not encrypted
     retained = await store.store.retained()
     assert sorted(m.topic for m in retained) == sorted(m.topic for m in before.retained)
     assert SECRET in {m.payload for m in retained}
@@ -247,13 +249,13 @@ async def test_a_will_opens_only_under_its_incarnation(files: Files) -> None:
     await store.store.close()
 
 
-async def test_a_held_message_opens_only_for_its_consumer(files: Files) -> None:
+async def test_a_retained_copy_opens_only_for_its_consumer(files: Files) -> None:
     store = files.store()
     await store.open()
     for client_id in (b"one", b"two"):
         consumer = (await store.acquire(client_id)).consumer
         held = [(1, message(b"kept", client_id))]
-        claims = [Claim(1, (Delivery(1, 10, 1, HELD),))]
+        claims = [Claim(1, (Delivery(1, 10, 1, RETAINED_COPY),))]
         assert await store.do(Advance(consumer.id, A, claims=claims, held=held)) is None
     await store.stop()
     held_rows = rows(files, Space.HELD)
@@ -285,10 +287,10 @@ async def test_a_row_of_another_database_does_not_open(files: Files) -> None:
     await store.store.close()
 
 
-async def test_a_row_that_is_not_sealed_is_not_taken_for_one_of_ours(
+async def test_a_row_that_is_not_encrypted_is_not_taken_for_one_of_ours(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Who can write to the file cannot put a message of his own into a sealed database."""
+    """Who can write to the file cannot put a message of his own into an encrypted database."""
     plain = Files(files.path / "plain", files.kind)
     for some in (plain, files):
         store = some.store()
@@ -331,7 +333,7 @@ def test_a_reader_takes_a_database_as_it_is(files: Files) -> None:
         database.close()
 
 
-async def test_every_value_of_a_sealed_space_is_sealed(files: Files) -> None:
+async def test_every_value_of_an_encrypted_space_is_encrypted(files: Files) -> None:
     await populate(files)
     spaces = [Space.HISTORY, Space.HELD, Space.RETAINED, Space.WILL]
 
@@ -340,7 +342,7 @@ async def test_every_value_of_a_sealed_space_is_sealed(files: Files) -> None:
         for space in spaces:
             values = [value for _, value in txn.scan(space)]
             assert values
-            assert all(map(is_sealed, values))
+            assert all(map(is_encrypted, values))
 
     files.read(work)
 
@@ -354,16 +356,16 @@ def test_a_value_opens_only_in_its_space_under_its_key_in_its_database(files: Fi
         other = DatabaseKeys(b"1" * 16, here._ciphers, here.current, has_plain=False)
     finally:
         database.close()
-    sealed = here.seal(Space.WILL, b"k" * 16, b"value")
-    assert here.try_open(Space.WILL, b"k" * 16, sealed) == b"value"
-    assert here.try_open(Space.HELD, b"k" * 16, sealed) is None
-    assert here.try_open(Space.WILL, b"K" * 16, sealed) is None
-    assert other.try_open(Space.WILL, b"k" * 16, sealed) is None
-    for at in range(len(sealed)):
-        flipped = bytearray(sealed)
+    encrypted = here.encrypt(Space.WILL, b"k" * 16, b"value")
+    assert here.try_open(Space.WILL, b"k" * 16, encrypted) == b"value"
+    assert here.try_open(Space.HELD, b"k" * 16, encrypted) is None
+    assert here.try_open(Space.WILL, b"K" * 16, encrypted) is None
+    assert other.try_open(Space.WILL, b"k" * 16, encrypted) is None
+    for at in range(len(encrypted)):
+        flipped = bytearray(encrypted)
         flipped[at] ^= 1
         assert here.try_open(Space.WILL, b"k" * 16, bytes(flipped)) is None
-        assert here.try_open(Space.WILL, b"k" * 16, sealed[:at]) is None
+        assert here.try_open(Space.WILL, b"k" * 16, encrypted[:at]) is None
 
 
 async def test_what_is_deleted_is_overwritten_in_sqlite(files: Files) -> None:
@@ -374,8 +376,8 @@ async def test_what_is_deleted_is_overwritten_in_sqlite(files: Files) -> None:
     await store.do(Retain(message(b"t", SECRET * 200)))
     await store.append(message(b"t", SECRET * 2000))
     await store.stop()
-    sealed = [*rows(files, Space.RETAINED).values(), *rows(files, Space.HISTORY).values()]
-    assert all(raw[-64:] in raw_bytes(files) for raw in sealed)
+    encrypted = [*rows(files, Space.RETAINED).values(), *rows(files, Space.HISTORY).values()]
+    assert all(raw[-64:] in raw_bytes(files) for raw in encrypted)
     store = files.store()
     await store.open()
     await store.do(Retain(message(b"t", b"")))
@@ -383,4 +385,4 @@ async def test_what_is_deleted_is_overwritten_in_sqlite(files: Files) -> None:
     await store.stop()
     assert [*rows(files, Space.RETAINED), *rows(files, Space.HISTORY)] == []
     if files.kind == "sqlite":
-        assert not any(raw[-64:] in raw_bytes(files) for raw in sealed)
+        assert not any(raw[-64:] in raw_bytes(files) for raw in encrypted)

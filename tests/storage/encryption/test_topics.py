@@ -34,8 +34,8 @@ async def test_a_running_store_is_converted_rekeyed_and_repaired_whole(files):
     before = await populate(files)
     db = files.store()
     await db.open()
-    await db.store.seal_with(BOTH, seal_topics=True)
-    while not (await db.store.reseal()).is_done:
+    await db.store.encrypt_with(BOTH, seal_topics=True)
+    while not (await db.store.reencrypt()).is_done:
         pass
     await db.stop()
     rows = files.read(lambda txn: [key + raw for space in Space for key, raw in txn.scan(space)])

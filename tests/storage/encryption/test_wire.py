@@ -1,4 +1,4 @@
-"""Sealed stores under real broker processes and real clients."""
+"""Encrypted stores under real broker processes and real clients."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ def test_a_rekey_that_was_killed_goes_on(tmp_path: Path, kind: Kind, keys: Path)
         assert len(c.payloads(acked)) == acked
 
 
-def test_a_store_from_before_sealing_is_sealed_without_a_broker(
+def test_a_store_from_before_encryption_is_encrypted_without_a_broker(
     tmp_path: Path, kind: Kind, keys: Path
 ) -> None:
     data = tmp_path / "data"

@@ -6,7 +6,17 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import pytest
 
-from storage.api import HELD, Acquire, Advance, Claim, Delivery, Detach, Retain, StoreWill, Will
+from storage.api import (
+    RETAINED_COPY,
+    Acquire,
+    Advance,
+    Claim,
+    Delivery,
+    Detach,
+    Retain,
+    StoreWill,
+    Will,
+)
 from storage.api.errors import RecordDamaged
 from storage.engine.check import check
 from storage.outbox.rows import MessageRow
@@ -33,7 +43,9 @@ async def sound(files: Files) -> None:
     for _ in range(3):
         await db.append(message(b"a/1"), message(b"b"))
     await db.prune(through=2)
-    claim = Claim(1, (Delivery(3, 1, 1), Delivery(1, 2, 1, HELD), Delivery(2, 3, 1, HELD)))
+    claim = Claim(
+        1, (Delivery(3, 1, 1), Delivery(1, 2, 1, RETAINED_COPY), Delivery(2, 3, 1, RETAINED_COPY))
+    )
     retained = message(b"r", bytes(2000))._replace(offset=5)
     await db.write(
         Retain(retained),
@@ -119,7 +131,7 @@ def ends(**values: int) -> Spoil:
         (ends(blocks=9), "there are 3 blocks, 9 are counted"),
         (ends(marks=9), "there are 2 marks, 9 are counted"),
         (ends(indexed=99), "the index goes to 99"),
-        (ends(next_account=1), "the id of filter 1 would be used again"),
+        (ends(next_filter=1), "the id of filter 1 would be used again"),
         (ends(next_consumer=1), "consumer 1: its id would be used again"),
         (ends(next_message=1), "message 1 of the outbox: its id would be used again"),
         (ends(next_queue=1), "the number of queue 1 would be used again"),

@@ -160,7 +160,7 @@ def crashed(files, tmp_path):
 async def test_the_journal_is_bounded_and_a_crash_loses_none_of_it(
     db, files, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(journal, "ROOM_BYTES_MIN", 2000)
+    monkeypatch.setattr(journal, "CAPACITY_BYTES_MIN", 2000)
     ids = await devices(db, 10, b"f/%d/+")
     await db.do(Advance(3, A, received=[8, 9], released=[8], next_packet_id=77))
     for number in range(1, 50):
@@ -342,7 +342,7 @@ async def test_long_topics_do_not_grow_the_marks_beyond_their_limit(db):
 
 async def test_a_writer_that_reloads_its_memory_writes_the_same_rows(db, files, monkeypatch):
     """As a replica that restarts does. A failed batch makes it reload."""
-    monkeypatch.setattr(journal, "ROOM_BYTES_MIN", 2000)
+    monkeypatch.setattr(journal, "CAPACITY_BYTES_MIN", 2000)
     twin = Files(files.kind, files.directory / "twin").database()
     await twin.open()
     commit = db.commit

@@ -42,10 +42,10 @@ async def test_what_is_written_while_keys_are_rotated_opens_with_the_new_one(
 
         working = asyncio.ensure_future(work())
         await worked.get()
-        await store.seal_with(Keyring([NEW, OLD]))
+        await store.encrypt_with(Keyring([NEW, OLD]))
         is_done = False
         while not is_done:
-            is_done = (await store.reseal()).is_done
+            is_done = (await store.reencrypt()).is_done
         while not worked.empty():
             worked.get_nowait()
         await worked.get()

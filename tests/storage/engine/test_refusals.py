@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from storage.api import (
-    HELD,
+    RETAINED_COPY,
     Acquire,
     Advance,
     Bind,
@@ -66,7 +66,7 @@ async def rows(db: Database) -> Rows:
 
 
 async def populated(db: Database) -> int:
-    """Three consumers at rest that expire, ``dev`` in the middle with something in every space; its
+    """Three offline consumers that expire, ``dev`` in the middle with something in every space; its
     number."""
     await db.open()
     numbers = []
@@ -78,7 +78,7 @@ async def populated(db: Database) -> int:
     await db.append(message(b"a"), message(b"b"), message(b"a"))
     claims = (
         Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 2))),
-        Claim(2, (Delivery(1, 3, 1, HELD),)),
+        Claim(2, (Delivery(1, 3, 1, RETAINED_COPY),)),
     )
     held = ((1, message(b"r")),)
     number = numbers[1]

@@ -1,4 +1,4 @@
-"""Payloads of retained messages that are under way to many."""
+"""Payloads of retained messages that are in flight to many."""
 
 from __future__ import annotations
 
@@ -27,6 +27,6 @@ async def test_a_large_payload_is_not_copied_for_each_subscriber(files: Files) -
     db = files.database()
     await db.open()
     await db.do(Retain(message(b"r", b"new")._replace(offset=8)))
-    assert (await db.snapshot(b"7")).held == {1: retained._replace(offset=0)}
+    assert (await db.snapshot(b"7")).copies == {1: retained._replace(offset=0)}
     await db.stop()
     assert files.alter(held_bytes) < 2 * len(PAYLOAD)

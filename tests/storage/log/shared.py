@@ -83,11 +83,11 @@ class Member:
         self._must_reach()
         return self.shared.records[after : after + 10] if after >= self.shared.lost else []
 
-    async def beat(self, beat: bytes) -> None:
+    async def heartbeat(self, heartbeat: bytes) -> None:
         self._must_reach()
         for member, heard in list(self.shared.listeners.items()):
             if not member.is_cut:
-                heard(beat)
+                heard(heartbeat)
 
     async def listen(self, heard: Callable[[bytes], None]) -> None:
         self.shared.listeners[self] = heard
@@ -103,7 +103,8 @@ class Member:
 class Site:
     """A node with its directory. ``start`` and ``crash`` it as often as you like.
 
-    It beats when it is told to, so nobody takes over by himself. beat_s: but by time, if it is low.
+    It beats when it is told to, so nobody takes over by himself. heartbeat_s: but by time, if it is
+    low.
     """
 
     def __init__(
@@ -116,25 +117,25 @@ class Site:
         self.faults = 0.0
         self.ousted: list[StoreError] = []
         self.opening: asyncio.Task[Opened]
-        self.copy: ReplicatedStore
+        self.replica: ReplicatedStore
         self.member: Member
         self.clock = ManualClock()
-        self.beat_s = 1000.0
+        self.heartbeat_s = 1000.0
         self.keyring: Keyring | None = None
 
     def start(self, log: Log | None = None) -> asyncio.Task[Opened]:
         """Begin to follow; done when it is the owner. log: a real one."""
         self.ousted = []
         self.member = Member(self.shared, self.chance, self.faults)
-        self.copy = ReplicatedStore(
+        self.replica = ReplicatedStore(
             open_store("sqlite", self.path, durability="os", keyring=self.keyring),
             log or self.member,
             self.clock,
             self.name,
             ousted=self.ousted.append,
-            beat_s=self.beat_s,
+            heartbeat_s=self.heartbeat_s,
         )
-        self.opening = asyncio.ensure_future(self.copy.open())
+        self.opening = asyncio.ensure_future(self.replica.open())
         return self.opening
 
     async def listens(self) -> None:
@@ -143,15 +144,15 @@ class Site:
             assert not self.opening.done(), self.opening
             await asyncio.sleep(MOMENT_S)
 
-    async def beat(self) -> None:
+    async def heartbeat(self) -> None:
         with suppress(StoreUnavailable):
-            await self.copy._log.beat(msgspec.msgpack.encode(self.copy._beat()))
+            await self.replica._log.heartbeat(msgspec.msgpack.encode(self.replica._heartbeat()))
         await asyncio.sleep(MOMENT_S)
 
     async def take_over(self) -> Opened:
         """Hear nobody else until it owns the log."""
         while not self.opening.done():
-            await self.beat()
+            await self.heartbeat()
         return self.opening.result()
 
     async def crash(self) -> None:
@@ -160,17 +161,17 @@ class Site:
         await self.stop()
 
     async def stop(self) -> None:
-        while not (self.copy.disk._is_open or self.opening.done()):  # noqa: ASYNC110
+        while not (self.replica.disk._is_open or self.opening.done()):  # noqa: ASYNC110
             await asyncio.sleep(MOMENT_S)  # aiosqlite cannot be stopped while it starts
-        if not self.copy._closing.is_set():
+        if not self.replica._closing.is_set():
             self.opening.cancel()
         await asyncio.gather(self.opening, return_exceptions=True)
-        await self.copy.close()
+        await self.replica.close()
 
     @property
     def database(self) -> Database:
         """The calls that tests make again and again."""
-        return Database(_Running(self.copy))
+        return Database(_Running(self.replica))
 
 
 class _Running:
@@ -196,7 +197,7 @@ async def rows(site: Site) -> dict[Space, dict[bytes, bytes]]:
 
     while True:
         with suppress(StoreUnavailable):  # it is not open yet
-            return await site.copy.disk._read(everything)
+            return await site.replica.disk._read(everything)
         await asyncio.sleep(MOMENT_S)
 
 
@@ -207,7 +208,7 @@ async def equal(first: Site, *others: Site) -> None:
     for site in others:
         while (found := await rows(site))[Space.META].get(b"applied") != applied:
             assert not site.opening.done(), site.opening
-            await first.beat()
+            await first.heartbeat()
             await asyncio.sleep(MOMENT_S)
         for space in Space:
             assert found[space] == wanted[space], (site.name, space)

@@ -1,4 +1,4 @@
-"""How a store becomes a copy, and how a copy becomes a store again."""
+"""How a store becomes a replica, and how a replica becomes a store again."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ async def test_a_replica_that_cannot_follow_is_not_ready_before_it_hears_an_owne
     two.start()
     try:
         while not two.opening.done():
-            assert two.copy.trouble
+            assert two.replica.trouble
             await asyncio.sleep(MOMENT_S)
         assert isinstance(two.opening.exception(), CopyUnfit)
     finally:
         await two.stop()
 
 
-async def test_a_check_compares_copies(tmp_path: Path) -> None:
+async def test_a_check_compares_replicas(tmp_path: Path) -> None:
     shared = SharedLog()
     one, two = Site("one", tmp_path, shared), Site("two", tmp_path, shared)
     one.start()
@@ -85,12 +85,12 @@ async def test_a_check_compares_copies(tmp_path: Path) -> None:
     await one.stop()
     await two.stop()
     found = [inspect(site.path) for site in (one, two)]
-    assert [(copy.applied, copy.content, copy.mints) for copy in found] == [
+    assert [(replica.applied, replica.content, replica.mints) for replica in found] == [
         (4, found[0].content, "")
     ] * 2
 
 
-async def test_a_log_that_is_lost_begins_anew_with_the_best_copy(tmp_path: Path) -> None:
+async def test_a_log_that_is_lost_begins_again_with_the_best_replica(tmp_path: Path) -> None:
     one = Site("one", tmp_path, SharedLog())
     one.start()
     before = await one.take_over()
@@ -118,7 +118,7 @@ async def test_a_log_that_is_lost_begins_anew_with_the_best_copy(tmp_path: Path)
         await site.stop()
 
 
-async def test_a_copy_does_not_go_on_by_itself_by_mistake(tmp_path: Path) -> None:
+async def test_a_replica_does_not_go_on_by_itself_by_mistake(tmp_path: Path) -> None:
     one = Site("one", tmp_path, SharedLog())
     one.start()
     await one.take_over()

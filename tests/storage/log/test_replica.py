@@ -13,7 +13,7 @@ import pytest
 from storage.api import Advance, Batch, Claim, Delivery, Entry
 from storage.api.errors import CopyUnfit, Ousted, StoreFull, StoreUnusable
 from storage.log import records
-from storage.log.heartbeats import VERSION, Heartbeat, read_beat
+from storage.log.heartbeats import VERSION, Heartbeat, read_heartbeat
 from storage.rows.kv import WriteTxn
 from storage.rows.meta import Applied
 from tests.storage.harness import A, message
@@ -48,18 +48,18 @@ async def test_the_owner_knows_how_far_the_others_are(sites: list[Site]) -> None
     one, two, _ = sites
     await equal(*sites)
     await one.database.append(message())
-    await two.beat()
-    assert {node.beat.node: node.beat.applied for node in one.copy.known()}["two"] == 1
+    await two.heartbeat()
+    assert {node.heartbeat.node: node.heartbeat.applied for node in one.replica.known()}["two"] == 1
     await equal(*sites)
-    await two.beat()
-    assert {node.beat.node: node.beat.applied for node in one.copy.known()}["two"] == 2
+    await two.heartbeat()
+    assert {node.heartbeat.node: node.heartbeat.applied for node in one.replica.known()}["two"] == 2
 
 
 async def test_another_node_takes_over_with_everything(sites: list[Site]) -> None:
     one, two, three = sites
     await one.database.subscriber(b"dev", b"t")
     sent = await one.database.append(message(b"t"), message(b"t"))
-    generation = (await one.copy.log()).generation
+    generation = (await one.replica.log()).generation
     await one.crash()
     opened = await two.take_over()
     assert (opened.log.generation, opened.log.head, opened.minted) == (generation, 2, "")
@@ -70,13 +70,13 @@ async def test_another_node_takes_over_with_everything(sites: list[Site]) -> Non
     await equal(two, one, three)
 
 
-async def test_an_owner_that_was_away_writes_nothing_more(sites: list[Site]) -> None:
+async def test_an_owner_that_was_offline_writes_nothing_more(sites: list[Site]) -> None:
     one, two, _ = sites
     await two.take_over()
     with pytest.raises(Ousted):
         await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], 0))
     assert [type(error) for error in one.ousted] == [Ousted]
-    assert (await two.copy.log()).head == (await one.copy.log()).head == 0
+    assert (await two.replica.log()).head == (await one.replica.log()).head == 0
 
 
 async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites):
@@ -84,9 +84,9 @@ async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites)
     one.member.is_cut = True
     await two.take_over()
     one.member.is_cut = False
-    await one.beat()
+    await one.heartbeat()
     assert not one.ousted
-    await two.beat()
+    await two.heartbeat()
     assert [str(error) for error in one.ousted] == [str(Ousted("node two has taken over"))]
     assert not two.ousted
 
@@ -94,7 +94,7 @@ async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites)
 async def test_the_owner_of_an_earlier_log_ousts_nobody(sites):
     one, two, _ = sites
     stale = Heartbeat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
-    await two.member.beat(msgspec.msgpack.encode(stale))
+    await two.member.heartbeat(msgspec.msgpack.encode(stale))
     assert not one.ousted
 
 
@@ -102,7 +102,7 @@ async def test_of_two_that_take_over_one_wins(sites: list[Site]) -> None:
     one, two, three = sites
     await one.crash()
     while not (two.opening.done() or three.opening.done()):
-        await asyncio.gather(two.beat(), three.beat())
+        await asyncio.gather(two.heartbeat(), three.heartbeat())
     first, second = (two, three) if two.opening.done() else (three, two)
     await first.database.append(message())
     await equal(first, second)
@@ -111,10 +111,10 @@ async def test_of_two_that_take_over_one_wins(sites: list[Site]) -> None:
 async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
     shared = SharedLog()
     one, two = (Site(name, tmp_path, shared) for name in ("one", "two"))
-    one.beat_s = MOMENT_S
+    one.heartbeat_s = MOMENT_S
     two.start()
     await one.start()
-    await two.beat()
+    await two.heartbeat()
     assert not one.ousted
     one.member.is_cut = True
     while not one.ousted:  # noqa: ASYNC110 - a test of time
@@ -127,11 +127,11 @@ async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
 async def test_an_owner_that_stops_is_followed_at_once(sites: list[Site]) -> None:
     one, two, three = sites
     sent = await one.database.append(message())
-    await one.beat()
+    await one.heartbeat()
     await one.stop()
     await asyncio.wait([two.opening, three.opening], return_when=asyncio.FIRST_COMPLETED)
     (heir,) = [site for site in (two, three) if site.opening.done()]
-    assert heir.copy.owns
+    assert heir.replica.owns
     assert await heir.database.history() == sent
 
 
@@ -147,27 +147,27 @@ async def test_a_commit_waits_until_the_log_answers(sites: list[Site]) -> None:
     one = sites[0]
     one.member.is_cut = True
     writing = asyncio.ensure_future(one.database.append(message()))
-    while not one.copy._is_appending:  # noqa: ASYNC110 - another thread
+    while not one.replica._is_appending:  # noqa: ASYNC110 - another thread
         await asyncio.sleep(MOMENT_S)
     one.clock.advance(ms=2000)
-    while one.copy.trouble != "the log takes no records":  # noqa: ASYNC110 - another thread
+    while one.replica.trouble != "the log takes no records":  # noqa: ASYNC110 - another thread
         await asyncio.sleep(MOMENT_S)
     assert not writing.done()
     one.member.is_cut = False
     assert len(await writing) == 1
-    assert not one.copy.trouble
+    assert not one.replica.trouble
 
 
 async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(sites: list[Site]) -> None:
     one, two, _ = sites
-    log_it = one.copy._log_behind
+    log_it = one.replica._log_behind
 
     def fail(at: Applied, batch: Batch, txn: WriteTxn) -> None:
         log_it(at, batch, txn)
-        one.copy._log_behind = log_it  # type: ignore[method-assign]
+        one.replica._log_behind = log_it  # type: ignore[method-assign]
         raise StoreFull("the disk is full")
 
-    one.copy._log_behind = fail  # type: ignore[method-assign]
+    one.replica._log_behind = fail  # type: ignore[method-assign]
     with pytest.raises(StoreFull):
         await one.database.append(message())
     with pytest.raises(Ousted, match="did not take what the log has"):
@@ -193,7 +193,7 @@ async def test_a_node_whose_clock_is_an_hour_ahead_takes_the_time_of_the_owner(
     one, two, _ = sites
     now_ms = one.clock.now_ms()
     two.clock.go_on_from(now_ms + 3_600_000)
-    await one.beat()
+    await one.heartbeat()
     two.clock.advance(ms=1500)
     await one.crash()
     assert (await two.take_over()).seen_ms == now_ms + 1500
@@ -210,20 +210,20 @@ async def test_records_of_a_newer_version_are_refused(
         await two.start()
 
 
-async def test_a_copy_that_is_ahead_of_the_log_says_so(sites: list[Site]) -> None:
+async def test_a_replica_that_is_ahead_of_the_log_says_so(sites: list[Site]) -> None:
     one, two, _ = sites
     await one.database.append(message())
     await equal(*sites)
     await one.crash()
     await two.stop()
     one.shared.records.clear()
-    two.beat_s = MOMENT_S
+    two.heartbeat_s = MOMENT_S
     with pytest.raises(CopyUnfit, match="the log ends with 0"):
         await two.start()
 
 
-async def test_a_copy_of_an_older_log_says_so(sites: list[Site], tmp_path: Path) -> None:
-    """Another node has begun the log anew, and it is still shorter than the copy."""
+async def test_a_replica_of_an_older_log_says_so(sites: list[Site], tmp_path: Path) -> None:
+    """Another node has begun the log anew, and it is still shorter than the replica."""
     one, two, _ = sites
     await one.database.append(message())
     await equal(*sites)
@@ -231,10 +231,10 @@ async def test_a_copy_of_an_older_log_says_so(sites: list[Site], tmp_path: Path)
     anew = Site("anew", tmp_path, SharedLog())
     anew.start()
     await anew.take_over()
-    two.shared, two.beat_s = anew.shared, MOMENT_S
+    two.shared, two.heartbeat_s = anew.shared, MOMENT_S
     two.start()
     while not two.opening.done():
-        await anew.beat()
+        await anew.heartbeat()
     with pytest.raises(CopyUnfit, match="it has record 2, and the log ends with 1"):
         two.opening.result()
     await anew.stop()
@@ -242,7 +242,7 @@ async def test_a_copy_of_an_older_log_says_so(sites: list[Site], tmp_path: Path)
 
 async def test_an_owner_whose_log_is_lost_gives_up(tmp_path: Path) -> None:
     one = Site("one", tmp_path, SharedLog())
-    one.beat_s = MOMENT_S
+    one.heartbeat_s = MOMENT_S
     await one.start()
     await one.database.append(message())
     one.shared.records.clear()
@@ -263,7 +263,7 @@ async def test_a_damaged_record_is_not_applied(sites: list[Site]) -> None:
         await two.start()
 
 
-async def test_a_new_node_needs_a_copy_once_the_log_has_forgotten_its_begin(
+async def test_a_new_node_needs_a_replica_once_the_log_has_forgotten_its_begin(
     sites: list[Site], tmp_path: Path
 ) -> None:
     one = sites[0]
@@ -283,17 +283,19 @@ async def test_a_node_that_lags_behind_what_the_log_keeps_says_so(sites: list[Si
     one.shared.lost = 2
     two.member.is_cut = False
     while not two.opening.done():
-        await one.beat()
+        await one.heartbeat()
     with pytest.raises(CopyUnfit, match="its last record is 1, and the log begins with 3"):
         two.opening.result()
-    (told,) = [node.beat.trouble for node in one.copy.known() if node.beat.node == "two"]
+    (told,) = [
+        node.heartbeat.trouble for node in one.replica.known() if node.heartbeat.node == "two"
+    ]
     assert "its last record is 1, and the log begins with 3" in told
 
 
-def test_a_beat_of_a_newer_version_is_read() -> None:
-    beat = Heartbeat("two", b"mark", 7)
-    newer = [*msgspec.to_builtins(beat, builtin_types=(bytes,)), "what it adds"]
-    assert read_beat(msgspec.msgpack.encode(newer)) == beat
+def test_a_heartbeat_of_a_newer_version_is_read() -> None:
+    heartbeat = Heartbeat("two", b"mark", 7)
+    newer = [*msgspec.to_builtins(heartbeat, builtin_types=(bytes,)), "what it adds"]
+    assert read_heartbeat(msgspec.msgpack.encode(newer)) == heartbeat
 
 
 async def test_a_node_with_another_store_is_refused(sites: list[Site], tmp_path: Path) -> None:
@@ -347,7 +349,7 @@ async def play(folder: Path, seed: int, turns: int) -> None:
             await went_on(before)
         await equal(last, *(site for site in sites if site is not last))
         assert await last.database.history() == acknowledged
-        assert await last.copy.check() == []
+        assert await last.replica.check() == []
     finally:
         for site in sites:
             await site.stop()

@@ -1,4 +1,4 @@
-"""Nodes whose stores are sealed: what the log shows, and what a node without the key does."""
+"""Nodes whose stores are encrypted: what the log shows, and what a node without the key does."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ async def sites(tmp_path: Path) -> AsyncIterator[list[Site]]:
 
 async def follows(owner: Site, site: Site) -> None:
     """Wait until a node has applied what the owner has."""
-    while site.copy.replica.at.sequence < len(site.shared.records):
+    while site.replica.follower.at.sequence < len(site.shared.records):
         assert not site.opening.done(), site.opening
-        await owner.beat()
+        await owner.heartbeat()
 
 
 async def test_the_log_shows_neither_payloads_nor_names(sites: list[Site]) -> None:
@@ -54,8 +54,8 @@ async def test_the_log_shows_neither_payloads_nor_names(sites: list[Site]) -> No
     assert [entry.payload for entry in await two.database.history()] == [SECRET]
 
 
-async def test_a_new_copy_opens_again(sites: list[Site]) -> None:
-    """It was made before it knew whose copy it is."""
+async def test_a_new_replica_opens_again(sites: list[Site]) -> None:
+    """It was made before it knew whose replica it is."""
     one, two = sites
     await one.database.append(message(b"t", SECRET))
     await follows(one, two)
@@ -66,7 +66,7 @@ async def test_a_new_copy_opens_again(sites: list[Site]) -> None:
     await one.crash()
     await two.take_over()
     assert len(await two.database.history()) == 2
-    assert await two.copy.check() == []
+    assert await two.replica.check() == []
 
 
 async def test_a_node_without_keys_says_which_one_it_needs(
@@ -89,12 +89,12 @@ async def test_a_node_with_another_key_of_this_id_is_refused(
 async def test_a_node_that_lacks_a_new_key_waits_for_it(sites: list[Site]) -> None:
     one, two = sites
     await follows(one, two)
-    await one.copy.disk.seal_with(BOTH)
+    await one.replica.disk.encrypt_with(BOTH)
     await one.database.append(message(b"t", SECRET))
-    while f"{NEW.id!r} is missing" not in two.copy.trouble:
-        await one.beat()
+    while f"{NEW.id!r} is missing" not in two.replica.trouble:
+        await one.heartbeat()
         await asyncio.sleep(MOMENT_S)
-    await two.copy.disk.seal_with(BOTH)
+    await two.replica.disk.encrypt_with(BOTH)
     await follows(one, two)
     await one.database.append(message(b"t", SECRET))
     await follows(one, two)
@@ -104,14 +104,14 @@ async def test_a_batch_that_the_disk_did_not_take_is_the_same_record_again(
     sites: list[Site], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, _ = sites
-    log_it = one.copy._log_behind
+    log_it = one.replica._log_behind
 
     def fail(*arguments: object) -> None:
         log_it(*arguments)  # type: ignore[arg-type]
         monkeypatch.undo()
         raise StoreFull("the disk is full")
 
-    monkeypatch.setattr(one.copy, "_log_behind", fail)
+    monkeypatch.setattr(one.replica, "_log_behind", fail)
     batch = Batch([Entry(1, b"t", SECRET, 1)], [], 5)
     with pytest.raises(StoreFull):
         await one.database.commit(batch)
@@ -119,7 +119,7 @@ async def test_a_batch_that_the_disk_did_not_take_is_the_same_record_again(
     assert len(one.shared.records) == 2
 
 
-def test_a_sealed_record_opens_only_in_its_place() -> None:
+def test_an_encrypted_record_opens_only_in_its_place() -> None:
     batch = Batch([], [], 5, [SECRET])
     first, second = (list(pack(batch, at * 16, b"m" * 8, 60, BOTH)) for at in (b"a", b"b"))
     assert len(first) > 1

@@ -1,11 +1,11 @@
-"""Versions of records and heartbeats. RECORD_1 and BEAT_1 were encoded by version 0.1.0."""
+"""Versions of records and heartbeats. RECORD_1 and HEARTBEAT_1 were encoded by version 0.1.0."""
 
 import msgspec
 import pytest
 
 from storage import api
 from storage.api.errors import StoreUnusable
-from storage.log.heartbeats import VERSION, Heartbeat, PeerNodes, read_beat
+from storage.log.heartbeats import VERSION, Heartbeat, PeerNodes, read_heartbeat
 from storage.log.records import pack, read_head, unpack
 from storage.rows import meta
 from tests.storage.log.shared import SharedLog, Site
@@ -15,7 +15,7 @@ RECORD_1 = bytes.fromhex(
     "0000fb1b930691c405626c6f636b92920284ab636f6e73756d65725f696401ab696e6361726e6174696f6ec4"
     "10610100f60ea6637572736f7202a6636c61696d739193039195040501000000920c813b00506f6ec40177"
 )
-BEAT_1 = bytes.fromhex("9aa161c4016d0703c292a16801c4016ba162a377687909")
+HEARTBEAT_1 = bytes.fromhex("9aa161c4016d0703c292a16801c4016ba162a377687909")
 
 
 def test_a_released_record_is_read():
@@ -42,8 +42,8 @@ async def test_records_of_a_newer_store_format_are_refused_by_name(tmp_path, mon
 
 @pytest.mark.parametrize(("added", "version"), [([], 1), ([VERSION + 1, "no serial"], VERSION + 1)])
 def test_of_a_heartbeat_of_another_version_the_envelope_is_read(added, version):
-    said = msgspec.msgpack.encode([*msgspec.msgpack.decode(BEAT_1), *added])
-    assert read_beat(said) == Heartbeat(
+    said = msgspec.msgpack.encode([*msgspec.msgpack.decode(HEARTBEAT_1), *added])
+    assert read_heartbeat(said) == Heartbeat(
         "a", b"m", 7, 3, False, ("h", 1), b"k", "b", "why", 9, version
     )
 

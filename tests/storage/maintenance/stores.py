@@ -9,8 +9,8 @@ from typing import Final
 
 from storage.api import (
     GROUP,
-    HELD,
     RECEIVED,
+    RETAINED_COPY,
     Advance,
     Claim,
     Delivery,
@@ -118,7 +118,7 @@ def content(dump: Dump) -> Dump:
 async def populate(files: Files) -> Dump:
     """Sessions in every state; what they are is told by their names. Closed when it returns.
 
-    behind has had nothing of ``a/#``; flying has 90 of ``b`` under way and had what was before;
+    behind has had nothing of ``a/#``; flying has 90 of ``b`` in flight and had what was before;
     done had everything of ``c``; never is subscribed to nothing that was published. The group of
     ``b`` has one delivery with flying, and one with nobody.
     """
@@ -139,7 +139,7 @@ async def populate(files: Files) -> Dump:
             cursor=ENTRIES,
             claims=[
                 Claim(1, (Delivery(86, 7, 2, RECEIVED), Delivery(91, 8, 2))),
-                Claim(2, (Delivery(96, 9, 2), Delivery(1, 10, 1, HELD))),
+                Claim(2, (Delivery(96, 9, 2), Delivery(1, 10, 1, RETAINED_COPY))),
             ],
             held=[(1, message(b"kept", b"held", flags=4))],
             received=[1, 65_535],

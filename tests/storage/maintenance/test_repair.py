@@ -209,10 +209,10 @@ async def test_a_repair_keeps_what_is_sound_and_names_everybody_who_lost_somethi
         assert after is not None
         assert after.loss is None
         assert (after.consumer, after.claims) == (snapshot.consumer, snapshot.claims)
-        assert (after.held, after.inbound) == (snapshot.held, snapshot.inbound)
+        assert (after.copies, after.inbound) == (snapshot.copies, snapshot.inbound)
         assert set(after.subscriptions) == set(snapshot.subscriptions)
     assert await store.messages() == before.messages
-    assert await store.store.outbox.backlog() == before.figures
+    assert await store.store.outbox.backlog() == before.counts
     assert await store.history() == before.history[case.gone :]
     if case.gone:
         with pytest.raises(EntryGone):
@@ -557,7 +557,7 @@ async def test_a_check_counts_what_there_is(files: Files) -> None:
     assert found.rows["inbound"] == (2, 2 * 10)  # the key is all there is
 
 
-async def test_a_held_message_whose_payload_is_elsewhere_is_whole_after_a_repair(
+async def test_a_retained_copy_whose_payload_is_elsewhere_is_whole_after_a_repair(
     files: Files,
 ) -> None:
     store = files.store()
@@ -574,6 +574,6 @@ async def test_a_held_message_whose_payload_is_elsewhere_is_whole_after_a_repair
     repair(files.data, keep_in=files.path / "kept")
     store = files.store()
     await store.open()
-    found = (await store.snapshot()).held
+    found = (await store.snapshot()).copies
     assert found == {number: entry._replace(offset=0) for number, entry in held.items()}
     await store.stop()

@@ -60,7 +60,7 @@ def ok(ended: Ended) -> Ended:
     return ended
 
 
-def figures(data: Path) -> dict[str, object]:
+def counts(data: Path) -> dict[str, object]:
     found: dict[str, object] = json.loads(ok(run("check", "--data", str(data), "--json")).out)
     return found
 
@@ -206,7 +206,7 @@ def test_a_copy_and_a_lost_sidecar_are_told_as_another_generation(
         data = tmp_path / "copy"
     else:
         (data / f"{database_file(data, kind).name}.identity.json").unlink()
-    assert figures(data)["mints"]
+    assert counts(data)["mints"]
     with broker(data, kind) as process, device(process, "lenient") as client:
         assert client.session_present
         assert client.payloads(1) == [b"1"]
@@ -231,7 +231,7 @@ def test_a_migrated_broker_goes_on_where_it_was(tmp_path: Path, kind: Kind) -> N
         assert process.signal(signal.SIGTERM) == 0
     ended = ok(run(*arguments))
     assert f"configure `store: {other}`" in ended.out
-    assert figures(data)["kind"] == other
+    assert counts(data)["kind"] == other
     with broker(data, other) as process, device(process, "sleeper") as client:
         assert client.session_present
         assert client.payloads(2) == [b"1", b"2"]

@@ -21,9 +21,9 @@ from typing import TypeVar
 
 from storage.api import (
     GROUP,
-    HELD,
     INCARNATION_BYTES,
     LOSSES_MAX,
+    RETAINED_COPY,
     UNCHANGED,
     UNCLAIMED,
     UNRECORDED,
@@ -397,16 +397,16 @@ class MemoryStore:
         claims.update((claim.number, claim) for claim in op.claims)
         for number in op.settled:
             claims.pop(number, None)
-        held = dict(snapshot.held)
-        held.update((number, message._replace(offset=0)) for number, message in op.held)
+        copies = dict(snapshot.copies)
+        copies.update((number, message._replace(offset=0)) for number, message in op.held)
         for number in op.unheld:
-            held.pop(number, None)
+            copies.pop(number, None)
         due = dict(op.retained)
         moved = replace(
             consumer,
             cursor=consumer.cursor if op.cursor is None else op.cursor,
             next_claim=max(consumer.next_claim, *(c.number + 1 for c in op.claims), 0),
-            next_held=max(consumer.next_held, *(number + 1 for number, _ in op.held), 0),
+            next_copy=max(consumer.next_copy, *(number + 1 for number, _ in op.held), 0),
             next_packet_id=op.next_packet_id or consumer.next_packet_id,
         )
         self._save(
@@ -418,7 +418,7 @@ class MemoryStore:
                     for sub in snapshot.subscriptions
                 ),
                 claims=tuple(claims[number] for number in sorted(claims)),
-                held=held,
+                copies=copies,
                 inbound=(snapshot.inbound | set(op.received)) - set(op.released),
             )
         )
@@ -754,7 +754,7 @@ class MemoryStore:
         before = max((n for n in history if n <= offset <= self._tables.ends.head), default=0)
         return history[before].stored_ms if before else 0
 
-    async def holders(
+    async def backlog_owners(
         self, after: tuple[int, int] = (0, -1), limit: int = 1000
     ) -> list[BacklogOwner]:
         """Consumers that need history, in the order of their ids."""
@@ -813,7 +813,7 @@ class MemoryStore:
             return None
         members = {claim.member for claim in found.claims} - {0, UNRECORDED}
         gone = frozenset(members - self._tables.names.keys())
-        return replace(found, held=dict(found.held), loss=self._loss(found), gone=gone)
+        return replace(found, copies=dict(found.copies), loss=self._loss(found), gone=gone)
 
     async def consumers(self, after: bytes | None = None, limit: int = 1000) -> list[Consumer]:
         """Records in the order of their client ids."""
@@ -916,7 +916,7 @@ def _wrong_in(snapshot: Snapshot, next_consumer: int) -> Iterator[str]:
         yield f"{who}: claims are out of order"
     if any(number >= consumer.next_claim for number in numbers):
         yield f"{who}: a claim's number is to be given again"
-    if any(number >= consumer.next_held for number in snapshot.held):
+    if any(number >= consumer.next_copy for number in snapshot.copies):
         yield f"{who}: a held message's number is to be given again"
     is_group = consumer.client_id.startswith(GROUP)
     if not is_group and any(claim.member for claim in snapshot.claims):
@@ -928,7 +928,7 @@ def _wrong_in(snapshot: Snapshot, next_consumer: int) -> Iterator[str]:
     if len(set(ids)) != len(ids):
         yield f"{who}: two deliveries have one packet id"
     for delivery in deliveries:
-        if delivery.state & HELD and delivery.offset not in snapshot.held:
+        if delivery.state & RETAINED_COPY and delivery.offset not in snapshot.copies:
             yield f"{who}: the held message {delivery.offset} of a delivery is not there"
 
 
@@ -951,7 +951,7 @@ def _before_unsettled(snapshot: Snapshot) -> list[int]:
         delivery.offset - 1
         for claim in snapshot.claims
         for delivery in claim.deliveries
-        if not delivery.state & HELD
+        if not delivery.state & RETAINED_COPY
     ]
 
 

@@ -95,7 +95,7 @@ class OutboxModel:
         changes = {"said": b"", **changes}
         self._change(old, state=state, ended_ms=now_ms, until_ms=0, **changes)
 
-    def _held(self, credential: Credential, now_ms: int) -> Message:
+    def _leased(self, credential: Credential, now_ms: int) -> Message:
         message_id, claim = credential
         kept = self._of().messages.get(message_id)
         if kept is None:
@@ -206,17 +206,17 @@ class OutboxModel:
 
     def extend(self, op: Extend) -> None:
         """See storage.outbox.Extend."""
-        message = self._held(op.credential, op.now_ms)
+        message = self._leased(op.credential, op.now_ms)
         if op.until_ms > message.until_ms:
             self._change(message, until_ms=op.until_ms)
 
     def release(self, op: Release) -> None:
         """See storage.outbox.Release."""
-        self._change(self._held(op.credential, op.now_ms), state=State.WAITING, until_ms=0)
+        self._change(self._leased(op.credential, op.now_ms), state=State.WAITING, until_ms=0)
 
     def settle(self, op: Settle) -> State:
         """See storage.outbox.Settle."""
-        message = self._held(op.credential, op.now_ms)
+        message = self._leased(op.credential, op.now_ms)
         attempts = message.attempts + 1
         if op.failure is Failure.NONE:
             self._end(message, State.DONE, op.now_ms, attempts=attempts)

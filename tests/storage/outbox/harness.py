@@ -78,7 +78,7 @@ class Outbox:
         assert found is not None
         return found
 
-    async def figures(self, queue: bytes = HOOK) -> Backlog:
+    async def counts(self, queue: bytes = HOOK) -> Backlog:
         found = {one.queue: one for one in await self.db.store.outbox.backlog()}
         return found.get(queue, Backlog(queue))
 
@@ -97,11 +97,11 @@ class Outbox:
 
 ACTS: Final[dict[str, Any]] = {
     "done": Settle,
-    "retry": lambda held, now_ms: Settle(held, now_ms, Failure.UNAVAILABLE, now_ms + 1),
-    "dead": lambda held, now_ms: Settle(held, now_ms, Failure.REJECTED),
-    "expired": lambda held, now_ms: Settle(held, now_ms, Failure.EXPIRED),
+    "retry": lambda leased, now_ms: Settle(leased, now_ms, Failure.UNAVAILABLE, now_ms + 1),
+    "dead": lambda leased, now_ms: Settle(leased, now_ms, Failure.REJECTED),
+    "expired": lambda leased, now_ms: Settle(leased, now_ms, Failure.EXPIRED),
     "release": Release,
-    "extend": lambda held, now_ms: Extend(held, now_ms, now_ms + 10 * LEASE_MS),
+    "extend": lambda leased, now_ms: Extend(leased, now_ms, now_ms + 10 * LEASE_MS),
 }
 """Everything that states a credential."""
 

@@ -141,21 +141,21 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "a claim that lapsed is refused, even if nobody has taken the message since",
         "the time of the lease is not looked at",
-        source(writing, "_held", "row.until_ms <= now_ms", "False"),
+        source(writing, "_leased", "row.until_ms <= now_ms", "False"),
         test_outbox_claims.test_a_claim_that_lapsed_is_refused_even_if_nobody_took_it,
         DONE,
     )
     yield Mutation(
         "a claim that was made anew refuses the older one",
         "the claim number is not compared",
-        source(writing, "_held", "row.claim != credential.claim", "False"),
-        test_outbox_claims.test_a_claim_that_was_made_anew_refuses_the_older_one,
+        source(writing, "_leased", "row.claim != credential.claim", "False"),
+        test_outbox_claims.test_a_claim_that_was_made_again_refuses_the_older_one,
         DONE,
     )
     yield Mutation(
         "a settlement re-states the state",
         "the state is not compared",
-        source(writing, "_held", "row.state is not State.CLAIMED", "False"),
+        source(writing, "_leased", "row.state is not State.CLAIMED", "False"),
         test_outbox_claims.test_what_has_ended_is_refused,
         {"act": ACTS["extend"], "failure": Failure.NONE},
     )
@@ -164,7 +164,7 @@ def _table() -> Iterator[Mutation]:
         "a late settlement leaves a trace",
         source(
             writing,
-            "_held",
+            "_leased",
             "    raise ClaimNotHeld(0, credential.claim, credential.message_id, found)",
             "    if row: txn.put(Space.OUTBOX, U64.pack(row.id), row._replace(attempts=9).pack())\n"
             "    raise ClaimNotHeld(0, credential.claim, credential.message_id, found)",
@@ -178,7 +178,7 @@ def _table() -> Iterator[Mutation]:
         operation(
             writing,
             "extend",
-            "_held(tables.txn, op.credential, op.now_ms)",
+            "_leased(tables.txn, op.credential, op.now_ms)",
             "row_of(tables.txn, op.credential.message_id)",
         ),
         test_outbox_claims.test_two_dispatchers_replay,
@@ -297,7 +297,7 @@ def _table() -> Iterator[Mutation]:
         "figures are those of the messages",
         "a state that is left is not counted down",
         source(Tables, "put", "self._count(before, -1)", "pass"),
-        test_outbox.test_figures_say_when_to_come_back,
+        test_outbox.test_counts_say_when_to_come_back,
     )
     yield Mutation(
         "dead letters are told a page at a time",

@@ -170,20 +170,20 @@ class Walk:
         """One that is claimed or was; now and then with a part that is another's."""
         if not self.given:
             return
-        held = [one.credential for one in self.messages if one.until_ms > self.now_ms]
-        credential = pick([*held * 3, *self.given[-5:], pick(self.given)])
+        leased = [one.credential for one in self.messages if one.until_ms > self.now_ms]
+        credential = pick([*leased * 3, *self.given[-5:], pick(self.given)])
         message_id = pick([credential.message_id] * 6 + [0, 1, 999])
         claim = pick([credential.claim] * 6 + [0, 1])
         self.add(self.fate(pick, Credential(message_id, claim)))
 
-    def fate(self, pick: Pick, held: Credential) -> Op:
+    def fate(self, pick: Pick, leased: Credential) -> Op:
         now_ms = self.now_ms
         later_ms = now_ms + pick([-1, *TIMES_MS])
         fates: list[Op] = [
-            *[Settle(held, now_ms)] * 3,
-            *[Settle(held, now_ms, pick(list(SETTLED_BY)), later_ms, b"never" * 100)] * 5,
-            Extend(held, now_ms, later_ms),
-            Release(held, now_ms),
+            *[Settle(leased, now_ms)] * 3,
+            *[Settle(leased, now_ms, pick(list(SETTLED_BY)), later_ms, b"never" * 100)] * 5,
+            Extend(leased, now_ms, later_ms),
+            Release(leased, now_ms),
         ]
         chosen: Op = pick(fates)
         return chosen
@@ -261,11 +261,11 @@ class Walk:
 async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any]:
     """Everything that can be read."""
     outbox = database.store.outbox
-    figures = await outbox.backlog()
+    counts = await outbox.backlog()
     shown = await database.messages()
-    dead = [await dead_letters(database, one.queue) for one in figures]
+    dead = [await dead_letters(database, one.queue) for one in counts]
     cursor = (await database.snapshot()).consumer.cursor
-    return figures, shown, dead, await outbox.audit(), cursor
+    return counts, shown, dead, await outbox.audit(), cursor
 
 
 async def dead_letters(database: Database, queue: bytes) -> list[Message]:
