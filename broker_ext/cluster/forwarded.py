@@ -11,7 +11,7 @@ from broker_ext.cluster.tunnel import Origin, Tunnel
 from broker_ext.connections.connection import Connection
 from broker_ext.listeners.acceptor import has_capacity
 from broker_ext.sessions.peer import NODE_LOST
-from storage.log.tasks import Tasks
+from storage.system.tasks import Tasks
 
 
 async def serve_tunnel(

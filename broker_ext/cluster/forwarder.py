@@ -19,7 +19,7 @@ from broker_ext.cluster.tunnel import Origin, Tunnel
 from broker_ext.config.validation import BindAddress
 from broker_ext.listeners.acceptor import Acceptor, bind
 from storage.log.heartbeats import Heartbeat
-from storage.log.tasks import Tasks
+from storage.system.tasks import Tasks
 
 HOLD_S: Final = 2.0
 LOOK_S: Final = 0.05

@@ -36,9 +36,9 @@ from storage.log.heartbeats import SILENT_HEARTBEATS, VERSION, Heartbeat, Limits
 from storage.log.jetstream import JetStream, connect
 from storage.log.login import Login
 from storage.log.replica import HEARTBEAT_S, STARTING, ReplicatedStore
-from storage.log.tasks import Tasks
 from storage.system.clock import Clock
 from storage.system.files import make_directory
+from storage.system.tasks import Tasks
 
 SYNC_S: Final = 1.0
 """How often a replica is flushed to its disk: long before a full log drops the same records."""

@@ -22,8 +22,8 @@ from storage.disk.ownership import open_own
 from storage.disk.store import DurableStore
 from storage.log import snapshot
 from storage.log.heartbeats import Heartbeat
-from storage.log.tasks import Tasks
 from storage.maintenance.files import Kind, database_file, files_in, kind_in
+from storage.system.tasks import Tasks
 
 T = TypeVar("T")
 

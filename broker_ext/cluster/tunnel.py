@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from storage.log.tasks import Tasks
+from storage.system.tasks import Tasks
 
 READ_BYTES: Final = 32 << 10
 WINDOW_BYTES: Final = 128 << 10

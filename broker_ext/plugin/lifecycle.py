@@ -14,7 +14,7 @@ import asyncio
 from typing import Any
 
 from broker_ext.plugin.process import owns_process, restart_process
-from storage.log.tasks import abandon
+from storage.system.tasks import abandon
 
 
 class Lifecycle:

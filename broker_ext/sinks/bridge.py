@@ -54,6 +54,7 @@ from broker_ext.wire import (
 from storage.api import RETAINED
 from storage.api.outbox import Failure
 from storage.system.clock import Clock
+from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -123,7 +124,7 @@ class Bridge:
         self._overdue: _BridgeMessage | None = None
         """The oldest message in flight when the last PINGRESP came."""
         self._on_change: Callable[[], None]
-        self._keeping: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
 
     # -------------------------------------------------------------------- the connection
 
@@ -148,7 +149,7 @@ class Bridge:
                 self.window,
                 MOSQUITTO_INFLIGHT,
             )
-        self._keeping = asyncio.ensure_future(self._keep_connected())
+        self._tasks.spawn(self._keep_connected())
 
     async def _keep_connected(self) -> None:
         wait_s = BACK_OFF_S[0]
@@ -296,12 +297,8 @@ class Bridge:
             self._writer.write(data)
 
     async def close(self) -> None:
-        keeping, self._keeping = self._keeping, None
-        if keeping is None:
-            return
         self._write(DISCONNECT)
-        keeping.cancel()
-        await asyncio.gather(keeping, return_exceptions=True)
+        await self._tasks.cancel()
 
     # ------------------------------------------------------------------------- a message
 

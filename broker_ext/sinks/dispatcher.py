@@ -40,6 +40,7 @@ from storage.api.outbox import (
 )
 from storage.commit.committer import Committer, Done
 from storage.commit.queues import next_attempt_ms
+from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -224,7 +225,9 @@ class Dispatcher:
         self._on_trouble = on_trouble
         self._drop = drop
         self._waiting: deque[Message] = deque()
-        self._sends: dict[int, asyncio.Task[None]] = {}
+        self._tasks = Tasks()
+        self._sends: set[int] = set()
+        """Ids of the messages that are being sent."""
         self._settlements: list[tuple[Settle, Done]] = []
         self._suspect = 0
         """Id of a claimed message that may have killed the broker (rule 3), 0 = none."""
@@ -258,18 +261,14 @@ class Dispatcher:
         """Release what was not begun, and give the rest ``grace_s`` to end."""
         self._is_stopping = True
         self._release_waiting()
-        if sends := list(self._sends.values()):
-            await asyncio.wait(sends, timeout=grace_s)
-            await self.abandon()
+        await self._tasks.wait(grace_s)
+        await self.abandon()
         self._submit_settlements()
 
     async def abandon(self) -> None:
         """Cancel what is in flight, and settle nothing."""
         self._is_stopping = True
-        sends = list(self._sends.values())
-        for task in sends:
-            task.cancel()
-        await asyncio.gather(*sends, return_exceptions=True)
+        await self._tasks.cancel()
 
     # -------------------------------------------------------------------------- claiming
 
@@ -321,7 +320,8 @@ class Dispatcher:
             if self._sends and self._waiting[0].id == self._suspect:
                 return
             message = self._waiting.popleft()
-            self._sends[message.id] = asyncio.ensure_future(self._deliver(message))
+            self._sends.add(message.id)
+            self._tasks.spawn(self._deliver(message))
         if self.is_due and self._quota() >= max(self._window // 4, 1):
             self._join()
 
@@ -344,7 +344,7 @@ class Dispatcher:
         try:
             sent = await self._send(message)
         finally:
-            del self._sends[message.id]
+            self._sends.remove(message.id)
         now_ms = self._clock.now_ms()
         if sent.failure:
             self._metrics.last_failure = f"{sent.failure.name.lower()}: {sent.detail}"

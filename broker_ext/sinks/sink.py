@@ -45,6 +45,7 @@ from storage.api import (
 from storage.api.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import Backlog, Enqueue
 from storage.system.clock import Clock
+from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -139,7 +140,7 @@ class Sink:
         self._outstanding = 0
         """Messages in the outbox that have not ended."""
         self._outstanding_bytes = 0
-        self._resetting: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
 
     # ------------------------------------------------------------------------ life cycle
 
@@ -169,8 +170,7 @@ class Sink:
     async def stop(self) -> None:
         """Take no more messages, and give those that are being sent GRACE_S to end."""
         self._is_running = False
-        if self._resetting is not None:
-            self._resetting.cancel()
+        self._tasks.cancel_nowait()
         await self.dispatcher.stop(GRACE_S)
         await self.sender.close()
 
@@ -234,7 +234,7 @@ class Sink:
         self.collect()  # enqueue what it has taken
         self._is_running = False
         cause = self._report_reset(Finding(Verdict.RESET, "history-unavailable", error))
-        self._resetting = asyncio.ensure_future(self._reset(cause))
+        self._tasks.spawn(self._reset(cause))
         return False
 
     def failed(self, error: BaseException) -> None:

@@ -32,7 +32,7 @@ from storage.log.api import LogEnds
 from storage.log.links import TICK_S, NatsConnection, NatsLinks
 from storage.log.login import Login
 from storage.log.servers import QUESTION, check
-from storage.log.tasks import abandon
+from storage.system.tasks import abandon
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from nats.errors import Error, SecureConnWantedError
 
 from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.log.login import Login
-from storage.log.tasks import Tasks, abandon
+from storage.system.tasks import Tasks, abandon
 
 TICK_S: Final = 0.25
 """Silence is counted in ticks, so that a stall of this process is not blamed on a server."""

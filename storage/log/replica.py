@@ -54,11 +54,11 @@ from storage.log.heartbeats import (
     read_heartbeat,
 )
 from storage.log.records import Head, digest, pack, read_head
-from storage.log.tasks import Tasks
 from storage.rows import meta
 from storage.rows.kv import WriteTxn
 from storage.rows.meta import Applied, read_applied
 from storage.system.clock import Clock
+from storage.system.tasks import Tasks
 
 T = TypeVar("T")
 

@@ -1,0 +1,69 @@
+"""Background tasks that end with their owner."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+CANCEL_AGAIN_S: Final = 0.5
+
+log = logging.getLogger("amqtt_durable")
+
+
+class Tasks:
+    """The background tasks of one owner.
+
+    The set keeps each task alive, which the event loop does not do. A task that ends with an
+    exception has a bug: the set logs the exception.
+
+    failed: called after a task has ended with an exception.
+    """
+
+    def __init__(self, failed: Callable[[], None] = lambda: None) -> None:
+        self._failed = failed
+        self._running: set[asyncio.Task[Any]] = set()
+
+    def __len__(self) -> int:
+        """Return how many tasks have not ended."""
+        return len(self._running)
+
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        """Run a coroutine until it returns or is cancelled. The caller may ignore the task."""
+        task = asyncio.create_task(work, name=getattr(work, "__qualname__", None))
+        self._running.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        self._running.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.critical("background task %s has failed", task.get_name(), exc_info=error)
+            self._failed()
+
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Wait for the tasks that are running now, and cancel none.
+
+        timeout_s: the longest wait, None = no limit.
+        """
+        if self._running:
+            await asyncio.wait(self._running, timeout=timeout_s)
+
+    def cancel_nowait(self) -> None:
+        """Ask all tasks to end."""
+        for task in self._running:
+            task.cancel()
+
+    async def cancel(self) -> None:
+        """End all tasks, and wait for them. A task of this set must not call this."""
+        while self._running:  # nats-py and Python 3.11's wait_for can swallow a cancellation
+            self.cancel_nowait()
+            await self.wait(CANCEL_AGAIN_S)
+
+
+def abandon(*tasks: asyncio.Future[Any]) -> None:
+    """Cancel tasks whose result or exception no longer matters."""
+    for task in tasks:
+        task.cancel()
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
