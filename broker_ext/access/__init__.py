@@ -1,1 +1,1 @@
-"""Who may connect and which topics they may use: password and ACL files, TLS, PROXY headers."""
+"""Authentication and ACLs: password and ACL files, certificates, and rate limits for logins."""

@@ -40,7 +40,11 @@ _GAP: Final = re.compile(r"[ \t]+")
 
 
 class Acl:
-    """The rules of one file. users: user (b"" = anonymous) -> topic filter -> access bits."""
+    """The rules of one file.
+
+    users: maps each user (b"" = anonymous) to topic filters and their access bits.
+    patterns: the topic filter and the access bits of each ``pattern`` line.
+    """
 
     def __init__(self) -> None:
         self.users: dict[bytes, Filters[int]] = {}
@@ -59,7 +63,11 @@ class Acl:
 
 
 class Permissions:
-    """What one client may do."""
+    """The ACL of one client.
+
+    own: the rules of the client's user, None = the user has no rules.
+    patterns: the patterns, with the client's names filled in.
+    """
 
     __slots__ = ("_own", "_patterns", "_readable", "_writable")
 
@@ -109,13 +117,13 @@ class AclFile:
         self.trusts_names = False
 
     def trust_names(self) -> None:
-        """Go by the user names that clients claim: the broker has no way to verify any."""
+        """Apply rules to the user names that clients claim, since the broker can verify none."""
         self.trusts_names = True
         if any(self.acl.users) or any(b"%u" in pattern for pattern, _ in self.acl.patterns):
             log.warning("%s has rules for users, but any client can claim any name", self._file)
 
     async def reload(self) -> None:
-        """Read the file again. Raises ValueError, and then keeps its rules."""
+        """Reload the file. Raises ValueError, and then the old rules stay in force."""
         try:
             self.acl = await asyncio.to_thread(read_acl, self._file)
         except ValueError as error:

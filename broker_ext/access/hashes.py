@@ -17,10 +17,10 @@ from typing import Final
 from pwdlib.hashers.argon2 import Argon2Hasher
 
 QUICK_ITERATIONS_MAX: Final = 1000
-"""Up to here PBKDF2 takes less time than a TLS handshake."""
+"""With up to this many iterations, PBKDF2 takes less time than a TLS handshake."""
 MOSQUITTO_ITERATIONS: Final = 101
 MOSQUITTO_SALT_BYTES: Final = 12
-"""What `mosquitto_passwd` 2.0 uses."""
+"""`mosquitto_passwd` 2.0 uses these iterations and this size of salt."""
 
 _BASE64: Final = "[A-Za-z0-9+/]"
 _MOSQUITTO: Final = re.compile(
@@ -34,7 +34,7 @@ _ARGON2: Final = re.compile(
 
 
 def quick_hash(password: bytes) -> str:
-    """Return a $7$ hash. It protects only a password that is too random to be guessed."""
+    """Return a $7$ hash. Such a hash protects only a password that is too random to be guessed."""
     salt = os.urandom(MOSQUITTO_SALT_BYTES)
     digest = hashlib.pbkdf2_hmac("sha512", password, salt, MOSQUITTO_ITERATIONS)
     return f"$7${MOSQUITTO_ITERATIONS}${b64encode(salt).decode()}${b64encode(digest).decode()}"
@@ -48,7 +48,7 @@ class Hashes:
         return bool(_MOSQUITTO.fullmatch(stored) or _ARGON2.fullmatch(stored))
 
     def is_quick(self, stored: str) -> bool:
-        """Whether it can be verified on the event loop."""
+        """Whether a hash is quick enough to be verified on the event loop."""
         parts = _MOSQUITTO.fullmatch(stored)
         return parts is not None and int(parts["iterations"] or 1) <= QUICK_ITERATIONS_MAX
 

@@ -5,7 +5,7 @@ Rule 2. A verified password is remembered in memory, as a keyed hash, until its 
         file changes. So a reconnect costs nothing.
 Rule 3. An unknown user takes as much time as the first user of the file.
 Rule 4. The file is reloaded at the first login after it has changed. A broken file changes nothing.
-Rule 5. An error names file and line, but never quotes the line: it may hold a password (P13).
+Rule 5. An error names file and line, but never quotes the line, which may be a password (P13).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ NICENESS: Final = 10
 
 
 def read_users(file: Path) -> dict[str, str]:
-    """Return user -> hash. Raises ValueError with file and line."""
+    """Return the hash of each user. Raises ValueError with file and line."""
     return _read(file, Hashes(), _Refuse.ALL)[0]
 
 
@@ -47,8 +47,10 @@ class _Refuse(Enum):
 
 
 def _read(file: Path, hashes: Hashes, refuse: _Refuse) -> tuple[dict[str, str], list[str]]:
-    """Return the users and the problems of a file. Raises ValueError if it cannot be read, and for
-    the first problem that is refused."""
+    """Return the users and the problems of a file.
+
+    Raises ValueError if the file cannot be read, and for the first problem that is refused.
+    """
     users: dict[str, str] = {}
     problems = []
     for number, line in read_lines(file):
@@ -70,11 +72,15 @@ def _read(file: Path, hashes: Hashes, refuse: _Refuse) -> tuple[dict[str, str], 
 
 
 class PasswordFile:
-    """The users of one file. Raises ValueError.
+    """The users of one file.
 
-    strict: if false, bad lines are listed in ``problems`` instead of refused: as in amqtt, an
-    unusable hash locks its user out, and a user's last line counts. Only a malformed line in a file
-    that was sound is refused.
+    A file that is not strict is read as amqtt reads it: an unusable hash locks its user out, and a
+    user's last line counts. Only a malformed line in a file that was sound before is refused.
+
+    file: the path of the password file.
+    hashes: recognises and verifies the hashes in the file.
+    strict: whether bad lines are refused. Otherwise they are listed in ``problems``.
+    Raises ValueError.
     """
 
     def __init__(self, file: Path, hashes: Hashes, *, strict: bool = True) -> None:
@@ -85,10 +91,10 @@ class PasswordFile:
         self._key = os.urandom(32)
         self._verified: dict[str, bytes] = {}
         self._reading = asyncio.Lock()
-        self._turns = asyncio.Semaphore(AT_ONCE_MAX)
+        self._slots = asyncio.Semaphore(AT_ONCE_MAX)
         self._threads = _threads()
         self._admitted: set[str] = set()
-        """Users who have logged in. They may stay connected through a reading that lacks them."""
+        """Users who have logged in. They may stay connected through a reload that lacks them."""
         self.deleted: set[str] = set()
         """Users who have logged in, and are no longer in the file."""
         self._use(*_read(self._file, hashes, self._refuse))
@@ -101,7 +107,7 @@ class PasswordFile:
     async def verify(self, user: str, password: bytes, in_turn: Callable[[], None]) -> bool:
         """Whether the file has this user with this password.
 
-        in_turn: called before a slow hash is computed; it raises if nobody needs the result.
+        in_turn: is called before a slow hash is computed, and raises if the result is not needed.
         """
         async with self._reading:  # a login waits while the file is read
             while self._stamp() != self._seen:
@@ -117,7 +123,7 @@ class PasswordFile:
         if self._hashes.is_quick(stored):
             is_right = self._hashes.verify(password, stored)
         else:
-            async with self._turns:
+            async with self._slots:
                 if self.remembers(user, password):
                     return True  # an earlier connection has verified it meanwhile
                 in_turn()
@@ -141,7 +147,7 @@ class PasswordFile:
         return hmac.digest(self._key, stored.encode() + b"\0" + password, "sha256")
 
     async def reload(self) -> None:
-        """Read the file again. Raises ValueError, and then keeps its users."""
+        """Reload the file. Raises ValueError, and then the old users stay in force."""
         async with self._reading:
             await self._reload()
 
@@ -176,10 +182,10 @@ class PasswordFile:
 
 
 def _threads() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(AT_ONCE_MAX, "password", initializer=_be_nice)
+    return ThreadPoolExecutor(AT_ONCE_MAX, "password", initializer=_lower_priority)
 
 
-def _be_nice() -> None:
+def _lower_priority() -> None:
     if sys.platform == "linux":  # elsewhere the priority is that of the whole process
         thread = threading.get_native_id()
         current = os.getpriority(os.PRIO_PROCESS, thread)  # only root may go below it

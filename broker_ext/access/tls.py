@@ -32,10 +32,13 @@ _OPENSSL_NAMES: Final = {
 
 
 class Tls:
-    """The TLS of one listener. Raises ValueError.
+    """The TLS context and the CRLs of one listener.
 
-    context: has the broker's certificate and the CAs; the options are applied to it. A reload makes
-    a new one, so that no revoked client can resume an earlier TLS session.
+    A reload makes a new context, so that no revoked client can resume an earlier TLS session.
+
+    context: has the broker's certificate and the CAs.
+    options: the listener's access options, which are applied to the context.
+    Raises ValueError.
     """
 
     def __init__(self, context: ssl.SSLContext, options: ListenerAccess) -> None:
@@ -84,8 +87,12 @@ class Tls:
 
 
 def user_of(peer: ssl.SSLObject, field: str) -> str:
-    """Return the first name of a kind (``user_from``) in a verified client certificate, "" = it has
-    none. Raises ValueError for a subject that cannot be parsed."""
+    """Return the user name in a verified client certificate, "" = the certificate has none.
+
+    peer: the client's TLS connection.
+    field: the option ``user_from``. The first name of that kind counts.
+    Raises ValueError for a subject that cannot be parsed.
+    """
     if field == "subject":
         return _subject(peer.getpeercert(binary_form=True) or b"")
     certificate: dict[str, Any] = peer.getpeercert() or {}
@@ -103,7 +110,7 @@ def _subject(der: bytes) -> str:
 
 
 def handshake_problem(error: OSError) -> str:
-    """Say in a few words why a TLS handshake failed."""
+    """Return a short reason why a TLS handshake failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"client certificate refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:

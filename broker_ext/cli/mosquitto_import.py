@@ -42,7 +42,15 @@ def _reported() -> Iterator[None]:
 
 
 class Import:
-    """One run of the command."""
+    """One run of the command.
+
+    conf: Mosquitto's configuration file.
+    store: the data directory and the keys of the new store.
+    kind: the storage backend of the new store.
+    output: the YAML file to write.
+    is_version_1: whether the defaults of Mosquitto 1.6 apply.
+    is_dry: whether nothing is written.
+    """
 
     def __init__(
         self,
@@ -128,7 +136,7 @@ class Import:
                     )
 
     def _why_stale(self, source: MosquittoDatabase) -> str:
-        """Return why the file may lack the latest messages, "" = it has them."""
+        """Return why the file may lack the latest messages, "" = the file has them."""
         if not source.is_final:
             return "the database is an autosave, so Mosquitto still runs or has crashed"
         for listener in self.translation.listeners.values():
@@ -167,7 +175,7 @@ class Import:
         self._raise_limit("max_held_bytes", 2 * plan.source.size)
 
     def _raise_limit(self, option: str, needed: int) -> None:
-        """Leave room for what is imported, where Mosquitto had no limit."""
+        """Raise a limit that Mosquitto did not have, so that what is imported fits."""
         if option not in self.translation.options and needed > getattr(Settings(), option):
             self.translation.options[option] = needed
             typer.echo(f"{option} is raised to {needed}")

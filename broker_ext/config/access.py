@@ -12,7 +12,18 @@ from broker_ext.config.validation import read_values, shown
 
 @dataclass(frozen=True, slots=True)
 class ListenerAccess:
-    """The access options of one listener. An empty path means no file."""
+    """The access options of one listener. An empty path means no file.
+
+    password_file: the users and their password hashes.
+    acl_file: the ACL.
+    allow_anonymous: whether a client may connect without a user name, None = not configured.
+    require_certificate: whether a client needs a certificate from the listener's CAs.
+    user_from: the name in the client certificate that is the user name, None = CONNECT has it.
+    crl_file: the certificate revocation lists.
+    key_password_file: the pass phrase of the listener's key.
+    min_tls_version: the oldest TLS version that is accepted, None = 1.2.
+    proxy_from: the networks of load balancers, which must send a PROXY header.
+    """
 
     password_file: str = ""
     acl_file: str = ""
@@ -42,7 +53,7 @@ class ListenerAccess:
 
     @property
     def admits_anonymous(self) -> bool | None:
-        """``allow_anonymous`` with its default. None: amqtt's authentication plugins decide."""
+        """Return ``allow_anonymous`` or its default, None = amqtt's plugins decide."""
         return bool(self.allow_anonymous) if self.password_file else self.allow_anonymous
 
     @property
@@ -53,7 +64,11 @@ class ListenerAccess:
 
 @dataclass(frozen=True, slots=True)
 class AccessSettings:
-    """common: for the listeners that ``listeners`` does not name."""
+    """The access options of all listeners.
+
+    common: the options of every listener that ``listeners`` does not name.
+    listeners: the options of single listeners, by name.
+    """
 
     common: ListenerAccess = field(default_factory=ListenerAccess)
     listeners: Mapping[str, ListenerAccess] = field(default_factory=dict)

@@ -1,8 +1,8 @@
 """Accepts the connections of clients, for every listener.
 
-Rule 1. The broker closes a new connection that takes one of the last SPARE file descriptors. So the
-        store, sinks and the control socket still find some.
-Rule 2. This is logged once, and again only after QUIET_S without such a connection.
+Rule 1. The broker closes a new connection that takes one of the last SPARE file descriptors, so
+        that the store, sinks and the control socket can still open files.
+Rule 2. The refusal is logged once, and again only after QUIET_S without a refusal.
 """
 
 from __future__ import annotations
@@ -17,22 +17,27 @@ from typing import Any, Final, TypeAlias
 log = logging.getLogger("amqtt_durable.connection")
 
 SPARE: Final = 128
-"""Or a quarter of the limit, if that is less."""
+"""File descriptors that clients cannot take. The reserve is at most a quarter of the limit."""
 QUIET_S: Final = 60.0
 BACKLOG: Final = 4096
 """Clients that may wait to be accepted. asyncio's is 100: if 500 came at once, many of them would
 have to try again after a second."""
 AT_ONCE: Final = 100
 """Connections accepted in one turn of the event loop."""
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
+"""The pause after ``accept`` has failed."""
 
-Welcome: TypeAlias = Callable[[socket.socket], Coroutine[Any, Any, None]]
-"""Takes the socket of a client. If it raises OSError, the socket is closed."""
+SocketHandler: TypeAlias = Callable[[socket.socket], Coroutine[Any, Any, None]]
+"""Takes over the socket of a client. If the handler raises OSError, the socket is closed."""
 
 
 async def bind(host: str | None, port: int) -> list[socket.socket]:
-    """Bind a port, at every address of the host. host None: at all of this machine. Raises
-    OSError."""
+    """Bind a port at every address of a host.
+
+    host: a name or an address, None = all interfaces.
+    port: the TCP port, 0 = a free one.
+    Raises OSError.
+    """
     loop = asyncio.get_running_loop()
     server = await loop.create_server(
         asyncio.Protocol, host, port, reuse_address=True, start_serving=False
@@ -44,15 +49,18 @@ async def bind(host: str | None, port: int) -> list[socket.socket]:
 
 
 class Acceptor:
-    """Bound sockets that let clients in, until ``close``. amqtt takes it for an
-    ``asyncio.Server``."""
+    """Accepts clients until ``close``. amqtt uses an acceptor as an ``asyncio.Server``.
+
+    sockets: the bound sockets to listen on.
+    handler: is called with the socket of each client.
+    """
 
     refused_s = -QUIET_S
-    """When any acceptor has refused a connection last."""
+    """The time of the last refusal by any acceptor."""
 
-    def __init__(self, sockets: list[socket.socket], welcome: Welcome) -> None:
+    def __init__(self, sockets: list[socket.socket], handler: SocketHandler) -> None:
         self.sockets = sockets
-        self._welcome = welcome
+        self._handler = handler
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         for one in sockets:
@@ -66,37 +74,37 @@ class Acceptor:
     def is_serving(self) -> bool:
         return bool(self.sockets)
 
-    def _open(self, at: socket.socket) -> None:
+    def _open(self, listening: socket.socket) -> None:
         if self.sockets:
-            self._loop.add_reader(at, self._accept, at)
+            self._loop.add_reader(listening, self._accept, listening)
 
-    def _accept(self, at: socket.socket) -> None:
+    def _accept(self, listening: socket.socket) -> None:
         for _ in range(AT_ONCE):
             try:
-                client, _ = at.accept()
+                client, _ = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
                 log.error("no client can be accepted: %s", error)  # noqa: TRY400
-                self._loop.remove_reader(at)
-                self._loop.call_later(AGAIN_S, self._open, at)
+                self._loop.remove_reader(listening)
+                self._loop.call_later(RETRY_S, self._open, listening)
                 return
             if has_capacity(client):
                 client.setblocking(False)
-                task = self._loop.create_task(self._let_in(client))
+                task = self._loop.create_task(self._handle(client))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             else:
                 client.close()
 
-    async def _let_in(self, client: socket.socket) -> None:
+    async def _handle(self, client: socket.socket) -> None:
         try:
-            await self._welcome(client)
-        except (OSError, asyncio.CancelledError):  # it has left, or this acceptor is closed
+            await self._handler(client)
+        except (OSError, asyncio.CancelledError):  # the client left, or the acceptor closed
             client.close()
 
     def close(self) -> None:
-        """Let nobody in any more. Idempotent."""
+        """Stop accepting, and end the handlers that still run. Idempotent."""
         for one in self.sockets:
             self._loop.remove_reader(one)
             one.close()
@@ -110,15 +118,15 @@ class Acceptor:
 
 def has_capacity(client: socket.socket) -> bool:
     """Whether enough file descriptors are left. The system gives out the lowest free one."""
-    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most == resource.RLIM_INFINITY or client.fileno() < most - min(SPARE, most // 4):
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit == resource.RLIM_INFINITY or client.fileno() < limit - min(SPARE, limit // 4):
         return True
     now_s = asyncio.get_running_loop().time()
     if now_s - Acceptor.refused_s >= QUIET_S:
         log.error(
             "no file descriptors are left for more clients (the limit is %d, see `ulimit -n`):"
             " new connections are refused until others end",
-            most,
+            limit,
         )
     Acceptor.refused_s = now_s
     return False

@@ -1,9 +1,9 @@
 """Spreads the TLS handshakes of a reconnecting fleet over the turns of the event loop.
 
-Hundreds in one turn would hold up every commit, and a cluster would take its owner for dead.
+Hundreds of handshakes in one turn would delay every commit and heartbeat, and cause a failover.
 
-The newest client goes first. In order of arrival, a queue that is longer than the clients' patience
-would spend all handshakes on clients that have left, and their retries would keep it that long.
+The newest client goes first. In order of arrival, a queue that is longer than the clients' timeout
+would spend all handshakes on clients that gave up, and their retries would keep it that long.
 """
 
 from __future__ import annotations
@@ -16,15 +16,18 @@ PER_TURN: Final = 2
 
 
 class Pacer:
-    """Lets PER_TURN callers of ``wait`` go on in each turn."""
+    """Releases PER_TURN callers of ``wait`` in each turn of the event loop."""
 
     def __init__(self) -> None:
         self._waiting: dict[asyncio.Future[None], None] = {}
         self._next: asyncio.Handle | None = None
 
     async def wait(self, client: socket.socket, timeout_s: float) -> None:
-        """Wait until a client has sent something, which is when its handshake takes CPU, and then
-        for its turn. Raises ConnectionAbortedError after the timeout."""
+        """Wait until a client has sent something, and then for its turn.
+
+        A silent client needs no turn, because its handshake takes no CPU yet.
+        Raises ConnectionAbortedError after the timeout.
+        """
         loop = asyncio.get_running_loop()
         turn = loop.create_future()
 

@@ -32,13 +32,17 @@ _ADDRESS_BYTES: Final = {0x00: 0, 0x11: 12, 0x21: 36, 0x31: 216}
 """Unspecified, TCP over IPv4, TCP over IPv6, Unix stream -> size of addresses and ports."""
 _SSL: Final = 0x20
 _SSL_COMMON_NAME: Final = 0x22
-_SHOWED_CERTIFICATE: Final = 0x02 | 0x04
-"""On this connection, or earlier in its TLS session."""
+_SENT_CERTIFICATE: Final = 0x02 | 0x04
+"""The client sent a certificate on this connection, or earlier in its TLS session."""
 
 
 class Header(NamedTuple):
-    """source: None if the proxy names no TCP client, as in its health checks. is_verified: the
-    proxy has verified a client certificate. common_name: of that certificate."""
+    """What a proxy says about a client.
+
+    source: the client's address and port, None = no TCP client, as in the proxy's health checks.
+    is_verified: whether the proxy has verified a client certificate.
+    common_name: the common name in that certificate.
+    """
 
     source: tuple[str, int] | None = None
     is_verified: bool = False
@@ -57,9 +61,9 @@ class Proxies:
 
 
 async def read_header(client: socket.socket) -> Header:
-    """Read a header and not a byte more, since TLS or MQTT reads on from the same socket.
+    """Read a header and not a byte more, since TLS or MQTT reads next from the same socket.
 
-    Raises ValueError, or OSError if the peer leaves.
+    Raises ValueError, or OSError if the peer disconnects.
     """
     loop = asyncio.get_running_loop()
     data = b""
@@ -129,7 +133,7 @@ def _version_2(header: bytes) -> Header:
         source = str(plain_address(addresses[: len(addresses) // 2])), int.from_bytes(port)
     tls = _fields(body[size:]).get(_SSL, b"")
     # HAProxy also reports the result 0 if the client showed no certificate
-    if tls[1:5] != bytes(4) or not tls[0] & _SHOWED_CERTIFICATE:
+    if tls[1:5] != bytes(4) or not tls[0] & _SENT_CERTIFICATE:
         return Header(source)
     return Header(source, True, _fields(tls[5:]).get(_SSL_COMMON_NAME, b"").decode())
 

@@ -1,8 +1,8 @@
 """TLS between a socket and its connection, on ``ssl.SSLObject``.
 
-The event loops have such a layer, but it does not suit a fleet. It keeps a buffer of 256 kB for
-each connection, it cannot close one direction only, and when a write fails it discards what the
-client sent before it left.
+The TLS layer of the event loops does not suit a fleet. It keeps a buffer of 256 kB for each
+connection, cannot close one direction only, and after a failed write discards what the client sent
+before it disconnected.
 """
 
 from __future__ import annotations
@@ -20,22 +20,28 @@ from broker_ext.connections.transport import left_in_socket
 RECORD_BYTES: Final = 16_384
 """The largest TLS record. OpenSSL's buffers never shrink, so they get no more than this at once."""
 
-_NOBODY: Final = asyncio.Protocol()
-"""What is above TLS before the handshake is done, and after the end."""
+_NO_PROTOCOL: Final = asyncio.Protocol()
+"""Stands in for the application protocol before the handshake and after the connection."""
 
 
 async def accept_tls(
-    make: Callable[[], asyncio.Protocol],
+    make_protocol: Callable[[], asyncio.Protocol],
     client: socket.socket,
     context: ssl.SSLContext,
     timeout_s: float,
 ) -> None:
-    """Do the handshake with a client, then connect a new protocol to it, as
-    ``loop.connect_accepted_socket`` does. Raises OSError, such as SSLError."""
+    """Do the TLS handshake with a client, as ``loop.connect_accepted_socket`` does.
+
+    make_protocol: makes the application protocol, after a successful handshake.
+    client: the accepted socket.
+    context: the listener's TLS context.
+    timeout_s: the time that the handshake may take.
+    Raises OSError, such as SSLError.
+    """
     loop = asyncio.get_running_loop()
     handshake: asyncio.Future[OSError | None] = loop.create_future()
     _, tls = await loop.connect_accepted_socket(
-        lambda: TlsTransport(context, make, handshake), client
+        lambda: TlsTransport(context, make_protocol, handshake), client
     )
     try:
         await asyncio.wait([handshake], timeout=timeout_s)
@@ -49,18 +55,20 @@ async def accept_tls(
 
 
 class TlsTransport(asyncio.Protocol):
-    """The protocol of a socket, and the transport of the protocol above it.
+    """The protocol of a socket, and the transport of the application protocol.
 
-    handshake: gets the error of the handshake, or None.
+    context: the listener's TLS context.
+    make_protocol: makes the application protocol, after a successful handshake.
+    handshake: receives the error of the handshake, or None if it succeeds.
     """
 
     __slots__ = (
         "__weakref__",
-        "_above",
+        "_application",
         "_handshake",
         "_in",
         "_is_open",
-        "_make",
+        "_make_protocol",
         "_out",
         "_ssl",
         "socket",
@@ -69,14 +77,14 @@ class TlsTransport(asyncio.Protocol):
     def __init__(
         self,
         context: ssl.SSLContext,
-        make: Callable[[], asyncio.Protocol],
+        make_protocol: Callable[[], asyncio.Protocol],
         handshake: asyncio.Future[OSError | None],
     ) -> None:
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=True)
-        self._make = make
+        self._make_protocol = make_protocol
         self._handshake = handshake
-        self._above = _NOBODY
+        self._application = _NO_PROTOCOL
         self._is_open = True
 
     # --------------------------------------------------------------------------- from the socket
@@ -87,12 +95,12 @@ class TlsTransport(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._is_open:
             return
-        if self._above is _NOBODY:
-            data = self._shake_hands(data)
-            if self._above is _NOBODY:
+        if self._application is _NO_PROTOCOL:
+            data = self._continue_handshake(data)
+            if self._application is _NO_PROTOCOL:
                 return
         if not self._decrypt(data):
-            self._above.eof_received()
+            self._application.eof_received()
             self.close()
         elif self._out.pending:  # an answer of TLS itself, which no flow control limits
             if self.socket.get_write_buffer_size() > WRITE_HIGH_BYTES:
@@ -100,8 +108,8 @@ class TlsTransport(asyncio.Protocol):
             else:
                 self._flush()
 
-    def _shake_hands(self, data: bytes) -> bytes:
-        """Continue the handshake. Returns the bytes that it did not need."""
+    def _continue_handshake(self, data: bytes) -> bytes:
+        """Continue the handshake. Returns the bytes that came after it."""
         self._in.write(data)
         try:
             self._ssl.do_handshake()
@@ -114,39 +122,41 @@ class TlsTransport(asyncio.Protocol):
         else:
             self._flush()
             self._handshake.set_result(None)
-            self._above = self._make()
-            del self._make  # it may hold much of the listener
-            self._above.connection_made(cast("asyncio.Transport", self))
+            self._application = self._make_protocol()
+            del self._make_protocol  # the closure may keep much of the listener alive
+            self._application.connection_made(cast("asyncio.Transport", self))
         return self._in.read()
 
     def _decrypt(self, data: bytes) -> bool:
-        """Hand the content of whole records up. Returns False if the client has closed its side,
-        or a record is damaged."""
+        """Pass the content of whole records to the application protocol.
+
+        Returns False if the client has closed its side, or a record is damaged.
+        """
         parts: list[bytes] = []
-        goes_on = True
+        is_readable = True
         at = 0
-        while goes_on and at < len(data):
+        while is_readable and at < len(data):
             at += self._in.write(data[at : at + RECORD_BYTES])
             try:
-                while goes_on and self._in.pending:
+                while is_readable and self._in.pending:
                     parts.append(self._ssl.read(RECORD_BYTES))
-                    goes_on = bool(parts[-1])
+                    is_readable = bool(parts[-1])
             except ssl.SSLWantReadError:
                 pass  # the rest of a record comes later
             except ssl.SSLError:
-                goes_on = False
+                is_readable = False
         if plain := b"".join(parts):
-            self._above.data_received(plain)
-        return goes_on
+            self._application.data_received(plain)
+        return is_readable
 
     def pause_writing(self) -> None:
-        self._above.pause_writing()
+        self._application.pause_writing()
 
     def resume_writing(self) -> None:
-        self._above.resume_writing()
+        self._application.resume_writing()
 
     def eof_received(self) -> bool:
-        self._above.eof_received()
+        self._application.eof_received()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -155,14 +165,14 @@ class TlsTransport(asyncio.Protocol):
             self._handshake.set_result(ConnectionResetError("the client closed the connection"))
         elif was_open:
             self._decrypt(b"".join(left_in_socket(self.socket, exc)))
-        above, self._above = self._above, _NOBODY
-        above.connection_lost(None)
+        application, self._application = self._application, _NO_PROTOCOL
+        application.connection_lost(None)
 
     def _flush(self) -> None:
         if self._is_open:
             self.socket.write(self._out.read())
 
-    # -------------------------------------------------------------------------------- from above
+    # ---------------------------------------------------------------------- from the application
 
     def write(self, data: bytes) -> None:
         if not self._is_open:
@@ -182,7 +192,7 @@ class TlsTransport(asyncio.Protocol):
         return True
 
     def write_eof(self) -> None:
-        """End our side. What the client still sends is discarded."""
+        """Close the broker's side. What the client still sends is discarded."""
         if self._is_open:
             self._notify_close()
             self.socket.write_eof()
@@ -192,7 +202,7 @@ class TlsTransport(asyncio.Protocol):
         self.socket.close()
 
     def _notify_close(self) -> None:
-        with contextlib.suppress(ssl.SSLError):  # it wants the client's answer, which we do not
+        with contextlib.suppress(ssl.SSLError):  # unwrap asks to wait for the client's alert
             self._ssl.unwrap()
         self._flush()
         self._is_open = False
@@ -208,7 +218,7 @@ class TlsTransport(asyncio.Protocol):
         self.socket.resume_reading()
 
     def set_protocol(self, protocol: asyncio.Protocol) -> None:
-        self._above = protocol
+        self._application = protocol
 
     def set_write_buffer_limits(self, high: int) -> None:
         self.socket.set_write_buffer_limits(high)

@@ -2,9 +2,9 @@
 websockets. Flow control, timeouts and limits are those of the connection, as with plain TCP.
 
 Rule 1. A WebSocket message may hold several packets, or a part of one [MQTT-6.0.0-2].
-Rule 2. Messages are not compressed: else anybody could send 256 kB that unpack to 256 MB.
-Rule 3. Pings keep proxies from closing an idle connection. Nobody has to answer them: only the
-        keep alive of MQTT ends a connection.
+Rule 2. Messages are not compressed, because a client could send 256 kB that unpack to 256 MB.
+Rule 3. Pings keep proxies from closing an idle connection. A client need not answer them: only
+        the keep alive of MQTT ends a connection.
 Rule 4. A failed handshake, such as that of a port scanner, is one line in the log.
 """
 
@@ -36,7 +36,11 @@ PING_S: Final = 20.0
 
 
 class WebSocket(asyncio.Protocol):
-    """The protocol of a socket, and the transport of its connection. make: makes the connection."""
+    """The protocol of a socket, and the transport of its connection.
+
+    socket: the TCP or TLS transport.
+    make: makes the connection, given this WebSocket as its transport.
+    """
 
     __slots__ = ("_connection", "_ping", "_protocol", "_socket")
 
@@ -44,7 +48,7 @@ class WebSocket(asyncio.Protocol):
         self._socket = socket
         connection = make(self)
         self._connection: Connection | None = connection
-        """None when the socket is gone."""
+        """The connection is None after the socket has closed."""
         max_size = connection.registry.settings.max_packet_bytes + SPARE_BYTES
         self._protocol = ServerProtocol(
             subprotocols=SUBPROTOCOLS, max_size=max_size, logger=frames_log
@@ -56,15 +60,15 @@ class WebSocket(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         connection = self._connection
         assert connection is not None
-        answers = self._receive(connection, data)
-        if answers and not connection.congested:  # else pongs would pile up without a limit
-            self._socket.write(b"".join(answers))
-        if SEND_EOF in answers:
+        responses = self._receive(connection, data)
+        if responses and not connection.congested:  # else pongs would pile up without a limit
+            self._socket.write(b"".join(responses))
+        if SEND_EOF in responses:
             connection.eof_received()
             self._socket.close()
 
     def _receive(self, connection: Connection, data: bytes) -> list[bytes]:
-        """Hand the payload of frames to the connection. Returns what WebSocket answers itself."""
+        """Pass the payload of frames to the connection. Returns WebSocket's own responses."""
         protocol = self._protocol
         protocol.receive_data(data)
         events = protocol.events_received()
@@ -80,13 +84,13 @@ class WebSocket(asyncio.Protocol):
                 break
             elif event.opcode in (Opcode.BINARY, Opcode.CONT):
                 payloads.append(bytes(event.data))
-        answers = protocol.data_to_send()
+        responses = protocol.data_to_send()
         payload = b"".join(payloads)
         if connection.session is None:  # the connection counts the payload
             connection.connection_set.unauthenticated.received(connection, len(data) - len(payload))
         if payload or not events:  # a part of a large frame counts for the keep alive
             connection.data_received(payload)
-        return answers
+        return responses
 
     def pause_writing(self) -> None:
         if self._connection is not None:

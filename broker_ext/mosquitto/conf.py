@@ -20,7 +20,15 @@ _UNITS_S: Final = {"s": 1, "h": 3600, "d": 86_400, "w": 604_800, "m": 2_592_000,
 
 @dataclass(frozen=True, slots=True)
 class Directive:
-    """One line. Its methods raise ValueError. No message has the value, which may be a password."""
+    """One line of a configuration.
+
+    The methods raise ValueError. No error quotes the value, which may be a password.
+
+    file: the file that has the line.
+    line: the number of the line.
+    name: the first word of the line.
+    value: the rest of the line.
+    """
 
     file: Path
     line: int
@@ -37,7 +45,7 @@ class Directive:
         return words
 
     def choice(self, *allowed: str) -> str:
-        """Return one of some words."""
+        """Return the value, which must be one of the allowed words."""
         if (word := self.words()[0]) not in allowed:
             raise ValueError(f"{self} must be one of {', '.join(allowed)}")
         return word

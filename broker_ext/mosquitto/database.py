@@ -30,24 +30,39 @@ TIME_MAX: Final = 1 << 40
 
 QUEUED: Final = 11
 AWAITS_PUBCOMP: Final = (6, 9)
-"""States of a MosquittoQueued message. With any but QUEUED, it may have been sent."""
+"""States of a queued message. In any state but QUEUED, the message may have been sent."""
 
 
 class MosquittoSettings(NamedTuple):
-    """is_final: Mosquitto wrote the file when it stopped, and not as an autosave."""
+    """The first chunk of a file.
+
+    is_final: whether Mosquitto wrote the file when it stopped, and not as an autosave.
+    """
 
     is_final: bool
 
 
 class MosquittoMessage(NamedTuple):
-    """A message that is queued or retained. Ids grow in the order of arrival."""
+    """A message that is queued or retained.
+
+    id: Mosquitto's number of the message. Ids grow in the order of arrival.
+    entry: the message, without an offset.
+    """
 
     id: int
     entry: Entry
 
 
 class MosquittoClient(NamedTuple):
-    """A persistent session. expires_at: seconds since 1970. user, port: not in version 5."""
+    """A persistent session.
+
+    client_id: the client id.
+    user: the user name, b"" = none. Version 5 does not store it.
+    port: the port of the client's listener, 0 = unknown. Version 5 does not store it.
+    expiry_s: the Session Expiry Interval.
+    expires_at: when the session expires, in seconds since 1970.
+    last_packet_id: the packet id that Mosquitto used last for this client.
+    """
 
     client_id: bytes
     user: bytes
@@ -59,7 +74,17 @@ class MosquittoClient(NamedTuple):
 
 class MosquittoQueued(NamedTuple):
     """A message for a client, or one of QoS 2 from a client that has not released it yet.
-    identifiers: encoded Subscription Identifier properties."""
+
+    client_id: the session that has the message.
+    message_id: the id of the MosquittoMessage.
+    is_outbound: whether the message goes to the client.
+    packet_id: the packet id of the PUBLISH.
+    qos: the QoS of the PUBLISH.
+    state: Mosquitto's state of the delivery, such as QUEUED.
+    retain: the RETAIN flag of the PUBLISH.
+    dup: the DUP flag of the PUBLISH.
+    identifiers: the encoded Subscription Identifier properties.
+    """
 
     client_id: bytes
     message_id: int
@@ -91,7 +116,11 @@ Chunk: TypeAlias = (
 
 
 class MosquittoDatabase:
-    """An open mosquitto.db. Every method raises ValueError, which names the offset."""
+    """An open mosquitto.db. Every method raises ValueError, which names the offset.
+
+    file: the database, opened for reading.
+    name: the file's name in errors.
+    """
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file = file

@@ -83,7 +83,17 @@ _BEFORE_CURSOR: Final = """
 
 @dataclass(slots=True)
 class PlannedSession:
-    """A session to create. inbound: packet ids of QoS 2 that await their PUBREL."""
+    """A session to create.
+
+    client_id: the client id.
+    user: the owner of the session, UNCLAIMED = the first user to connect.
+    expiry_s: the Session Expiry Interval, None = the session never expires.
+    detached_ms: when the client went offline.
+    next_packet_id: the packet id of the next new delivery.
+    subscriptions: the subscriptions, by topic filter.
+    inbound: the packet ids of the client's QoS 2 messages that await their PUBREL.
+    cursor: the offset after which the session reads the history.
+    """
 
     client_id: bytes
     user: bytes
@@ -98,8 +108,14 @@ class PlannedSession:
 class Plan:
     """What a store gets from one mosquitto.db. Methods raise ValueError and sqlite3.Error.
 
-    verifies, expiry_s: see Translation. queued: deliveries of all sessions. left_out: what is not
-    imported -> how many.
+    source: the open database.
+    verifies: says for each port whether its listener verifies user names.
+    expiry_s: the longest Session Expiry Interval, None = no limit.
+    now_ms: the time of the import.
+    sessions: the sessions to create, by client id.
+    queued: the number of deliveries of all sessions.
+    head: the offset of the last queued message.
+    left_out: counts what is not imported, by its description.
     """
 
     def __init__(
@@ -124,7 +140,7 @@ class Plan:
         self._index.close()
 
     def make(self, step: Step) -> None:
-        """Read the whole file, and place every session."""
+        """Read the whole file, and set the cursor of every session."""
         self._index.executescript(_SCHEMA)
         self._read(step)
         step("placing sessions")
@@ -252,8 +268,10 @@ class Plan:
         yield from (entry for entry in self._unexpired("unreleased") if entry.flags & RETAINED)
 
     def in_flight(self, session: PlannedSession) -> Iterator[tuple[Delivery, Entry | None]]:
-        """Return the deliveries up to the cursor, in order. One with RETAIN set comes with the
-        message that the store has to hold for it."""
+        """Return the deliveries up to the cursor, in order.
+
+        A delivery with RETAIN set comes with its retained copy.
+        """
         rows = self._index.execute(_QUEUE, (session.client_id, session.cursor)).fetchall()
         taken = {packet_id for *_, packet_id, _ in rows}
         free = (number for number in range(1, PACKET_IDS + 1) if number not in taken)
@@ -273,7 +291,7 @@ class Plan:
 def _receivers(
     filters: Filters[dict[bytes, Subscription]], entry: Entry
 ) -> dict[bytes, tuple[int, bool]]:
-    """Return client id -> QoS and RETAIN with which it would get an entry from the history."""
+    """Return the QoS and RETAIN with which each client would get an entry from the history."""
     found: dict[bytes, tuple[int, int]] = {}
     for subscribers in filters.match(entry.topic):
         for client_id, subscription in subscribers.items():

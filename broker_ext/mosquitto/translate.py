@@ -20,7 +20,12 @@ _ANY_ADDRESS: Final = {"ipv4": "0.0.0.0", "ipv6": "::"}  # noqa: S104 - as the f
 
 
 class DroppedDirective(NamedTuple):
-    """A directive that is not carried over. widens: clients could do more without it."""
+    """A directive that is not carried over.
+
+    directive: the line.
+    reason: why the line is not carried over, or what to do instead.
+    widens: whether clients could do more without the directive.
+    """
 
     directive: Directive
     reason: str
@@ -29,9 +34,17 @@ class DroppedDirective(NamedTuple):
 
 @dataclass(slots=True)
 class Translation:
-    """options: of our plugin. database: Mosquitto's, None = it has no persistence. verifies: port
-    -> whether user names are proven there. expiry_s: of all sessions, None = none. closed:
-    listeners that admit no client."""
+    """A configuration of this broker, and what the import has to know besides.
+
+    listeners: amqtt's listeners, by name.
+    options: the options of our plugin.
+    plugins: the other plugins, with their options.
+    expiry_s: the longest Session Expiry Interval, None = no limit.
+    database: Mosquitto's database, None = Mosquitto has no persistence.
+    verifies: says for each port whether its listener verifies user names.
+    closed: the listeners that admit no client.
+    dropped: the directives that are not carried over.
+    """
 
     listeners: dict[str, dict[str, Any]] = field(default_factory=dict)
     options: dict[str, Any] = field(default_factory=dict)
@@ -63,10 +76,12 @@ class _Section(dict[str, Directive]):
 
 
 def translate(directives: Sequence[Directive], *, is_version_1: bool = False) -> Translation:
-    """Raises ValueError, with file and line.
+    """Translate a configuration.
 
-    is_version_1: take the defaults of Mosquitto 1.6, which listens on all interfaces and admits
-        anonymous clients unless there is a password file.
+    directives: the lines of the configuration, in Mosquitto's order.
+    is_version_1: whether the defaults of Mosquitto 1.6 apply, which listens on all interfaces and
+        admits anonymous clients unless there is a password file.
+    Raises ValueError, with file and line.
     """
     return _Translator(is_version_1=is_version_1).run(directives)
 

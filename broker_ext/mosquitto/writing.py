@@ -47,7 +47,7 @@ WORKSPACE: Final = "importing"
 SESSIONS_AT_ONCE: Final = 500
 CLAIM_DELIVERIES: Final = 128
 _DELIVERY_BYTES: Final = 200
-"""In memory."""
+"""The memory that one delivery takes."""
 
 
 def must_be_empty(data: Path) -> None:
@@ -65,7 +65,16 @@ def write_store(
     step: Step,
     when_built: Callable[[], None],
 ) -> None:
-    """Raises StoreError, OSError. when_built: called right before the store appears."""
+    """Write a new store.
+
+    plan: the sessions and messages to write.
+    data: the data directory.
+    kind: the storage backend.
+    keyring: the keys for encryption at rest, None = no encryption.
+    step: is called with a line of progress.
+    when_built: is called right before the store appears.
+    Raises StoreError, OSError.
+    """
     workspace = data / WORKSPACE
     with replacing(data, kind) as incoming:
         must_be_empty(data)
@@ -106,7 +115,7 @@ class _Writer:
             if faults := await store.check():
                 raise ValueError(f"the database contradicts itself: {faults[0]}")
             log = await store.log()
-            if log.bytes > opened.bytes_max:  # the broker would reset sessions to make room
+            if log.bytes > opened.bytes_max:  # the broker would reset sessions to free space
                 raise StoreFull("the queued messages take more than half of the free disk space")
             return log
         finally:

@@ -38,10 +38,15 @@ def load_tls(
     listener: ListenerConfig,
     options: ListenerAccess,
 ) -> Tls:
-    """Read certificate, key, CAs and CRL. Raises ValueError, which names the file.
+    """Read the certificate, key, CAs and CRL of a listener.
 
-    create: amqtt's way to do it, which a subclass of its Broker may have changed. It names no file
-    in its errors, and asks the terminal for a pass phrase.
+    The files are checked here first, because amqtt names no file in its errors, and asks the
+    terminal for a pass phrase.
+
+    create: amqtt's function that makes a context, which a subclass of its Broker may override.
+    listener: amqtt's options of the listener.
+    options: the listener's access options.
+    Raises ValueError, which names the file.
     """
     certfile, keyfile = listener.certfile, listener.keyfile
     if certfile is None or keyfile is None:

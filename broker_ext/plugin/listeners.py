@@ -46,18 +46,25 @@ def _break_cycle(transport: Any) -> None:
         transport._read_ready_cb = None
 
 
-class _Arrival(asyncio.Protocol):
+class _AwaitingConnection(asyncio.Protocol):
     """The protocol of a client until it has a ``Connection``. asyncio reads no byte before."""
 
-    def __init__(self, arrived: Callable[[Any], None]) -> None:
-        self._arrived = arrived
+    def __init__(self, on_transport: Callable[[Any], None]) -> None:
+        self._on_transport = on_transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._arrived(transport)
+        self._on_transport(transport)
 
 
 class Listeners:
-    """Takes the connections of one broker."""
+    """Serves the listeners of one broker, in amqtt's place.
+
+    amqtt_broker: has the listeners' configuration, and starts and stops them.
+    broker: gets the connections.
+    plugins: amqtt's plugins, whose hooks each connection calls.
+    context: what these plugins see of the broker.
+    access: has the access options and the TLS context of each listener.
+    """
 
     def __init__(
         self,
@@ -81,7 +88,7 @@ class Listeners:
         self._handshakes = Pacer()
         self._ports: dict[str, int] = {}
         self.reference = ""
-        """HOST or HOST:PORT. The broker sends MQTT 5 clients here that other nodes pass on."""
+        """The Server Reference, HOST or HOST:PORT, for MQTT 5 clients that a standby forwards."""
         self._create_context = amqtt_broker._create_ssl_context
         amqtt_broker._create_ssl_context = lambda _: None  # ``access`` has read the certificates
         amqtt_broker._create_server_instance = self._listen
@@ -107,9 +114,13 @@ class Listeners:
         came_from: tuple[str, int] | None = None,
         on_connection: Callable[[Connection], None] | None = None,
     ) -> None:
-        """Take a client that connected to the listener of this name. Raises OSError.
+        """Take a client from its accepted socket to its connection.
 
-        came_from: its address, if another node passes it on. on_connection: gets its connection.
+        name: the listener that the client connected to.
+        client: the accepted socket.
+        came_from: the client's address, if a standby forwards the client.
+        on_connection: is called with the new connection.
+        Raises OSError.
         """
         if name not in self._amqtt_broker._servers:
             # amqtt fills its table after it has bound the listener; the client may try again
@@ -119,28 +130,28 @@ class Listeners:
             await self._read_proxy_header(client, view)
         tls = self._access.tls.get(name)
 
-        def admit(below: Any, transport: Transport) -> Connection:
-            connection = self._admit(view, transport, below)
+        def admit(socket_transport: Any, transport: Transport) -> Connection:
+            connection = self._admit(view, transport, socket_transport)
             if came_from is not None and self.reference:
                 connection.elsewhere = self._own_address(name).encode()
             if on_connection is not None:
                 on_connection(connection)
             return connection
 
-        def arrived(transport: Any) -> None:
-            below = transport if tls is None else transport.socket
+        def on_transport(transport: Any) -> None:
+            socket_transport = transport if tls is None else transport.socket
             transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
             if name in self._websockets:
-                transport.set_protocol(WebSocket(transport, partial(admit, below)))
+                transport.set_protocol(WebSocket(transport, partial(admit, socket_transport)))
             else:
-                transport.set_protocol(admit(below, transport))
+                transport.set_protocol(admit(socket_transport, transport))
 
         if tls is None:
             await self._amqtt_broker._loop.connect_accepted_socket(
-                partial(_Arrival, arrived), client
+                partial(_AwaitingConnection, on_transport), client
             )
         else:
-            await self._shake_hands(client, view, tls, arrived)
+            await self._tls_handshake(client, view, tls, on_transport)
 
     async def _external_connected(
         self, reader: ReaderAdapter, writer: WriterAdapter, listener_name: str
@@ -164,7 +175,9 @@ class Listeners:
 
     async def _read_proxy_header(self, client: socket.socket, view: SessionView) -> None:
         """Take the client's address from the header, and its user if the proxy has terminated TLS.
-        Raises OSError."""
+
+        Raises OSError.
+        """
         try:
             async with asyncio.timeout(self._broker.settings.connect_timeout_s):
                 await self._apply_proxy_header(client, view)
@@ -190,10 +203,18 @@ class Listeners:
         if options.user_from:
             view.identity = _user_name(header.common_name, options.user_from)
 
-    async def _shake_hands(
-        self, client: socket.socket, view: SessionView, tls: Tls, arrived: Callable[[Any], None]
+    async def _tls_handshake(
+        self,
+        client: socket.socket,
+        view: SessionView,
+        tls: Tls,
+        on_transport: Callable[[Any], None],
     ) -> None:
-        """Do the TLS handshake. arrived: gets the transport if it succeeds. Raises OSError."""
+        """Do the TLS handshake.
+
+        on_transport: is called with the transport if the handshake succeeds.
+        Raises OSError.
+        """
 
         def verified(transport: Any) -> None:
             try:
@@ -202,14 +223,14 @@ class Listeners:
                 self._handshake_failed(view, str(error))
                 transport.abort()
             else:
-                arrived(transport)
+                on_transport(transport)
 
         timeout_s = self._broker.settings.connect_timeout_s
         try:
-            begun_s = self._amqtt_broker._loop.time()
+            started_s = self._amqtt_broker._loop.time()
             await self._handshakes.wait(client, timeout_s)
-            timeout_s -= self._amqtt_broker._loop.time() - begun_s
-            await accept_tls(partial(_Arrival, verified), client, tls.context, timeout_s)
+            timeout_s -= self._amqtt_broker._loop.time() - started_s
+            await accept_tls(partial(_AwaitingConnection, verified), client, tls.context, timeout_s)
         except OSError as error:
             self._handshake_failed(view, handshake_problem(error))
             raise
@@ -230,24 +251,31 @@ class Listeners:
 
     # -------------------------------------------------------------------------- its connection
 
-    def _admit(self, view: SessionView, transport: Transport, below: Any = None) -> Connection:
-        """Make the connection of a client. below: the event loop's transport of its socket."""
+    def _admit(
+        self, view: SessionView, transport: Transport, socket_transport: Any = None
+    ) -> Connection:
+        """Make the connection of a client.
+
+        view: the client as amqtt's plugins see it.
+        transport: what the connection writes to.
+        socket_transport: the event loop's transport of the socket, None = the listener is external.
+        """
         server: Server = self._amqtt_broker._servers[view.listener]
-        has_place = server.semaphore is None or not server.semaphore.locked()
+        has_slot = server.semaphore is None or not server.semaphore.locked()
 
         def on_left() -> None:
-            nonlocal has_place
-            if has_place:
-                has_place = False
+            nonlocal has_slot
+            if has_slot:
+                has_slot = False
                 server.release_connection()
-            _break_cycle(below)
+            _break_cycle(socket_transport)
 
         hooks = AmqttHooks(self._plugins, self._context, view, on_left)
         connection = Connection(
             self._broker.connection_set, transport, hooks, peername=_peername(view)
         )
         hooks.attach(connection)
-        if has_place:
+        if has_slot:
             run_now(server.acquire_connection())
         else:
             connection.refuse_with = Reason.SERVER_BUSY
@@ -260,7 +288,7 @@ class Listeners:
         return connection
 
     def _own_address(self, name: str) -> str:
-        """Where clients reach a listener: at its own port, if the reference names none."""
+        """Return where clients reach a listener: at its own port, unless the reference has one."""
         host, port = host_and_port(self.reference)
         return f"{host}:{port or self._ports[name]}"
 

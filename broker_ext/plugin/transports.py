@@ -2,7 +2,7 @@
 
 Rule 1. A connection with more than HIGH_BYTES to send is congested.
 Rule 2. One read returns at most READ_BYTES, so the decoder can refuse a packet that is too large.
-Rule 3. Any call of the other side may hang. ``abort`` ends it, and closing takes at most LINGER_S.
+Rule 3. Any call of an adapter may hang. ``abort`` ends it, and closing takes at most LINGER_S.
 """
 
 from __future__ import annotations
@@ -26,7 +26,12 @@ _BROKEN: Final = (ConnectionClosed, OSError, EOFError)
 
 
 class _StreamTransport:
-    """Two tasks between amqtt's adapters and a connection: one reads, one writes."""
+    """Two tasks between amqtt's adapters and a connection: one reads, one writes.
+
+    reader: the adapter that the client's bytes come from.
+    writer: the adapter that bytes for the client go to.
+    make: makes the connection, given this transport.
+    """
 
     def __init__(
         self, reader: ReaderAdapter, writer: WriterAdapter, make: Callable[[Transport], Connection]
@@ -43,8 +48,8 @@ class _StreamTransport:
 
     async def _read(self, reader: ReaderAdapter) -> None:
         with contextlib.suppress(*_BROKEN):
-            async with contextlib.aclosing(_pieces(reader)) as pieces:
-                async for data in pieces:
+            async with contextlib.aclosing(_chunks(reader)) as chunks:
+                async for data in chunks:
                     await self._may_read.wait()
                     self.connection.data_received(data)
 
@@ -59,7 +64,7 @@ class _StreamTransport:
                     await writer.drain()
                     self._sent(len(data))
         except _BROKEN:
-            # what the client sent before it left is still read
+            # what the client sent before it disconnected is still read
             self._is_closing = True
             await asyncio.wait([self.reading], timeout=LINGER_S)
 
@@ -98,25 +103,25 @@ class _StreamTransport:
         self._may_read.set()
 
 
-async def _pieces(reader: ReaderAdapter) -> AsyncGenerator[bytes]:
+async def _chunks(reader: ReaderAdapter) -> AsyncGenerator[bytes]:
     """Yield each fixed header, then its body in parts: amqtt's readers wait for exactly as many
     bytes as they are asked for."""
     while head := bytes(await reader.read(1)):
-        left = 0
+        remaining = 0
         for shift in (0, 7, 14, 21):  # the decoder refuses a fifth byte
             byte = await reader.read(1)
             if not byte:
                 return
             head += byte
-            left |= (byte[0] & 0x7F) << shift
+            remaining |= (byte[0] & 0x7F) << shift
             if not byte[0] & 0x80:
                 break
         yield head
-        while left:
-            part = await reader.read(min(left, READ_BYTES))
+        while remaining:
+            part = await reader.read(min(remaining, READ_BYTES))
             if not part:
                 return
-            left -= len(part)
+            remaining -= len(part)
             yield bytes(part)
 
 

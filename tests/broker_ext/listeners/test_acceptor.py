@@ -34,7 +34,7 @@ class Short(socket.socket):
 async def test_a_client_that_cannot_be_accepted_now_is_accepted_later(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(acceptor, "AGAIN_S", 0.01)
+    monkeypatch.setattr(acceptor, "RETRY_S", 0.01)
     met: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
 
     async def welcome(client: socket.socket) -> None:
