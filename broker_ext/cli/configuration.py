@@ -31,6 +31,7 @@ from broker_ext.config.validation import (
     BindAddress,
     WholeSeconds,
     check_names,
+    option_types,
     parse_bind,
     read_values,
     shown,
@@ -72,7 +73,7 @@ class _Times:
     timeout_disconnect_delay: WholeSeconds | None
 
 
-_TIMES = {one.name: one for one in dataclasses.fields(_Times)}
+_TIMES = option_types(_Times)
 
 
 def read_yaml(path: Path) -> dict[str, Any]:

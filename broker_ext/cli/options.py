@@ -32,9 +32,9 @@ KeyEnvOption = Annotated[
 
 def duration(text: str) -> int:
     """Read a time such as 90d or 12h, in ms; a number alone could be meant in any unit."""
-    from broker_ext.config.validation import amount  # noqa: PLC0415 - not for `--help`
+    from broker_ext.config.validation import Unit, amount  # noqa: PLC0415 - not for `--help`
 
-    seconds = amount(text, "Seconds")
+    seconds = amount(text, Unit.SECONDS)
     if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a time such as 90d or 12h")
     return int(seconds * 1000)
@@ -45,9 +45,9 @@ def moment(text: str) -> int:
     import time  # noqa: PLC0415 - not for `--help`
     from datetime import UTC, datetime  # noqa: PLC0415
 
-    from broker_ext.config.validation import amount  # noqa: PLC0415
+    from broker_ext.config.validation import Unit, amount  # noqa: PLC0415
 
-    seconds = amount(text, "Seconds")
+    seconds = amount(text, Unit.SECONDS)
     if seconds is not None:
         return int((time.time() - seconds) * 1000)
     try:

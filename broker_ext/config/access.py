@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from typing import Any, Final, Literal
 
-from broker_ext.config.validation import read_values, shown
+from broker_ext.config.validation import option_types, read_values, shown
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class AccessSettings:
         return self.listeners.get(listener, self.common)
 
 
-LISTENER_OPTIONS: Final = {one.name: one for one in fields(ListenerAccess)}
+LISTENER_OPTIONS: Final = option_types(ListenerAccess)
 COMMON_OPTIONS: Final = ("password_file", "acl_file", "allow_anonymous")
 
 

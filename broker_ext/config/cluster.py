@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
-from broker_ext.config.validation import Bytes, Seconds, check_number, read_values
+from broker_ext.config.validation import Bytes, Seconds, check_number, option_types, read_values
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +60,11 @@ def _is_url(server: str) -> bool:
 
 def cluster_settings(configured: Mapping[str, Any]) -> ClusterSettings:
     """Read the ``cluster`` section. Raises ValueError."""
-    known = {one.name: one for one in fields(ClusterSettings)}
     given = dict(configured)
     if isinstance(given.get("servers"), str):
         given["servers"] = list(server_urls(given["servers"]))
     try:
-        given = read_values(known, given)
+        given = read_values(option_types(ClusterSettings), given)
         if missing := [name for name in ("servers", "name") if not given.get(name)]:
             raise ValueError(f"{missing[0]} is missing")  # noqa: TRY301 - it gets the prefix
         given["servers"] = tuple(s if "://" in s else f"nats://{s}" for s in given["servers"])

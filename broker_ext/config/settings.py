@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import Field, dataclass, field, fields
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from broker_ext.config.access import AccessSettings, access_settings
 from broker_ext.config.cluster import ClusterSettings, cluster_settings
@@ -18,8 +18,10 @@ from broker_ext.config.sinks import SinkSettings, sinks_settings
 from broker_ext.config.validation import (
     Bytes,
     Seconds,
+    ValueFormat,
     WholeSeconds,
     check_number,
+    option_types,
     parse_bind,
     read_values,
     shown,
@@ -76,13 +78,17 @@ class AdminSettings:
             raise ValueError(msg)
 
 
+AdminSection: TypeAlias = Annotated[
+    AdminSettings, ValueFormat((dict, bool), "a mapping, on or off")
+]
+
+
 def _admin_settings(given: dict[str, Any] | bool | None) -> AdminSettings | None:
     """Read the ``admin`` section; ``on`` means all defaults. Raises ValueError."""
     if given is None or isinstance(given, bool):
         return AdminSettings() if given else None
-    known = {one.name: one for one in fields(AdminSettings)}
     try:
-        return AdminSettings(**read_values(known, given))
+        return AdminSettings(**read_values(option_types(AdminSettings), given))
     except ValueError as error:
         raise ValueError(f"admin: {error}") from None
 
@@ -287,7 +293,7 @@ class Settings:
     max_dead_bytes: Bytes = _option(256 << 20, "Bytes of these dead letters.", 0)
 
     # For operators
-    admin: AdminSettings | None = _option(
+    admin: AdminSection | None = _option(
         None, "Dashboard, admin API, metrics and health checks, over HTTP.", read=_admin_settings
     )
 
@@ -323,6 +329,8 @@ OPTIONS: Final[dict[str, Field[Any]]] = {
     one.name.removesuffix("_s"): one for one in fields(Settings) if one.metadata
 }
 """Name in the YAML -> its field."""
+_FIELD_TYPES: Final = option_types(Settings)
+_TYPES: Final = {name: _FIELD_TYPES[one.name] for name, one in OPTIONS.items()}
 
 
 def read_settings(given: object) -> Settings:
@@ -331,7 +339,7 @@ def read_settings(given: object) -> Settings:
         msg = f"its options are {shown(given)}, not a mapping"
         raise ValueError(msg)  # noqa: TRY004 - see broker_ext.config.validation
     _refuse_a_key("seal_key" in given, given.get("seal_key_file"), given.get("seal_key_env"))
-    options = read_values(OPTIONS, given)
+    options = read_values(_TYPES, given)
     if not options.get("data", "."):
         raise ValueError("data is empty; it must name a directory")
     has_keys = options.get("seal_key_file") or options.get("seal_key_env")

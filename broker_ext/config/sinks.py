@@ -13,14 +13,16 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
-from typing import Any, ClassVar, Final, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 from urllib.parse import SplitResult, urlsplit
 
 from broker_ext.config.text_files import BLANKS, FILE_BYTES_MAX, read_text
 from broker_ext.config.validation import (
     Seconds,
+    ValueFormat,
     WholeSeconds,
     check_number,
+    option_types,
     read_values,
     shown,
 )
@@ -50,7 +52,9 @@ _RANGES: Final = {
 SECRET_BYTES_MAX: Final = 65_535
 """The longest password of MQTT."""
 
-Start: TypeAlias = Literal["head", "earliest"] | int
+Start: TypeAlias = Annotated[
+    Literal["head", "earliest"] | int, ValueFormat((str, int), "head, earliest or an offset")
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,9 +237,11 @@ def _sink(name: str, options: object) -> SinkSettings:
     if kind is None:
         raise ValueError(f"sinks.{name}: type must be one of {', '.join(_TYPES)}")
     known = {one.name: one for one in fields(kind) if one.name != "name"}
+    types = option_types(kind)
+    del types["name"]
     try:
         tls = _tls(given.pop("tls", None))
-        given = read_values(known, given, f"a {kind.type}")
+        given = read_values(types, given, f"a {kind.type}")
     except ValueError as error:
         raise ValueError(f"sinks.{name}: {error}") from None
     for option, one in known.items():
@@ -249,8 +255,7 @@ def _tls(given: object) -> TlsSettings | None:
         return TlsSettings() if given else None
     if not isinstance(given, dict):
         raise ValueError(f"tls is {shown(given)}; it must be true, false or a mapping")  # noqa: TRY004
-    known = {one.name: one for one in fields(TlsSettings)}
-    return TlsSettings(**read_values(known, given, "tls"))
+    return TlsSettings(**read_values(option_types(TlsSettings), given, "tls"))
 
 
 def tls_context(settings: TlsSettings | None) -> ssl.SSLContext:

@@ -14,16 +14,24 @@ import os
 import re
 import socket
 from collections.abc import Iterable, Mapping
-from dataclasses import Field
+from dataclasses import fields, is_dataclass
 from decimal import Decimal
-from typing import Any, Final, NamedTuple, TypeAlias
+from enum import Enum, auto
+from types import NoneType, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    TypeAlias,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 from storage.encryption.keys import looks_like_a_key
-
-Seconds: TypeAlias = float
-WholeSeconds: TypeAlias = int
-Bytes: TypeAlias = int
-"""Options of these types may have a unit in the YAML: `15m`, `10GB`."""
 
 MQTT_PORT: Final = 1883
 SHOWN_MAX: Final = 60
@@ -31,38 +39,72 @@ SHOWN_MAX: Final = 60
 NAMED_MAX: Final = 16
 """If there are more options, an error does not list them."""
 
-_UNITS: Final = {
-    "Seconds": {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400},
-    "Bytes": {f"{letter}b": 1000**n for n, letter in enumerate("kmgt", start=1)}
+
+class Unit(Enum):
+    """What a number counts. The YAML may then name a larger unit: `15m`, `10GB`."""
+
+    SECONDS = auto()
+    BYTES = auto()
+
+
+class ValueFormat(NamedTuple):
+    """How the YAML writes the values of a type.
+
+    types: the Python types of a valid value.
+    wanted: the valid values, as an error names them.
+    plural: the same for the items of a list or a mapping.
+    unit: the unit of a number, None = it has none.
+    item: the format of the items of a list or a mapping, None = they are checked elsewhere.
+    """
+
+    types: tuple[type, ...]
+    wanted: str
+    plural: str = ""
+    unit: Unit | None = None
+    item: ValueFormat | None = None
+
+    def fits(self, value: object) -> bool:
+        """Whether the value has one of the types. True and false are not numbers."""
+        return bool in self.types if isinstance(value, bool) else isinstance(value, self.types)
+
+
+_TIMES: Final = "such as 90s, 15m, 12h, 7d"
+
+Seconds: TypeAlias = Annotated[
+    float,
+    ValueFormat(
+        (int, float), f"seconds, or a time {_TIMES}", f"seconds, or times {_TIMES}", Unit.SECONDS
+    ),
+]
+WholeSeconds: TypeAlias = Annotated[
+    int, ValueFormat((int,), f"whole seconds, or a time {_TIMES}", unit=Unit.SECONDS)
+]
+Bytes: TypeAlias = Annotated[
+    int, ValueFormat((int,), "bytes, or a size such as 64KiB, 10GB", unit=Unit.BYTES)
+]
+
+_TEXT: Final = ValueFormat((str,), "text", "texts")
+_SECTION: Final = ValueFormat((dict,), "a mapping")
+_PLAIN: Final[dict[object, ValueFormat]] = {
+    str: _TEXT,
+    int: ValueFormat((int,), "a whole number", "whole numbers"),
+    float: ValueFormat((int, float), "a number", "numbers"),
+    bool: ValueFormat((bool,), "true or false", "true or false"),
+}
+_FACTORS: Final = {
+    Unit.SECONDS: {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400},
+    Unit.BYTES: {f"{letter}b": 1000**n for n, letter in enumerate("kmgt", start=1)}
     | {f"{letter}ib": 1024**n for n, letter in enumerate("kmgt", start=1)},
 }
 _AMOUNT: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?([a-z]+)", re.IGNORECASE)
-_TIMES: Final = "such as 90s, 15m, 12h, 7d"
-
-_KINDS: Final[dict[str, tuple[type | tuple[type, ...], type | tuple[type, ...], str]]] = {
-    "str": (str, object, "text"),
-    "int": (int, object, "a whole number"),
-    "float": ((int, float), object, "a number"),
-    "Seconds": ((int, float), object, f"seconds, or a time {_TIMES}"),
-    "WholeSeconds": (int, object, f"whole seconds, or a time {_TIMES}"),
-    "Bytes": (int, object, "bytes, or a size such as 64KiB, 10GB"),
-    "bool": (bool, object, "true or false"),
-    "tuple[str, ...]": (tuple, str, "a list of texts"),
-    "tuple[int, ...]": (tuple, int, "a list of whole numbers"),
-    "tuple[Seconds, ...]": (tuple, (int, float), f"a list of seconds, or times {_TIMES}"),
-    "Mapping[str, str]": (dict, str, "a mapping of texts"),
-    "tuple[FilterRule, ...]": (dict, object, "a mapping"),
-    "tuple[SinkSettings, ...]": (dict, object, "a mapping"),
-    "AdminSettings": ((dict, bool), object, "a mapping, on or off"),
-    "AccessSettings": (dict, object, "a mapping"),
-    "ClusterSettings": (dict, object, "a mapping"),
-    "Start": ((str, int), object, "head, earliest or an offset"),
-}
-"""Annotation of an option -> its type in YAML, the type of its items, and both in words."""
 
 
 class BindAddress(NamedTuple):
-    """The address of a listener. host: "" = every interface. port: 0 = a free one."""
+    """The address of a listener.
+
+    host: a name or an IP address; "" means every interface.
+    port: the TCP port; 0 means a free one.
+    """
 
     host: str
     port: int
@@ -157,68 +199,99 @@ def check_names(names: Iterable[object], known: Iterable[str], whose: str = "") 
         raise ValueError(f"{f'{whose} has' if whose else 'there is'} no option {text!r}; {meant}")
 
 
-def amount(text: str, kind: str) -> float | None:
-    """Read a number with a unit, None = the text is something else. kind: ``Seconds`` or
-    ``Bytes``, which are rounded down."""
+def amount(text: str, unit: Unit) -> float | None:
+    """Read a number with a unit, None = the text is something else. Bytes are rounded down."""
     found = _AMOUNT.fullmatch(text)
-    unit = _UNITS[kind].get(found[2].lower()) if found else None
-    if found is None or unit is None:
+    factor = _FACTORS[unit].get(found[2].lower()) if found else None
+    if found is None or factor is None:
         return None
     if found[2] == "M":  # months to some, minutes to others
         return None
-    exact = Decimal(found[1]) * unit
-    return int(exact) if kind == "Bytes" or exact == int(exact) else float(exact)
+    exact = Decimal(found[1]) * factor
+    return int(exact) if unit is Unit.BYTES or exact == int(exact) else float(exact)
+
+
+def option_types(section: type) -> dict[str, object]:
+    """Return the type of each field of a dataclass, by the field's name."""
+    hints = get_type_hints(section, include_extras=True)
+    return {one.name: hints[one.name] for one in fields(section)}
 
 
 def read_values(
-    options: Mapping[str, Field[Any]], given: Mapping[str, Any], whose: str = ""
+    options: Mapping[str, object], given: Mapping[str, Any], whose: str = ""
 ) -> dict[str, Any]:
     """Return the values as their options need them: lists as tuples, times in seconds, sizes in
     bytes.
+
+    options: the type of each option, as ``option_types`` returns them.
+    given: the values of the YAML.
+    whose: the section, as an error names it.
 
     Raises ValueError for an unknown option, and for a value that does not have the type of its
     option.
     """
     check_names(given, options, whose)
-    values = {name: _counted(value, str(options[name].type)) for name, value in given.items()}
-    _check_types(options, values)
-    return values
+    return {name: _read_value(name, value, options[name]) for name, value in given.items()}
 
 
-def _counted(value: object, annotation: str) -> object:
+def _read_value(name: str, given: object, kind: object) -> object:
+    if get_origin(kind) in (Union, UnionType) and NoneType in get_args(kind):
+        if given is None:
+            return None
+        (kind,) = (one for one in get_args(kind) if one is not NoneType)
+    if get_origin(kind) is Literal:
+        if given not in get_args(kind):
+            raise ValueError(
+                f"{name} is {shown(given)}; it must be one of {', '.join(get_args(kind))}"
+            )
+        return given
+    expected = _format_of(kind)
+    value = _converted(given, expected)
+    _check_format(name, value, expected)
+    return value
+
+
+def _format_of(kind: object) -> ValueFormat:
+    """Return the format of a type. A type that is written in a way of its own is ``Annotated``
+    with its format."""
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin is Annotated:
+        declared: ValueFormat = arguments[1]
+        return declared
+    if is_dataclass(kind) or (origin is tuple and is_dataclass(arguments[0])):
+        return _SECTION  # sinks and filters are mappings by name
+    if origin is tuple:
+        item = _format_of(arguments[0])
+        return ValueFormat((tuple,), f"a list of {item.plural}", item=item)
+    if origin is Mapping:
+        item = _format_of(arguments[1])
+        return ValueFormat((dict,), f"a mapping of {item.plural}", item=item)
+    return _PLAIN[kind]
+
+
+def _converted(value: object, expected: ValueFormat) -> object:
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, list):
-        return tuple(_counted(item, annotation) for item in value)
-    kind = next((kind for kind in _UNITS if kind in annotation), None)
-    if kind is None or not isinstance(value, str):
-        return value
-    counted = amount(value, kind)
+        return tuple(_converted(item, expected) for item in value)
+    unit = (expected.item or expected).unit
+    counted = amount(value, unit) if unit and isinstance(value, str) else None
     return value if counted is None else counted
 
 
-def _check_types(options: Mapping[str, Field[Any]], given: Mapping[str, Any]) -> None:
-    for name, value in given.items():
-        annotation, _, optional = str(options[name].type).partition(" | ")
-        if optional and value is None:
-            continue
-        if annotation.startswith("Literal"):
-            if value not in (allowed := re.findall(r"[\w.]+", annotation)[1:]):
-                msg = f"{name} is {shown(value)}; it must be one of {', '.join(allowed)}"
-                raise ValueError(msg)
-            continue
-        outer, inner, words = _KINDS[annotation]
-        if _is(value, outer) and all(_is(item, inner) for item in _items(value)):
-            continue
-        inside = _is(value, outer) * " with something else in it"
-        hint = ""
-        if words == "text" and isinstance(value, int | float):
-            hint = ": put it in quotes"
-        elif "Seconds" in annotation and str(value).endswith("M"):
-            hint = ": write minutes as m, and months as days"
-        elif inside and words.endswith("texts"):
+def _check_format(name: str, value: object, expected: ValueFormat) -> None:
+    found, hint = shown(value), ""
+    if expected.fits(value):
+        if expected.item is None or all(map(expected.item.fits, _items(value))):
+            return
+        found += " with something else in it"
+        if expected.item == _TEXT:
             hint = ": put numbers and true, false in quotes"
-        raise ValueError(f"{name} is {shown(value)}{inside}; it must be {words}{hint}")
+    elif expected == _TEXT and isinstance(value, int | float):
+        hint = ": put it in quotes"
+    elif (expected.item or expected).unit is Unit.SECONDS and str(value).endswith("M"):
+        hint = ": write minutes as m, and months as days"
+    raise ValueError(f"{name} is {found}; it must be {expected.wanted}{hint}")
 
 
 def check_number(name: str, value: float | None, low: float, high: float | None) -> None:
@@ -228,14 +301,6 @@ def check_number(name: str, value: float | None, low: float, high: float | None)
     if not math.isfinite(value) or value < low or (high is not None and value > high):
         wanted = f"at least {low}" if high is None else f"{low} to {high}"
         raise ValueError(f"{name} is {value}; it must be {wanted}")
-
-
-def _is(value: object, kind: type | tuple[type, ...]) -> bool:
-    """Do the same as isinstance, but true and false are no numbers."""
-    kinds = kind if isinstance(kind, tuple) else (kind,)
-    return isinstance(value, kind) and (
-        not isinstance(value, bool) or bool in kinds or object in kinds
-    )
 
 
 def _items(value: object) -> list[object]:
