@@ -1,1 +1,1 @@
-"""Several nodes with one broker's sessions; ``node`` is this one, and storage.log is shared."""
+"""Failover between nodes. ``node`` is this node, and ``storage.log`` is the log that all share."""

@@ -10,9 +10,12 @@ from urllib.parse import urlsplit
 
 
 def hosts(configured: str, servers: Iterable[str]) -> tuple[str, str]:
-    """Return the host to bind ("" = every interface) and the host to announce. Resolves names.
+    """Return the host to bind ("" means every interface) and the host to announce.
 
-    configured: the host of ``cluster.address``. servers: URLs of NATS. Raises OSError.
+    configured: the host of ``cluster.address``.
+    servers: the URLs of the NATS servers.
+
+    The function resolves names, so it may block. Raises OSError.
     """
     if configured in ("", "0.0.0.0", "::"):  # noqa: S104 - compared, not chosen
         sources = sorted(_sources(servers), key=_is_loopback)
@@ -26,7 +29,7 @@ def hosts(configured: str, servers: Iterable[str]) -> tuple[str, str]:
 
 
 def _sources(servers: Iterable[str]) -> Iterator[str]:
-    """The local addresses from which the servers are reached."""
+    """Yield the local addresses from which the servers are reached."""
     for server in servers:
         try:
             found = socket.getaddrinfo(urlsplit(server).hostname, 4222, type=socket.SOCK_DGRAM)

@@ -43,8 +43,12 @@ class CertifiedKey(NamedTuple):
 
 
 def issue(name: str, ca: CertifiedKey | None = None, hosts: Sequence[str] = ()) -> CertifiedKey:
-    """Make a key and its certificate. Without ``ca`` it is a self-signed CA. Without ``hosts`` it
-    is good only for a client."""
+    """Make a key and its certificate.
+
+    name: the Common Name.
+    ca: the signer. Without one, the certificate is that of a self-signed CA.
+    hosts: the names and addresses of a server. Without any, the certificate is only for a client.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     signer = key if ca is None else ca.key
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])

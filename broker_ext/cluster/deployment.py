@@ -85,8 +85,15 @@ accounts {
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """hosts: each runs a node, and the first three run NATS. mqtt_names: further names by which
-    devices connect. The directories are those on the hosts. Raises ValueError."""
+    """The hosts of a cluster, and where their files will be. The constructor raises ValueError.
+
+    hosts: each host runs a node, and the first three also run NATS.
+    mqtt_names: further names by which devices connect.
+    config_dir: the directory for configuration and certificates on each host.
+    data_dir: the broker's data directory on each host.
+    nats_dir: JetStream's data directory on each host.
+    log_name: the name of the cluster's log in NATS.
+    """
 
     hosts: Sequence[str]
     mqtt_names: Sequence[str]

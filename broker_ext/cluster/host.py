@@ -13,22 +13,25 @@ from broker_ext.connections.connection import Connection
 class HostLifecycle(Protocol):
     """The start and the restart of the broker.
 
-    waiting: the task that waits to take over, which a shutdown cancels; None = there is none.
-    has_joined: the node sets it when it has found an owner.
+    waiting: the task that waits to take over, if there is one. A shutdown cancels it.
+    has_joined: the event that the node sets when it has found an owner.
     """
 
     waiting: asyncio.Task[Any] | None
     has_joined: asyncio.Event
 
     def restart(self, *, gracefully: bool) -> None:
-        """Become a standby. gracefully: the node can still write, so it ends its sessions first."""
+        """Become a standby.
+
+        gracefully: the node can still write, so it ends its sessions first.
+        """
         ...
 
 
 class HostListeners(Protocol):
     """The listeners of the broker.
 
-    reference: HOST or HOST:PORT, where forwarded MQTT 5 clients are sent; "" = nowhere.
+    reference: the Server Reference (HOST or HOST:PORT) for forwarded MQTT 5 clients; "" means none.
     """
 
     reference: str

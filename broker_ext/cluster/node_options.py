@@ -73,12 +73,12 @@ _DEFAULTS: Final = _values(Settings())
 
 
 def options_of(settings: Settings) -> dict[str, Value]:
-    """The options that are not at their defaults; of a list or a section, its digest."""
+    """Return the options that are not at their defaults. A list or a section becomes a digest."""
     return {name: value for name, value in _values(settings).items() if value != _DEFAULTS[name]}
 
 
 def differences(node: Profile, owner: Profile) -> tuple[str, ...]:
-    """Where the configuration of a node is not what is in force on the owner."""
+    """List the options of a node that differ from those in force on the owner."""
     configured = _DEFAULTS | node.options
     in_force = _DEFAULTS | owner.options | {name: kept[0] for name, kept in owner.limits.items()}
     configured["listeners"] = " ".join(node.listeners)
@@ -99,8 +99,11 @@ def inherit(
 ) -> tuple[Settings, Limits]:
     """Return the settings with which a node takes over, and the limits that are then in force.
 
-    before: those of the last owner. nodes: the options of the nodes that are known, this one
-    included. bytes_max: what the store allows where ``max_bytes`` is not set.
+    settings: the node's own settings.
+    node: the node's name.
+    before: the limits of the last owner.
+    nodes: the options of all known nodes, including this one.
+    bytes_max: the store's cap where ``max_bytes`` is not set.
     """
 
     def capacity(name: str, value: Value) -> float:
@@ -132,6 +135,6 @@ def inherit(
 
 
 def _contributions(limits: Limits) -> Limits:
-    """The entries that each come from the configuration of one node."""
+    """Return the entries that each come from the configuration of one node."""
     combined = {key.partition("@")[0] for key in limits if "@" in key}
     return {key: entry for key, entry in limits.items() if key not in combined}

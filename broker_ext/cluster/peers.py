@@ -30,7 +30,7 @@ from storage.log.heartbeats import VERSION, Heartbeat
 
 GREETING_S: Final = 5.0
 UNAUTHENTICATED_MAX: Final = 100
-"""Connections that have not shown the key yet."""
+"""Most connections that have not shown the key yet."""
 
 Handler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -77,9 +77,14 @@ async def _greet(
 
 
 class PeerListener:
-    """Bound when it is made, so that its port can be announced; callers wait until ``open``.
+    """The listener for other nodes.
 
-    host: "" = every interface. port: 0 = a free one. scratch: a writable folder. Raises OSError.
+    The constructor binds the socket, so that the port can be announced, and raises OSError. Callers
+    wait until ``open``.
+
+    host: the address to bind; "" means every interface.
+    port: the port to bind; 0 means a free one.
+    scratch: a writable folder, for a temporary certificate file.
     """
 
     def __init__(self, host: str, port: int, scratch: Path) -> None:
@@ -100,9 +105,9 @@ class PeerListener:
 
     def open(self, key: bytes, handlers: Mapping[int, Handler]) -> None:
         """Hand each caller that knows the key to the handler of its purpose."""
-        self._acceptor = Acceptor([self._socket], partial(self._welcome, key, handlers))
+        self._acceptor = Acceptor([self._socket], partial(self._authenticate, key, handlers))
 
-    async def _welcome(
+    async def _authenticate(
         self, key: bytes, handlers: Mapping[int, Handler], caller: socket.socket
     ) -> None:
         if self._unauthenticated.locked():

@@ -13,7 +13,10 @@ from broker_ext.config.validation import Bytes, Seconds, check_number, option_ty
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """The manual's page `cluster` explains them. servers: may hold a password."""
+    """The options of a node. The manual's page ``cluster`` explains each of them.
+
+    servers: the URLs of NATS. A URL may contain a password, so the repr leaves them out.
+    """
 
     servers: tuple[str, ...] = field(repr=False)
     name: str
@@ -45,7 +48,7 @@ class ClusterSettings:
 
 
 def check_log_name(name: str) -> None:
-    """Raise ValueError unless it can be a part of a stream's name and of a subject."""
+    """Raise ValueError unless the name can be part of a stream's name and of a subject."""
     if not re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name):
         raise ValueError("log_name must have 1 to 32 letters, digits, - or _")
 
@@ -74,13 +77,13 @@ def cluster_settings(configured: Mapping[str, Any]) -> ClusterSettings:
 
 
 def host_and_port(text: str) -> tuple[str, int]:
-    """Read HOST or HOST:PORT; port 0 = none is named. An IPv6 address is in brackets."""
+    """Read HOST or HOST:PORT, with IPv6 in brackets. The port is 0 if the text names none."""
     host, colon, port = text.rpartition(":")
     return (host, int(port)) if colon and port.isdecimal() else (text, 0)
 
 
 def server_urls(text: str) -> tuple[str, ...]:
-    """Read nats://A,B:4223,C: the scheme may stand once."""
+    """Read a list such as nats://A,B:4223,C. The first scheme applies to all servers."""
     scheme, separator, rest = text.partition("://")
     if not separator:
         scheme, rest = "nats", text

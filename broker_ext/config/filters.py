@@ -15,8 +15,12 @@ EXPIRE_AFTER_S_MAX: Final = 10 * 365 * 86_400
 
 @dataclass(frozen=True, slots=True)
 class FilterRule:
-    """expire_after_ms: 0 = never. keep_latest: a client that was offline gets the newest message
-    only."""
+    """The rule for the messages of one topic filter.
+
+    filter: the topic filter.
+    expire_after_ms: the age at which a message expires; 0 means never.
+    keep_latest: a client that was offline gets only the newest message of each topic.
+    """
 
     filter: bytes
     expire_after_ms: int = 0

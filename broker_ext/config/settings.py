@@ -41,8 +41,11 @@ def _option(
 ) -> Any:
     """Declare a field that is an option.
 
-    low, high: the range of a number. read: turns the value of the YAML into the setting, or raises
-    ValueError.
+    default: the value without the option.
+    meaning: the text of the option's row in the manual.
+    low: the lowest valid number.
+    high: the highest valid number.
+    read: turns the value of the YAML into the setting, or raises ValueError.
     """
     about = {"meaning": meaning, "low": low, "high": high, "read": read}
     return field(default=default, metadata=about)
@@ -57,7 +60,7 @@ def _topic_filters(names: Iterable[str]) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class AdminSettings:
-    """Options of the site for operators. The page ``site`` explains them."""
+    """The options of the dashboard and the admin API. The page ``site`` explains them."""
 
     bind: str = "127.0.0.1:8080"
     token_file: str = ""
@@ -66,7 +69,7 @@ class AdminSettings:
     behind_proxy: bool = False
 
     def __post_init__(self) -> None:
-        """Raises ValueError, also if others could reach the site without TLS."""
+        """Raises ValueError, also if other hosts could reach the admin API without TLS."""
         bind = parse_bind(self.bind)
         if bool(self.cert_file) != bool(self.key_file):
             raise ValueError("TLS needs a cert_file and a key_file")
@@ -95,7 +98,7 @@ def _admin_settings(given: dict[str, Any] | bool | None) -> AdminSettings | None
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """All options, and some of amqtt's own. Times: seconds. Sizes: bytes."""
+    """All options, and some of amqtt's own. Times are in seconds, and sizes in bytes."""
 
     # Where and how messages are stored
     data: str = _option(
@@ -266,7 +269,7 @@ class Settings:
     )
     shared_order: Literal["free", "topic"] = _option(
         "free",
-        "`free`: a message of a shared subscription goes to the member with most room. "
+        "`free`: a message of a shared subscription goes to the member with most send quota. "
         "`topic`: it goes to the member that had the topic before, while that one keeps up.",
     )
     publish_wills_after_crash: bool = _option(
@@ -292,19 +295,19 @@ class Settings:
     )
     max_dead_bytes: Bytes = _option(256 << 20, "Bytes of these dead letters.", 0)
 
-    # For operators
+    # Dashboard and admin API
     admin: AdminSection | None = _option(
         None, "Dashboard, admin API, metrics and health checks, over HTTP.", read=_admin_settings
     )
 
-    # From amqtt's own configuration. None = for ever
+    # From amqtt's own configuration. None means that sessions never expire
     session_expiry_interval_s: int | None = None
     timeout_disconnect_delay_s: Seconds = 0.0
 
     # Not an option
     prune_interval_s: Seconds = 1.0
     pinned_defaults: tuple[str, ...] = ()
-    """Options of ``Headroom`` that the YAML sets to the very value of their default."""
+    """The options of ``Headroom`` that the YAML sets explicitly to their default."""
 
     def raised_by(self, headroom: Headroom) -> dict[str, int]:
         """Return the limits that are not configured and that a store needs higher, by option."""

@@ -53,8 +53,8 @@ class ValueFormat(NamedTuple):
     types: the Python types of a valid value.
     wanted: the valid values, as an error names them.
     plural: the same for the items of a list or a mapping.
-    unit: the unit of a number, None = it has none.
-    item: the format of the items of a list or a mapping, None = they are checked elsewhere.
+    unit: the unit of a number, if the number has one.
+    item: the format of the items of a list or a mapping; None leaves them unchecked.
     """
 
     types: tuple[type, ...]
@@ -200,7 +200,7 @@ def check_names(names: Iterable[object], known: Iterable[str], whose: str = "") 
 
 
 def amount(text: str, unit: Unit) -> float | None:
-    """Read a number with a unit, None = the text is something else. Bytes are rounded down."""
+    """Read a number with a unit, or return None for other text. Bytes are rounded down."""
     found = _AMOUNT.fullmatch(text)
     factor = _FACTORS[unit].get(found[2].lower()) if found else None
     if found is None or factor is None:

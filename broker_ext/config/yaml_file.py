@@ -38,7 +38,7 @@ def read_config(
 
 
 class _Checker:
-    """Walks the nodes of a file. Its methods raise ValueError with file and line."""
+    """Walks the nodes of a file. The methods raise ValueError with file and line."""
 
     def __init__(self, file: Path) -> None:
         self._file = file

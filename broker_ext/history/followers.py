@@ -28,14 +28,17 @@ async def store_filters(
 ) -> tuple[Subscription, ...]:
     """Store the configured filters of a sink, or ``history_filters``, in one commit.
 
-    snapshot: of the acquired record. begin: a new filter gets the messages behind this offset. at:
-    the consumer's position. Returns the subscriptions. Raises StoreError.
+    snapshot: the snapshot of the acquired record.
+    begin: a new filter gets the messages after this offset.
+    at: the consumer's position.
+
+    Returns the subscriptions. Raises StoreError.
     """
     owner = snapshot.consumer.id, snapshot.consumer.incarnation
-    had = {s.filter: s for s in snapshot.subscriptions}
+    stored = {s.filter: s for s in snapshot.subscriptions}
     wanted = {name.encode() for name in filters}
-    gone = tuple(had.keys() - wanted)
-    new = tuple(Subscription(name, 2, begin) for name in sorted(wanted - had.keys()))
+    gone = tuple(stored.keys() - wanted)
+    new = tuple(Subscription(name, 2, begin) for name in sorted(wanted - stored.keys()))
     for subscription in new:
         router.count(subscription.filter, 1)
     for topic_filter in gone:
@@ -46,4 +49,4 @@ async def store_filters(
         begun(Unsubscribe(*owner, gone)),
         begun(Subscribe(*owner, new)),
     )
-    return (*(s for s in had.values() if s.filter in wanted), *new)
+    return (*(s for s in stored.values() if s.filter in wanted), *new)

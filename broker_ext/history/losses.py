@@ -28,24 +28,24 @@ from storage.api.errors import DatabaseGenerationChanged, EntryDamaged, ResumeHi
 from storage.commit.committer import Committer
 
 REPORTED_MAX: Final = 10_000
-"""Findings that are to be reported to clients. Beyond it the oldest are forgotten."""
+"""Most findings that wait to be reported to clients. The oldest are forgotten first."""
 FILTERS_MAX: Final = 100
-"""Filters that one loss names."""
+"""Most filters that one loss names."""
 _DROPS: Final = {
     "reset": DropReason.SESSION_RESET,
     "expired": DropReason.SESSION_EXPIRED,
     "forgotten": DropReason.SESSION_ENDED,
 }
-"""By the kind of a deletion."""
+"""The drop reason for each kind of deletion."""
 
 
 class Losses:
     """The losses of all consumers of a broker. Call ``load`` first.
 
-    recent: the newest ones, oldest first.
-    resets_to_report: client id -> why its session is gone, until the client surely knows.
-    doubts_to_report: the same for a session that resumed unchecked, or behind a gap.
-    denied: id of a connected client -> when the first grace period of its subscriptions ends.
+    recent: the newest losses, oldest first.
+    resets_to_report: why a session is gone, by client id, until the client surely knows.
+    doubts_to_report: the same for a session that resumed unchecked, or after a gap.
+    denied: when the first grace period of an online client ends, by client id.
     on_reset: called for each reset with client id, reason, position and floor.
     """
 
@@ -85,7 +85,7 @@ class Losses:
         self._report(self.resets_to_report, client_id, reason_string)
 
     def report_doubt(self, client_id: bytes, finding: Finding) -> None:
-        """Likewise, that a session is present but may have missed messages."""
+        """Have CONNACK say that a session is present but may have missed messages."""
         self._report(self.doubts_to_report, client_id, reason_string_of(finding))
 
     def _report(
@@ -97,7 +97,7 @@ class Losses:
             del reports[next(iter(reports))]
 
     def reported(self, client_id: bytes) -> None:
-        """The client knows, or has asked for a new session."""
+        """Stop reporting: the client knows, or has asked for a new session."""
         self.resets_to_report.pop(client_id, None)
         self.doubts_to_report.pop(client_id, None)
         self._times_reported.pop(client_id, None)
@@ -118,7 +118,7 @@ class Losses:
             self._metrics.drop(_DROPS[lost.kind], lost.messages)
 
     def reset(self, client_id: bytes, finding: Finding) -> None:
-        """Report a consumer that is deleted because it cannot continue."""
+        """Report a consumer that is reset because it cannot resume."""
         self.report_reset(client_id, reason_string_of(finding))
         resets = self._metrics.resets
         resets[finding.reason] = resets.get(finding.reason, 0) + 1
@@ -133,7 +133,7 @@ class Losses:
     def gap(
         self, client_id: bytes, position: int, lost_through: int, reason: str = "history-pruned"
     ) -> None:
-        """Report a consumer that continues behind a gap. Its size is unknown, and counts as one."""
+        """Report a consumer that resumes after a gap. The gap counts as one dropped message."""
         self._metrics.gaps += 1
         self._metrics.drop(DropReason.DAMAGED if reason == "damaged" else DropReason.RETENTION)
         why = f"history after {position} is lost through {lost_through}"
@@ -163,7 +163,7 @@ class Losses:
         self._committer.submit(RecordLoss(lost))
 
     def _remember(self, lost: LostBacklog) -> None:
-        """Add to ``recent``. As in the store, a requested loss evicts only its like."""
+        """Add to ``recent``. As in the store, a requested loss evicts only requested ones."""
         ring = self._requested if lost.is_requested else self._unwanted
         ring.append(next(self._numbers))
         self._by_number[ring[-1]] = lost

@@ -1,4 +1,4 @@
-"""May a returning session continue from its position? Pure functions.
+"""Pure functions that decide whether a returning session may resume from its position.
 
 | finding | verdict |
 |---|---|
@@ -23,7 +23,7 @@ DELETED: Final = ReasonString(
     b"an operator has deleted the session", ((b"resume", b"410 deleted"),)
 )
 GONE: Final = ReasonString(b"the session has expired or was reset", ((b"resume", b"410 unknown"),))
-"""For CONNACK. The last is for a deletion whose reason is not known any more."""
+"""Reason strings for CONNACK. GONE is for a deletion whose reason is not known any more."""
 
 
 class Verdict(Enum):
@@ -37,7 +37,12 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A verdict and its reason. reason: a stable name for counters and logs."""
+    """A verdict and its reason.
+
+    verdict: what happens to the session.
+    reason: a stable name for counters and logs.
+    error: the 409 or 410 error, unless the session resumes whole.
+    """
 
     verdict: Verdict
     reason: str = "ok"
@@ -45,7 +50,7 @@ class Finding:
 
     @property
     def code(self) -> int:
-        """409, 410, or 0 if all is well."""
+        """The code of the error (409 or 410), or 0 without one."""
         return 0 if self.error is None else self.error.code
 
     def cause(self, now_ms: int) -> Cause:
@@ -72,8 +77,8 @@ def reason_string_of(finding: Finding) -> ReasonString:
             "head": str(error.head),
             "generation": error.current,
         }
-    told = tuple((name.encode(), value.encode()) for name, value in pairs.items())
-    return ReasonString(f"resume: {what}".encode(), told)
+    user_properties = tuple((name.encode(), value.encode()) for name, value in pairs.items())
+    return ReasonString(f"resume: {what}".encode(), user_properties)
 
 
 def is_untold(snapshot: Snapshot) -> bool:
@@ -99,10 +104,12 @@ def verdict(
     on_generation_change: str,
     on_history_pruned: str = "reset",
 ) -> Finding:
-    """Decide whether a session may continue.
+    """Decide whether a session may resume.
 
     on_generation_change: "resume" replays from the offset, unchecked, and binds to the current
-    generation; "reset" is the strict choice. on_history_pruned: "skip" delivers what is left.
+        generation; "reset" resets the session.
+    on_history_pruned: "skip" delivers what is left; "reset" resets the session.
+
     Source: [MQTT-3.1.2-5], [MQTT-3.2.2-2]; two errors for two causes as in etcd's kvstore.go.
     """
     consumer = snapshot.consumer

@@ -22,7 +22,11 @@ from storage.api import RETAINED, Entry, RetainedDue, Subscription
 
 
 class RetainedRecipient(Protocol):
-    """The session that gets them. client_id: for No Local."""
+    """The session that gets the retained messages.
+
+    client_id: the session's client id, which No Local compares with a message's origin.
+    window: the session's in-flight window.
+    """
 
     client_id: bytes
     window: Window
@@ -32,7 +36,10 @@ class RetainedRecipient(Protocol):
 
 
 class RetainedBacklog:
-    """The retained messages for one session, by subscription. changed: since ``collect``."""
+    """The retained messages for one session, by subscription.
+
+    changed: the queues that have changed since the last ``collect``, by filter.
+    """
 
     __slots__ = ("_is_searching", "_queues", "_ref", "_store", "_window", "changed")
 
@@ -45,8 +52,10 @@ class RetainedBacklog:
         self._is_searching = False
 
     def restore(self, subscriptions: Iterable[Subscription], last: int) -> None:
-        """Continue for these subscriptions. last: the newest entry of the history. After a restore
-        it may be older than the subscriptions."""
+        """Resume sending the retained messages of stored subscriptions.
+
+        last: the newest offset of the history. After a restore it may precede the subscriptions.
+        """
         queues: list[RetainedQueue] = []
         for sub in subscriptions:
             if sub.retained is not None and not sub.denied_ms:
@@ -63,7 +72,7 @@ class RetainedBacklog:
 
     @property
     def behind(self) -> int:
-        """The entry after which the next ones are sent. There must be some."""
+        """The offset after which the next messages are sent. The backlog must not be empty."""
         return next(iter(self._queues.values())).behind
 
     def due(self, topic_filter: bytes) -> RetainedDue | None:
@@ -74,9 +83,12 @@ class RetainedBacklog:
     def add(self, sub: Subscription, due: RetainedDue, *, is_new: bool, reads_qos0: bool) -> None:
         """Add the retained messages for a subscription that is in force now.
 
-        due: the messages at the time of the SUBSCRIBE. A message that was retained since reaches
-        the session as it is published, or from the history. If neither does, it is added here:
-        is_new: no older subscription got it. reads_qos0: the history is read for QoS 0, too.
+        A message that was retained after the SUBSCRIBE reaches the session live or from the
+        history. If neither way applies, this method adds the message.
+
+        due: the retained messages at the time of the SUBSCRIBE.
+        is_new: no older subscription has received the messages that were retained since.
+        reads_qos0: the session reads QoS 0 messages from the history, too.
         """
         queue = RetainedQueue(sub, due)
         if is_new and not sub.qos:
@@ -102,9 +114,12 @@ class RetainedBacklog:
     # --------------------------------------------------------------------------- claiming
 
     def claim(self) -> bool:
-        """Claim the messages for one subscription. False: some have to wait, for room, for a pause
-        of the search, or until the entries before them are sent. (If the connection broke before
-        that, those entries would come behind them.)"""
+        """Claim the messages for one subscription.
+
+        Returns False if some have to wait: for send quota, for the end of a pause in the search, or
+        until the entries before them are sent. If the connection broke before that, those entries
+        would arrive after the retained messages.
+        """
         session = self._ref()
         if session is None or self._is_searching or self._window.has_unsent:
             return False
@@ -121,7 +136,7 @@ class RetainedBacklog:
         for message in self._store.match(queue):
             if message is None:
                 self._is_searching = True
-                asyncio.get_running_loop().call_later(SEARCH_PAUSE_S, self._search_on)
+                asyncio.get_running_loop().call_later(SEARCH_PAUSE_S, self._resume_search)
                 return False
             if not self._window.has_quota:
                 return False
@@ -131,7 +146,7 @@ class RetainedBacklog:
             self.changed[queue.filter] = queue
         return True
 
-    def _search_on(self) -> None:
+    def _resume_search(self) -> None:
         self._is_searching = False
         session = self._ref()
         if session is not None:
@@ -149,6 +164,6 @@ class RetainedBacklog:
             self._window.add_retained_qos0(copy)
 
     def collect(self) -> Sequence[tuple[bytes, RetainedDue | None]]:
-        """Return the changes to write: filter -> what is left."""
+        """Return the changes to write: each filter with the messages that are left for it."""
         changed, self.changed = self.changed, {}
         return [(name, self.due(name)) for name in changed]

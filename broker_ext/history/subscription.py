@@ -10,9 +10,9 @@ It reads the history with the same checks as MQTT sessions (``broker_ext.history
 A message is in the history if a durable session wants it, or if it matches one of
 ``history_filters`` in the configuration. While you are offline, only ``history_filters`` are sure
 to keep it. Therefore ``resume`` takes only filters that they cover. Without ``resume`` any filter
-will do, because matching messages are logged as long as the subscription lasts.
+will do, because matching messages are stored as long as the subscription lasts.
 
-A message that is not logged takes no offset, so a position at the head does not show that nothing
+A message that is not stored takes no offset, so a position at the head does not show that nothing
 was missed. For the same reason a start that adds to ``history_filters`` uses up one offset: every
 position from before is then below the start of the new filter.
 """
@@ -54,7 +54,12 @@ WARNED_MAX: Final = 100
 
 
 class HistoryMessage(NamedTuple):
-    """One message. qos: as published, 1 or 2. properties: MQTT 5, encoded, as they came."""
+    """One message of the history.
+
+    qos: the QoS with which the message was published, 1 or 2.
+    position: where to resume once the message is handled.
+    properties: the MQTT 5 properties, encoded as they were received.
+    """
 
     topic: str
     payload: bytes
@@ -72,9 +77,9 @@ def _is_covered(name: bytes, filters: Iterable[bytes]) -> bool:
 
 
 class History:
-    """The history of one broker. ``plugin.history``, while the broker runs.
+    """The history of one broker, which is ``plugin.history`` while the broker runs.
 
-    always: ``history_filters``. Messages that match them are always logged.
+    always: the ``history_filters``. Messages that match them are always stored.
     """
 
     def __init__(self, router: Router, always: Iterable[str], log_state: LogState) -> None:
@@ -91,7 +96,7 @@ class History:
 
     @property
     def generation(self) -> str:
-        """Of the database; every position carries it."""
+        """The generation of the database, which every position carries."""
         return self._generation
 
     @property
@@ -108,13 +113,17 @@ class History:
     ) -> HistorySubscription:
         """Read messages that match one of ``filters``, as they are committed.
 
-        resume: go on after this position; previous: begin with the last N messages that the
-        history still has (not both). Neither: begin with what is published from now on.
-        Raises ValueError for filters that are none, for ``previous`` below 0 or beside ``resume``;
-        DatabaseGenerationChanged (409; held, current, position, head) when the position is of
-        another generation or ahead of the head; ResumeHistoryUnavailable (410; position, floor,
-        topic) when ``history_filters`` have not covered every filter since the position. The
-        iterator raises the latter when messages after the position were pruned or are damaged.
+        Without ``resume`` and ``previous``, reading begins with what is published from now on.
+
+        resume: the position after which reading resumes.
+        previous: reading begins with the last N messages that the history still has.
+
+        Raises:
+            ValueError: a filter is invalid, or ``previous`` is negative or given with ``resume``.
+            DatabaseGenerationChanged: 409; the position is of another generation, or ahead of the
+                head.
+            ResumeHistoryUnavailable: 410; ``history_filters`` have not covered every filter since
+                the position. The iterator raises it when later messages were pruned or are damaged.
         """
         names = [f.encode() for f in filters]
         if not names or not all(valid_filter(name) for name in names):
@@ -142,8 +151,7 @@ class History:
                 raise ResumeHistoryUnavailable(resume.offset, since or head, name)
 
     def _kept_since(self, name: bytes) -> int | None:
-        """Return the offset behind which all messages of a filter were logged, None = there is
-        none."""
+        """Return the offset after which all messages of a filter were stored, if there is one."""
         return min((s.from_offset for s in self._kept if covers(s.filter, name)), default=None)
 
     def _warn(self, uncovered: Iterable[bytes]) -> None:
@@ -160,7 +168,7 @@ class History:
         """Forget a subscription that has ended."""
         self._open.discard(subscription)
 
-    # ---------------------------------------------------------------- what is always logged
+    # ---------------------------------------------------------------- what is always stored
 
     async def load(self) -> None:
         """Store the configured ``history_filters``, at start."""
@@ -171,12 +179,12 @@ class History:
         acquired = await acquire(self.router, *owner)
         assert acquired.snapshot is not None
         self._consumer_id = acquired.snapshot.consumer.id
-        had = [subscription.filter for subscription in acquired.snapshot.subscriptions]
+        stored = [subscription.filter for subscription in acquired.snapshot.subscriptions]
         wanted = [name.encode() for name in self._always]
-        if not self._is_first_start and not all(_is_covered(name, had) for name in wanted):
+        if not self._is_first_start and not all(_is_covered(name, stored) for name in wanted):
             await self._use_up_offset()
-        # a filter that was widened stays, so that the positions of its readers hold
-        names = [*self._always, *(name.decode() for name in had if _is_covered(name, wanted))]
+        # a filter that was widened stays, so that the positions of its readers stay valid
+        names = [*self._always, *(name.decode() for name in stored if _is_covered(name, wanted))]
         head = committer.last
         self._kept = await store_filters(self.router, acquired.snapshot, names, begin=head, at=head)
         for subscription in self._kept:
@@ -208,10 +216,10 @@ class History:
 class HistorySubscription:
     """Messages, in the order of the history. Use it with ``async with`` or call ``aclose``.
 
-    generation: of the database that the positions belong to.
-    is_resumable: ``history_filters`` cover its filters. If not, each resume gets 410.
-    verified: done when all messages up to the first head were read (result: that head), or raises
-        the refusal. Messages are read as they are asked for.
+    generation: the generation of the database that the positions belong to.
+    is_resumable: ``history_filters`` cover all of the filters. If not, each resume gets 410.
+    verified: a future that returns the head at the time of ``subscribe`` once the messages up to it
+        are read, or raises the refusal. Messages are read only as the caller asks.
     """
 
     def __init__(
@@ -242,8 +250,8 @@ class HistorySubscription:
     def progress(self) -> Position:
         """Return the position to resume from: all matching messages up to it were returned.
 
-        It moves on while no message matches, too, but never past the last commit. It is 0 until the
-        first of ``previous`` messages is asked for.
+        The position also advances while no message matches, but never past the last commit. Its
+        offset is 0 until the first of ``previous`` messages is asked for.
         """
         if self._previous:
             return Position(self.generation, 0)
@@ -254,12 +262,12 @@ class HistorySubscription:
         return self
 
     async def begin(self) -> None:
-        """Read the first messages, to find out whether the position can be continued. Raises as the
+        """Read the first messages, to find out whether the position can be resumed. Raises as the
         iterator does."""
         await self._fill(waits=False)
 
     async def next_entry(self) -> Entry | None:
-        """Return the next message as it is stored, None = the subscription was closed."""
+        """Return the next message as it is stored, or None if the subscription was closed."""
         while not self._buffer:
             if self._closed:
                 return None
@@ -276,7 +284,10 @@ class HistorySubscription:
         )
 
     async def _fill(self, *, waits: bool) -> None:
-        """Read the next messages. waits: for the next commit, if there are none yet."""
+        """Read the next messages.
+
+        waits: if there are none yet, the method waits for the next commit.
+        """
         committer = self._committer
         try:
             if self._previous:
@@ -317,9 +328,9 @@ class HistorySubscription:
         the head and goes further back in larger and larger steps."""
         state = await self._committer.store.log()
         end = min(self._through, state.head)
-        span = max(count, READ_ENTRIES_MAX)
+        distance = max(count, READ_ENTRIES_MAX)
         while True:
-            start = max(end - span, state.floor)
+            start = max(end - distance, state.floor)
             last: deque[int] = deque(maxlen=count)
             at = start
             while at < end:
@@ -331,14 +342,14 @@ class HistorySubscription:
                 return last[0] - 1
             if start <= state.floor:
                 return last[0] - 1 if last else end
-            span *= 8
+            distance *= 8
 
     def _verify(self) -> None:
         if self._through >= self._target and not self._previous and not self.verified.done():
             self.verified.set_result(Position(self.generation, self._target))
 
     async def aclose(self) -> None:
-        """End the subscription. Idempotent."""
+        """End the subscription. A second call does nothing."""
         self.close()
 
     def close(self) -> None:

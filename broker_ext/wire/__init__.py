@@ -1,7 +1,7 @@
 """Sans-io MQTT codec: bytes <-> packets. No sockets, no asyncio, and nothing of ours imported.
 
 Reading: one `Decoder` for each connection, `feed` it what arrived, look at `error` after each
-call. Writing: `encode` any packet, or put the common ones together from the pieces beside it.
+call. Writing: `encode` any packet, or put the common ones together from the helpers beside it.
 
 ``broker_ext.wire`` has every public name of these modules.
 """

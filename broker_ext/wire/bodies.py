@@ -1,11 +1,11 @@
 """How each packet type is read and written; `FORMS` at the end is the table of them. Pure.
 
 The decoder's hot loop handles the common PUBLISH and acknowledgements itself and hands everything
-else to `read_packet`, also what it finds odd: then this module says precisely what is wrong.
+else to `read_packet`, including anything unusual. This module then says precisely what is wrong.
 
 Rule 1. The fixed header is checked before the body, so that a bad one need not be buffered.
-Rule 2. A body has exactly its fields: one that is cut short or goes on is malformed.
-Rule 3. `encode` takes any packet, for any version. What an older version has no room for
+Rule 2. A body has exactly its fields: a shorter or a longer one is malformed.
+Rule 3. `encode` takes any packet, for any version. What an older version cannot carry
         (properties, reasons of acknowledgements) is left out, as the specification wants it of a
         server that forwards between versions.
 """
@@ -53,7 +53,7 @@ from broker_ext.wire.properties import Properties, Property, encode_properties, 
 from broker_ext.wire.reasons import Reason, valid_reason
 
 FILTERS_MAX: Final = 65_536
-"""Topic filters in one SUBSCRIBE or UNSUBSCRIBE: nobody else is heard while they are read."""
+"""Topic filters in one SUBSCRIBE or UNSUBSCRIBE: no other client is served while they are read."""
 
 PUBACK_HEAD: Final = b"\x40\x02"
 PUBREC_HEAD: Final = b"\x50\x02"
@@ -66,14 +66,17 @@ PINGRESP: Final = b"\xd0\x00"
 DISCONNECT: Final = b"\xe0\x00"
 
 NEVER: Final = 6
-"""No version."""
+"""A version above all real ones, for a packet that one side never sends."""
 
 
 class Form(NamedTuple):
     """How one packet type is written.
 
-    first: its first byte. read, write: its body, for a version. from_client, from_server: the
-    version from which on that side sends it.
+    first: the first byte of the packet.
+    read: reads the body, for a protocol version.
+    write: writes the body, for a protocol version.
+    from_client: the first version in which a client sends the packet.
+    from_server: the first version in which a server sends the packet.
     """
 
     packet: type[Packet]
@@ -84,7 +87,7 @@ class Form(NamedTuple):
     from_server: int = 3
 
 
-# ------------------------------------------------------------------------------- what many have
+# -------------------------------------------------------------------------------- common fields
 
 
 def _read_properties(fields: Fields, kind: int, version: int) -> Properties | None:
@@ -276,7 +279,9 @@ def _read_publish(flags: int, fields: Fields, version: int, names: TopicNames) -
 def publish_head(first_byte: int, topic: bytes, body_bytes: int) -> bytes:
     """Return the fixed header and the topic field of a PUBLISH.
 
-    first_byte: 0x30 | flags. body_bytes: what will follow: packet id, properties and payload.
+    first_byte: 0x30 | flags.
+    body_bytes: the size of what will follow: packet id, properties and payload.
+
     Raises UnencodablePacket if the topic or the packet is too long.
     """
     return BYTE[first_byte] + variable_length(2 + len(topic) + body_bytes) + binary(topic)
@@ -441,7 +446,7 @@ _FORMS_BY_PACKET: Final = {form.packet: form for form in FORMS.values()}
 
 
 def check_header(first: int, version: int, *, server: bool) -> None:
-    """Refuse a first byte that no packet for this side starts with. version: 3, 4 or 5."""
+    """Refuse a first byte that starts no packet for this side in this version (3, 4 or 5)."""
     kind = first >> 4
     flags = first & 15
     if kind == kinds.PUBLISH:
@@ -466,7 +471,7 @@ def check_header(first: int, version: int, *, server: bool) -> None:
 def read_packet(
     first: int, body: bytes, version: int, names: TopicNames, *, server: bool = True
 ) -> Packet:
-    """Return the packet whose first byte (checked) and body these are. Raises MalformedPacket."""
+    """Return the packet for a checked first byte and a body. Raises MalformedPacket."""
     fields = Fields(body)
     kind = first >> 4
     if kind == kinds.PUBLISH:
@@ -487,7 +492,7 @@ def read_packet(
 def encode(packet: Packet, version: int = 4) -> bytes:
     """Return the bytes of any packet. Raises UnencodablePacket; strings are not checked again.
 
-    version: that of the connection; a CONNECT carries its own.
+    version: the protocol version of the connection. A CONNECT carries its own.
     """
     if type(packet) is Publish:
         return _encode_publish(packet, version)

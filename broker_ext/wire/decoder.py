@@ -5,7 +5,7 @@ Rule 2. What a refused packet carried is never read as further packets: an error
 Rule 3. A packet that will be refused for its fixed header is refused before it is buffered.
 Rule 4. Buffering costs time and memory linear in what was received, however it was cut.
 Rule 5. A CONNECT comes out alone. What follows it stays bytes until its client is accepted, since
-        a packet takes up to 30 times its bytes: what a stranger sends must cost little.
+        a packet takes up to 30 times its bytes: an unauthenticated connection must cost little.
 """
 
 from struct import Struct
@@ -51,14 +51,14 @@ class Decoder:
     """Decodes what one peer sends. Call `feed` with what arrived, then look at `error`.
 
     packet_bytes_max: largest packet accepted, fixed header included; from PACKET_BYTES_MIN.
-    connect_bytes_max: the same of a CONNECT and of what authenticates its client.
+    connect_bytes_max: the same limit for a CONNECT and the AUTH packets that follow it.
     server: True reads what clients send, False what servers send (in any order).
     version: 0 = wait for CONNECT and learn it there (a client's decoder then takes 4);
         otherwise the connection is taken as established with this version.
     names: the topic names shared by all decoders of one broker.
 
-    level: of the CONNECT, also of one that is refused; 0 = not known.
-    is_buffering: a CONNECT was returned; what follows it is held until `accept`.
+    level: the protocol level of the CONNECT, even of a refused one; 0 means not known yet.
+    is_buffering: a CONNECT was returned; what follows it is buffered until `accept`.
     """
 
     __slots__ = (
@@ -98,22 +98,22 @@ class Decoder:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes held back because their packet is not whole yet."""
+        """The bytes that are buffered because their packet is not whole yet."""
         return len(self._pending)
 
     @property
     def has_buffered_publish(self) -> bool:
-        """Whether a whole PUBLISH is held behind the CONNECT."""
+        """Whether a whole PUBLISH is buffered behind the CONNECT."""
         return self.is_buffering and PUBLISH in packet_kinds(self._pending)
 
     @property
     def buffered_qos0(self) -> int:
-        """How many whole PUBLISH packets with QoS 0 are held behind the CONNECT."""
+        """How many whole PUBLISH packets with QoS 0 are buffered behind the CONNECT."""
         buffered = _first_bytes(self._pending) if self.is_buffering else ()
         return sum(first & 0xF6 == PUBLISH << 4 for first in buffered)
 
     def feed(self, data: bytes) -> list[Packet]:
-        """Return the packets that `data` completes, in order; while it `holds`, none.
+        """Return the packets that `data` completes, in order; none while `is_buffering`.
 
         After a malformed packet `error` says why, and every later call returns []: the packets
         returned with it came before it and are good.
@@ -142,13 +142,13 @@ class Decoder:
         return packets
 
     def accept(self) -> list[Packet]:
-        """Hold no more: the client is accepted. Return what it sent behind its CONNECT."""
+        """Stop buffering: the client is accepted. Return the packets behind its CONNECT."""
         self.is_buffering = False
         self._need = 0
         return self.feed(b"")
 
     def next_buffered(self) -> Packet | None:
-        """Return the next packet although it is held, None while it is not whole.
+        """Return the next buffered packet, or None while that packet is not whole.
 
         For the packets of an authentication: an error is kept in `error` as by `feed`.
         """
@@ -261,7 +261,7 @@ class Decoder:
             pos = stop
 
     def _admit(self, topic: bytes) -> bytes | None:
-        """Check a new topic. None: it is empty, which is for the careful reader to judge."""
+        """Check a new topic. Return None for an empty one, which `_read_one` has to judge."""
         return self._names.admit(topic) if topic else None
 
     def _find_end(self, data: bytes | bytearray) -> tuple[int, int]:

@@ -1,10 +1,10 @@
 """What the codec raises and reports.
 
 MalformedPacket     a peer broke a rule: its connection has to be closed
-`- ProtocolError    each field is right, but not there or not now
-UnencodablePacket   the wire has no room for a field: a bug of the caller
+`- ProtocolError    the packet is well-formed, but not allowed here or now
+UnencodablePacket   a field does not fit into its packet: a bug of the caller
 
-Texts are our own words, and never contain what a peer sent.
+The text of an error never contains what a peer sent.
 Clauses are those of MQTT 3.1.1; rules that only MQTT 5 has carry its clauses, with "MQTT5-" in
 front, because the two specifications number their rules apart. A rule that has no number of its
 own carries MQTT-4.8.0-1 (a protocol violation closes the connection), or in MQTT 5 the section
@@ -15,10 +15,11 @@ from broker_ext.wire.reasons import Reason
 
 
 class MalformedPacket(Exception):
-    """A peer broke the protocol. The decoder keeps it in `Decoder.error`.
+    """A peer broke the protocol. The decoder keeps the error in `Decoder.error`.
 
-    what: our words for it; holds no bytes of the packet. clause: the statement that was broken, as
-    "MQTT-3.3.2-2". reason_code: for DISCONNECT or CONNACK, from 0x80 on.
+    what: a description of the fault, without any bytes of the packet.
+    clause: the statement of the specification that was broken, such as "MQTT-3.3.2-2".
+    reason_code: the code for DISCONNECT or CONNACK, 0x80 or higher.
     """
 
     def __init__(

@@ -15,7 +15,7 @@ BYTE: Final[tuple[bytes, ...]] = tuple(bytes((number,)) for number in range(256)
 """Every byte; below 128 it is also that number as a Variable Byte Integer."""
 
 REMAINING_BYTES_MAX: Final = 268_435_455
-"""The largest Variable Byte Integer: what four bytes can say."""
+"""The largest Variable Byte Integer: the most that four bytes can encode."""
 
 
 class Fields:
@@ -28,7 +28,7 @@ class Fields:
         self.at = 0
 
     def __bool__(self) -> bool:
-        """Whether something is left."""
+        """Whether unread bytes are left."""
         return self.at < len(self._body)
 
     def take(self, count: int) -> bytes:
@@ -87,7 +87,7 @@ class Fields:
         return self.take(len(self._body) - self.at)
 
     def end(self) -> None:
-        """Refuse what stands behind the last field of a packet."""
+        """Refuse any bytes after the last field of a packet."""
         if self:
             raise MalformedPacket("a packet is longer than its fields", "MQTT-4.8.0-1")
 

@@ -1,4 +1,4 @@
-"""Packet types, as the high nibble of the first byte says them."""
+"""Packet types, as encoded in the high nibble of the first byte."""
 
 from typing import Final
 
@@ -19,4 +19,4 @@ DISCONNECT: Final = 14
 AUTH: Final = 15
 
 WILL: Final = 16
-"""No packet type: the will inside a CONNECT, which has properties of its own."""
+"""Not a packet type: the will inside a CONNECT, which has properties of its own."""

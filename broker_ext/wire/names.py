@@ -1,4 +1,4 @@
-"""Strings, topic names and topic filters: what may be one, and one object for each topic name."""
+"""Strings, topic names and topic filters: their validation, and a cache of topic names."""
 
 from typing import Final
 
@@ -53,14 +53,14 @@ class TopicNames:
 
     Equal topics come back as the same object, whose hash is already computed, so every look-up
     by topic behind the codec is cheaper; and a known topic is not checked again.
-    It holds at most NAMES_MAX names and NAMES_BYTES_MAX bytes, then starts over (P12): forgetting
+    The cache is cleared at NAMES_MAX names or NAMES_BYTES_MAX bytes (P12): forgetting
     everything needs no bookkeeping for each message, and costs one check for each topic in use.
     """
 
     __slots__ = ("_bytes", "_bytes_max", "_names_max", "known")
 
     def __init__(self, *, names_max: int = NAMES_MAX, bytes_max: int = NAMES_BYTES_MAX) -> None:
-        self.known: dict[bytes, bytes] = {}  # never replaced: decoders hold on to it
+        self.known: dict[bytes, bytes] = {}  # never replaced: decoders keep a reference
         self._bytes = 0
         self._names_max = names_max
         self._bytes_max = bytes_max

@@ -7,7 +7,7 @@ the cheapest object that has fields. Two things follow from it:
 - no constructor checks anything: the decoder has checked, and the encoder will.
 
 All strings are bytes, as they were on the wire (checked to be UTF-8). `properties` is None where
-there are none, which is always so before MQTT 5; `reason` is 0 there, but in CONNACK.
+there are none, which is always so before MQTT 5; `reason` is 0 there, except in CONNACK.
 No repr shows a payload or a password (P13).
 """
 
@@ -37,8 +37,13 @@ class ConnectWill(NamedTuple):
 
 
 class Connect(NamedTuple):
-    """version: 3 (MQTT 3.1), 4 (3.1.1) or 5. keep_alive_s: 0 = none. client_id may be empty.
-    is_bridge: the protocol level was 0x83 or 0x84, by which Mosquitto marks its bridges."""
+    """Opens a connection.
+
+    version: the protocol version: 3 (MQTT 3.1), 4 (3.1.1) or 5.
+    client_id: the client id, which may be empty.
+    keep_alive_s: the keep alive; 0 switches it off.
+    is_bridge: the protocol level was 0x83 or 0x84, by which Mosquitto marks its bridges.
+    """
 
     version: int
     client_id: bytes
@@ -62,7 +67,10 @@ class Connect(NamedTuple):
 
 
 class Connack(NamedTuple):
-    """reason: a return code 0..5 before MQTT 5, a reason code in it."""
+    """Answers a CONNECT.
+
+    reason: the reason code in MQTT 5, or a return code from 0 to 5 in older versions.
+    """
 
     session_present: bool
     reason: int = 0
@@ -70,7 +78,11 @@ class Connack(NamedTuple):
 
 
 class Publish(NamedTuple):
-    """flags: low nibble of the first byte (DUP 8, QoS 6, RETAIN 1). packet_id: 0 for QoS 0."""
+    """Carries a message.
+
+    flags: the low nibble of the first byte (DUP 8, QoS 6, RETAIN 1).
+    packet_id: the packet id, which is 0 for QoS 0.
+    """
 
     flags: int
     topic: bytes
@@ -90,7 +102,7 @@ class Publish(NamedTuple):
 
     @property
     def dup(self) -> bool:
-        """The DUP flag: says that it was sent before, not that it was received before."""
+        """The DUP flag: the packet was sent before, which does not mean that it arrived."""
         return self.flags & 8 == 8
 
     def __repr__(self) -> str:
@@ -109,7 +121,7 @@ class Puback(NamedTuple):
 
 
 class Pubrec(NamedTuple):
-    """Received a QoS 2 PUBLISH."""
+    """Acknowledges a QoS 2 PUBLISH."""
 
     packet_id: int
     reason: int = 0
@@ -133,7 +145,11 @@ class Pubcomp(NamedTuple):
 
 
 class SubscribeFilter(NamedTuple):
-    """options: the whole byte; QoS is `options & 3`, and MQTT 5 uses bits 2..5 beside it."""
+    """One entry of a SUBSCRIBE.
+
+    filter: the topic filter.
+    options: the Subscription Options byte. QoS is `options & 3`, and MQTT 5 adds bits 2 to 5.
+    """
 
     filter: bytes
     options: int
@@ -145,7 +161,7 @@ class SubscribeFilter(NamedTuple):
 
 
 class Subscribe(NamedTuple):
-    """At least one filter. Wildcard syntax is not checked: SUBACK answers filter by filter."""
+    """Subscribes to one or more filters. Wildcards are not checked yet: SUBACK answers for each."""
 
     packet_id: int
     filters: tuple[SubscribeFilter, ...]
@@ -153,7 +169,10 @@ class Subscribe(NamedTuple):
 
 
 class Suback(NamedTuple):
-    """reasons: one byte for each filter, in order."""
+    """Answers a SUBSCRIBE.
+
+    reasons: one reason code for each filter, in order.
+    """
 
     packet_id: int
     reasons: bytes
@@ -161,7 +180,7 @@ class Suback(NamedTuple):
 
 
 class Unsubscribe(NamedTuple):
-    """At least one filter."""
+    """Unsubscribes from one or more filters."""
 
     packet_id: int
     filters: tuple[bytes, ...]
@@ -169,7 +188,10 @@ class Unsubscribe(NamedTuple):
 
 
 class Unsuback(NamedTuple):
-    """reasons: one byte for each filter in MQTT 5, empty before."""
+    """Answers an UNSUBSCRIBE.
+
+    reasons: one reason code for each filter in MQTT 5; empty in older versions.
+    """
 
     packet_id: int
     reasons: bytes = b""
@@ -185,14 +207,14 @@ class Pingresp(NamedTuple):
 
 
 class Disconnect(NamedTuple):
-    """Nothing may follow it: drop what the same chunk holds after it [MQTT-3.14.4-2]."""
+    """Ends a connection. The caller drops any packets that follow [MQTT-3.14.4-2]."""
 
     reason: int = 0
     properties: Properties | None = None
 
 
 class Auth(NamedTuple):
-    """MQTT 5 only."""
+    """One step of an enhanced authentication, in MQTT 5 only."""
 
     reason: int = 0
     properties: Properties | None = None

@@ -77,8 +77,10 @@ _ALL: Final = _ANSWERS | _OPENING | _MESSAGE | {kinds.SUBSCRIBE, kinds.UNSUBSCRI
 class Property(IntEnum):
     """A property: its identifier, under its name in the specification.
 
-    type: how its value is written. packets: types of packets that may carry it. zero: the reason
-    code if the value is 0, where 0 is no value. repeats: in which packets it may come again.
+    type: how the value is written.
+    packets: the packet types that may carry the property.
+    zero: the reason code for a value of 0, if the specification forbids that value.
+    repeats: the packet types in which the property may come more than once.
     """
 
     def __new__(
@@ -146,9 +148,9 @@ FORWARDED: Final = frozenset(
         Property.USER_PROPERTY,
     )
 )
-"""What a server sends on unaltered with a message: [MQTT5-3.3.2-4], -15, -16, -17, -20.
+"""What a server forwards unaltered with a message: [MQTT5-3.3.2-4], -15, -16, -17, -20.
 
-Message Expiry is sent on too, less the time that the message waited, so it is not among these.
+Message Expiry is forwarded too, less the time that the message waited, so it is not among these.
 """
 
 
@@ -157,7 +159,7 @@ class Properties:
     """The properties of one packet, in the order they were sent. None stands for "none at all".
 
     pairs: (property id, value). A value is an int, bytes, or for a user property (name, value).
-    onward: what `forwarded` returns, where it was read from a packet.
+    onward: the result of `forwarded`, if the properties were read from a packet.
     """
 
     pairs: tuple[tuple[int, PropertyValue], ...]
@@ -175,7 +177,7 @@ class Properties:
         return tuple(value for found, value in self.pairs if found == ident)
 
     def forwarded(self) -> bytes:
-        """Return the encoded properties that go on with a message, without a length before them.
+        """Return the encoded properties that are forwarded with a message, without their length.
 
         `read_forwarded` is its inverse, and `properties_field` puts the length before them.
         """
@@ -235,7 +237,7 @@ def _encode_pairs(pairs: Iterable[tuple[int, PropertyValue]]) -> bytes:
 def _read_pairs(raw: bytes, kind: int) -> Properties:
     pairs: list[tuple[int, PropertyValue]] = []
     seen: set[int] = set()
-    onward: list[bytes] = []  # what goes on with a message, up to `kept`
+    onward: list[bytes] = []  # forwarded with a message, up to `kept`
     kept = at = 0
     end = len(raw)
     fields = Fields(raw)

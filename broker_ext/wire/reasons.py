@@ -1,4 +1,4 @@
-"""Reason codes of MQTT 5 (section 2.4): those that this broker sends, the words that go with them,
+"""Reason codes of MQTT 5 (section 2.4): those that this broker sends, their reason strings,
 and the packets that may carry each code.
 
 The page ``mqtt5`` of the manual has a table of them: when each is sent, and by which clause. MQTT
@@ -63,13 +63,16 @@ class Reason(IntEnum):
 
     @property
     def text(self) -> str:
-        """The name in words, for logs."""
+        """The name of the code as plain text, for logs."""
         return self.name.replace("_", " ").lower()
 
 
 class ReasonString(NamedTuple):
-    """What a client is told beside a reason code: our own words, never those of an exception or of
-    a packet. text: the Reason String. pairs: User Properties."""
+    """What a client is told beside a reason code. It never quotes an exception or a packet.
+
+    text: the Reason String.
+    pairs: the User Properties.
+    """
 
     text: bytes = b""
     pairs: tuple[tuple[bytes, bytes], ...] = ()
