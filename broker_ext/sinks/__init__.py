@@ -1,7 +1,8 @@
-"""Sinks: messages go on to HTTP receivers (webhooks) and to other MQTT brokers (bridges).
+"""Sinks: messages are forwarded to HTTP receivers (webhooks) and to other MQTT brokers (bridges).
 
-    sinks         all sinks of a broker, and the care of the outbox
+    sinks         all sinks of a broker, and the upkeep of the outbox
     sink          from the history into the outbox
+    record        the position of a sink in the store
     dispatcher    from the outbox to the sender, and what becomes of a message
     webhook       the sender that makes HTTP requests
     bridge        the sender that publishes to another broker

@@ -1,4 +1,4 @@
-"""Bridges: each message is published to another MQTT broker with QoS 1 or 2.
+"""Bridge sinks: each message is published to another MQTT broker with QoS 1 or 2.
 
 Rule 1. A message is delivered when the other broker has answered PUBACK or PUBCOMP with a reason
         code below 0x80.
@@ -8,11 +8,11 @@ Rule 2. A bridge has one connection and keeps the order of the history. If the c
         those behind it are not sent over and over.
 Rule 3. With MQTT 5 the other broker keeps the session meanwhile, so a message of QoS 2 arrives
         exactly once. After a restart of *this* broker, and with MQTT 3.1.1, the session is a new
-        one: packet ids begin anew, and the other broker could take a new message for an old one.
+        one: packet ids start over, and the other broker could take a new message for an old one.
 Rule 4. If LOSSES_MAX connections in a row end without an acknowledgement, the first message in
-        flight has failed: it may be what breaks them. It is tried again later, and the others go
-        on.
-Rule 5. The limits in the CONNACK hold: Receive Maximum, Maximum Packet Size, Maximum QoS, Retain
+        flight has failed: it may be what breaks them. It is tried again later, and the others
+        continue.
+Rule 5. The bridge obeys the CONNACK: Receive Maximum, Maximum Packet Size, Maximum QoS, Retain
         Available and Server Keep Alive.
 """
 
@@ -83,8 +83,13 @@ def failure_of(reason: int) -> Failure:
 
 
 class _BridgeMessage:
-    """A message on its way. packet_id: 0 = not sent yet. is_received: the PUBREC came. is_resent:
-    it was in flight when a connection ended."""
+    """A message that is queued or in flight.
+
+    packet_id: 0 = the message is not sent yet.
+    is_received: the PUBREC has arrived.
+    is_resent: the message was in flight when a connection ended.
+    settled: gets the result of the send.
+    """
 
     __slots__ = ("is_received", "is_resent", "outgoing", "packet_id", "settled")
 
@@ -118,7 +123,7 @@ class Bridge:
         self._retains = settings.retain
         self._ping_s = 0.0
         self._next_id = 0
-        self._flying: dict[int, _BridgeMessage] = {}
+        self._in_flight: dict[int, _BridgeMessage] = {}
         self._waiting: deque[_BridgeMessage] = deque()
         self._losses = 0
         self._overdue: _BridgeMessage | None = None
@@ -223,21 +228,21 @@ class Bridge:
         return f"a malformed answer ({decoder.error.what}){hint}"
 
     def _handle(self, packet: Packet) -> str:
-        """Handle a packet. Returns why the connection has to end, "" = it goes on."""
+        """Handle a packet. Returns why the connection has to end, "" = it continues."""
         if isinstance(packet, Puback | Pubrec | Pubcomp):
             self._acknowledged(packet)
         elif isinstance(packet, Connack) and not self.is_ready:
-            terms = packet.properties or Properties(())
+            limits = packet.properties or Properties(())
             if packet.reason:
                 return f"refused: {self._text_of(packet.reason)}"
-            if terms.get(Property.MAXIMUM_QOS, 2) == 0:
+            if limits.get(Property.MAXIMUM_QOS, 2) == 0:
                 return "the remote broker has Maximum QoS 0, so it acknowledges nothing"
-            self._adopt(terms)
+            self._adopt(limits)
             self._resume(session_present=packet.session_present)
         elif isinstance(packet, Disconnect):
             return f"disconnected: {Reason(packet.reason).text}"
         elif isinstance(packet, Pingresp):
-            oldest = next(iter(self._flying.values()), None)
+            oldest = next(iter(self._in_flight.values()), None)
             if oldest is not None and oldest is self._overdue:
                 return "a message was not acknowledged in time"
             self._overdue = oldest
@@ -246,25 +251,25 @@ class Bridge:
     def _text_of(self, reason: int) -> str:
         return Reason(reason).text if self._settings.version == 5 else CONNACK_CODES[reason]
 
-    def _adopt(self, terms: Properties) -> None:
-        """Rule 5."""
+    def _adopt(self, limits: Properties) -> None:
+        """Obey the limits of a CONNACK (rule 5)."""
         settings = self._settings
-        qos_max = min(settings.qos, terms.get(Property.MAXIMUM_QOS, 2))
-        retains = settings.retain and bool(terms.get(Property.RETAIN_AVAILABLE, 1))
+        qos_max = min(settings.qos, limits.get(Property.MAXIMUM_QOS, 2))
+        retains = settings.retain and bool(limits.get(Property.RETAIN_AVAILABLE, 1))
         if qos_max < self._qos_max:
             log.warning("sink %r: the remote broker has Maximum QoS 1: using that", settings.name)
         if self._retains and not retains:
             log.warning("sink %r: the remote broker cannot retain: clearing RETAIN", settings.name)
         self._qos_max, self._retains = qos_max, retains
-        self.window = min(settings.window, terms.get(Property.RECEIVE_MAXIMUM, PACKET_IDS))
-        self._bytes_max = terms.get(Property.MAXIMUM_PACKET_SIZE, 0)
-        keep_alive_s = terms.get(Property.SERVER_KEEP_ALIVE, settings.keep_alive)
+        self.window = min(settings.window, limits.get(Property.RECEIVE_MAXIMUM, PACKET_IDS))
+        self._bytes_max = limits.get(Property.MAXIMUM_PACKET_SIZE, 0)
+        keep_alive_s = limits.get(Property.SERVER_KEEP_ALIVE, settings.keep_alive)
         self._ping_s = 0.75 * (keep_alive_s or 65_535)
 
     def _resume(self, *, session_present: bool) -> None:
         """Begin to send: messages that were in flight go first."""
-        self._waiting.extendleft(reversed(self._flying.values()))
-        self._flying.clear()
+        self._waiting.extendleft(reversed(self._in_flight.values()))
+        self._in_flight.clear()
         for inflight in self._waiting:
             inflight.is_resent = inflight.packet_id > 0
             inflight.is_received &= session_present  # else the remote broker has forgotten it
@@ -277,14 +282,14 @@ class Bridge:
         self._on_change()
 
     def _count_loss(self, why: str) -> None:
-        """Rule 4. The next session is a new one, because the packet id must be free again."""
-        if not self._flying:
+        """Apply rule 4. The next session is a new one, because the packet id must be free."""
+        if not self._in_flight:
             return
         self._losses += 1
         if self._losses == LOSSES_MAX:
             self._losses = 0
             self._is_new = True
-            failed = self._flying.pop(next(iter(self._flying)))
+            failed = self._in_flight.pop(next(iter(self._in_flight)))
             _settle(failed, Sent(Failure.INDETERMINATE, f"{LOSSES_MAX} times in a row: {why}"))
 
     def _set_problem(self, problem: str) -> None:
@@ -310,8 +315,8 @@ class Bridge:
 
     def _send_waiting(self) -> None:
         """Send waiting messages in their order, as many as the other broker accepts."""
-        while self.is_ready and self._waiting and len(self._flying) < self.window:
-            if self._flying and next(iter(self._flying.values())).is_resent:
+        while self.is_ready and self._waiting and len(self._in_flight) < self.window:
+            if self._in_flight and next(iter(self._in_flight.values())).is_resent:
                 return
             inflight = self._waiting.popleft()
             if inflight.settled.done():
@@ -321,11 +326,11 @@ class Bridge:
             except UnencodablePacket as error:
                 _settle(inflight, Sent(Failure.REJECTED, str(error)))
                 continue
-            self._flying[inflight.packet_id] = inflight
+            self._in_flight[inflight.packet_id] = inflight
             self._write(data)
 
     def _packet(self, inflight: _BridgeMessage) -> bytes:
-        """The PUBLISH of a message, or its PUBREL. Raises UnencodablePacket."""
+        """Encode the PUBLISH of a message, or its PUBREL. Raises UnencodablePacket."""
         if inflight.is_received:
             return PUBREL_HEAD + PACKET_ID[inflight.packet_id]
         settings, message = self._settings, inflight.outgoing.message
@@ -348,14 +353,14 @@ class Bridge:
         return data
 
     def _free_id(self) -> int:
-        """A packet id that no message has."""
+        """Return a packet id that no message has."""
         while True:
             self._next_id = self._next_id % PACKET_IDS + 1
-            if self._next_id not in self._flying:
+            if self._next_id not in self._in_flight:
                 return self._next_id
 
     def _acknowledged(self, packet: Puback | Pubrec | Pubcomp) -> None:
-        inflight = self._flying.get(packet.packet_id)
+        inflight = self._in_flight.get(packet.packet_id)
         if inflight is None:
             # Mosquitto repeats its PUBRECs on resume. A PUBREL now would free the packet id, and
             # the PUBLISH that still waits to be resent would count as a new message.
@@ -364,7 +369,7 @@ class Bridge:
             inflight.is_received = True
             self._write(PUBREL_HEAD + PACKET_ID[packet.packet_id])
             return
-        del self._flying[packet.packet_id]
+        del self._in_flight[packet.packet_id]
         self._losses = 0
         # in a PUBCOMP: the PUBREL had arrived before the connection was lost
         reason = 0 if packet.reason == _NOT_FOUND else packet.reason

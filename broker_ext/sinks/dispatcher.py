@@ -4,8 +4,8 @@ settles them.
 Rule 1. A message that was certainly not taken is released, and no attempt counts: if the
         destination is unreachable or refuses the sink as a whole, and if a pause or the stop begins
         before its turn.
-Rule 2. A message that may have been sent is never released. A sink holds it until the broker ends;
-        the next start ends all leases, and it is sent again.
+Rule 2. A message that may have been sent is never released. The sink keeps its lease until the
+        broker stops. The next start ends all leases, and it is sent again.
 Rule 3. If a lease ended, the message may be what killed the broker. It is sent while no other
         message is claimed, so that it takes no others along.
 Rule 4. An exception of a sender is a bug of ours. It counts as a failed attempt, and its text is
@@ -57,8 +57,10 @@ REJECTIONS_MAX: Final = 100
 class Outgoing(NamedTuple):
     """A message as a sender gets it.
 
-    id: in the outbox; a reissue has another one. event_id: the same for every attempt and reissue,
-    so that a receiver recognises repetitions. attempt: 1, 2, ... created_ms: when it was enqueued.
+    id: the message's id in the outbox. A reissue has another one.
+    event_id: the same for every attempt and reissue, so that a receiver recognises duplicates.
+    attempt: 1, 2, ...
+    created_ms: when the message was enqueued.
     """
 
     id: int
@@ -76,8 +78,9 @@ class Sent(NamedTuple):
     """The result of a send.
 
     failure: NONE = the receiver has the message; UNAVAILABLE = it certainly took nothing.
-    detail: our own words for the log ("HTTP 503"). retry_at_ms: when the receiver wants to be asked
-    again, 0 = it did not say. said: the first line of its answer, for the dead letter only.
+    detail: the sender's own text for the log, such as "HTTP 503".
+    retry_at_ms: when the receiver wants the next attempt, 0 = it did not say.
+    said: the first line of the receiver's answer, for the dead letter only.
     """
 
     failure: Failure = Failure.NONE
@@ -86,7 +89,7 @@ class Sent(NamedTuple):
     said: bytes = b""
 
     def __repr__(self) -> str:
-        """Without the receiver's words (P13)."""
+        """Without the receiver's answer (P13)."""
         return f"Sent({self.failure.name}, {self.detail!r})"
 
 
@@ -94,17 +97,20 @@ class Destination(Protocol):
     """Sends to one kind of destination."""
 
     window: int
-    """Most sends at once. It may change."""
+    """How many sends may be in flight. The number may change."""
     ordered: bool
     """Whether messages are sent in the order of the history."""
     is_ready: bool
     """Whether messages can be sent now."""
     problem: str
-    """What is wrong with its connection, "" = nothing. It has no secret."""
+    """What is wrong with the connection, "" = nothing. The text has no secret."""
 
     async def open(self, on_change: Callable[[], None], db_id: str) -> None:
-        """Prepare to send; connects to nobody yet. on_change: called when ``is_ready`` becomes true
-        or ``problem`` changes. db_id: of the store. Call ``read_files`` first."""
+        """Prepare to send, without waiting for a connection. Call ``read_files`` first.
+
+        on_change: called when ``is_ready`` becomes true or ``problem`` changes.
+        db_id: the identity of the store.
+        """
         ...
 
     def read_files(self) -> None:
@@ -244,7 +250,7 @@ class Dispatcher:
     def wake(self) -> None:
         """Look for messages that are due."""
         self.is_due = True
-        self._go_on()
+        self._dispatch()
 
     def retry_now(self) -> None:
         """End a pause: the credentials may have changed."""
@@ -252,10 +258,12 @@ class Dispatcher:
         self.wake()
 
     def look(self, oldest_due_ms: int) -> None:
-        """Go on if a pause has ended, or the first waiting message is due (each second).
-        oldest_due_ms: 0 = no message waits."""
+        """Continue if a pause has ended, or the first queued message is due (each second).
+
+        oldest_due_ms: 0 = no message is queued.
+        """
         self.is_due |= 0 < oldest_due_ms <= self._clock.now_ms()
-        self._go_on()
+        self._dispatch()
 
     async def stop(self, grace_s: float) -> None:
         """Release what was not begun, and give the rest ``grace_s`` to end."""
@@ -306,9 +314,9 @@ class Dispatcher:
         for _ in claimed.expired + claimed.unreadable:
             self._on_ended(None)
         self.is_due |= claimed.more
-        self._go_on()
+        self._dispatch()
 
-    def _go_on(self) -> None:
+    def _dispatch(self) -> None:
         """Send what waits, and claim more, if that is worth a commit."""
         paused = self.pauses.why if self.pauses.is_failing else ""
         self._on_trouble(self._sender.problem or paused)
@@ -356,7 +364,7 @@ class Dispatcher:
             self._release(message)
         else:
             self._settle(message, sent, now_ms)
-        self._go_on()
+        self._dispatch()
 
     async def _send(self, message: Message) -> Sent:
         body = message.message
@@ -435,7 +443,7 @@ class Dispatcher:
 
 
 def _where(error: BaseException) -> str:
-    """The class and place of an exception."""
+    """Return the class of an exception, and where it was raised."""
     frames = traceback.extract_tb(error.__traceback__)
     last = f" at {frames[-1].filename}:{frames[-1].lineno}" if frames else ""
     return f"unexpected {type(error).__name__}{last}"

@@ -1,49 +1,48 @@
 """One sink: a consumer of the history that puts its messages into the outbox.
 
-Its record in the store is that of a client id that no MQTT client can have. At each start its
-position is checked as that of a session is, with the same options: ``on_history_pruned`` and
-``on_generation_change``. A sink that is reset goes on with new messages; the broker logs and counts
-it, because there is no client to inform.
+The sink's record has a client id that no MQTT client can have. At each start the sink checks its
+position as a session does, with the same options: ``on_history_pruned`` and
+``on_generation_change``. After a reset the sink continues with new messages. The broker logs and
+counts the reset, because there is no client to inform.
 
 Rule 1. The cursor moves in the operation that enqueues the messages that it passed, under the
         sink's incarnation. So a message is enqueued once, whatever fails.
 Rule 2. At most ``outstanding`` messages (and OUTSTANDING_BYTES_MAX) wait in the outbox. While the
         destination is down, the rest is history behind the cursor.
-Rule 3. While there is room, the commit that stores a message also enqueues and claims it.
+Rule 3. While the outbox has capacity, the commit that stores a message also enqueues and claims it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-from functools import partial
+from dataclasses import replace
 from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.config.sinks import BridgeSettings, SinkSettings, WebhookSettings
+from broker_ext.delivery.ledger import Changes, InFlightMessage
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.followers import store_filters
 from broker_ext.history.losses import Losses
 from broker_ext.history.reader import Reader
-from broker_ext.history.record import acquire
 from broker_ext.history.resume import Finding, Verdict, verdict
 from broker_ext.metrics.counters import SinkFigures
 from broker_ext.routing.options import Options
 from broker_ext.routing.router import Router
 from broker_ext.sinks.dispatcher import Destination, Dispatcher
+from broker_ext.sinks.record import SinkRecord
 from storage.api import (
-    INCARNATION_BYTES,
     Advance,
-    Bind,
     Cause,
+    Consumer,
     Entry,
     LogState,
     Outcome,
     Subscription,
 )
 from storage.api.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
-from storage.api.outbox import Backlog, Enqueue
+from storage.api.outbox import Backlog
 from storage.system.clock import Clock
 from storage.system.tasks import Tasks
 
@@ -62,7 +61,7 @@ DAMAGED: Final = "its stored position is damaged; see amqtt-durable check"
 
 
 def sender_of(settings: SinkSettings, clock: Clock) -> Destination:
-    """Make the sender of a sink, and read its files; it is not open yet. Raises ValueError."""
+    """Make the sender of a sink and read its files, without opening it. Raises ValueError."""
     sender: Destination
     if isinstance(settings, WebhookSettings):
         from broker_ext.sinks.webhook import Webhook  # noqa: PLC0415 - aiohttp takes 0.2 s
@@ -81,8 +80,12 @@ def sender_of(settings: SinkSettings, clock: Clock) -> Destination:
 
 
 class Sink:
-    """One sink of a running broker. policy: the broker's settings, which say what becomes of a
-    position that cannot be continued."""
+    """One sink of a running broker.
+
+    policy: the broker's settings, which say what becomes of a position that cannot resume.
+    settings: the sink's own options.
+    sender: sends to the destination, and has read its files.
+    """
 
     durable: Final = True
     keeps_qos0: Final = False
@@ -107,8 +110,10 @@ class Sink:
         self.client_id = SINK_PREFIX + settings.name.encode()
         self.metrics = SinkFigures()
         self.trouble = ""
-        """Why the destination takes no messages, "" = it takes them. It has no secret."""
+        """Why the destination takes no messages, "" = it takes them. The text has no secret."""
         self.trouble_since_ms = 0
+        self.record = SinkRecord(router, settings, self._enqueued)
+        """Its ``consumer_id`` is 0 while the sink does not follow the history."""
         self.cursor: Cursor
         self.sender = sender
         self._db_id = log_state.db_id
@@ -124,19 +129,10 @@ class Sink:
             on_trouble=self._set_trouble,
             drop=router.metrics.drop,
         )
-        self._consumer_id = 0
-        self._incarnation = b""
         self._subscriptions: tuple[Subscription, ...] = ()
         self._is_damaged = False
-        self._is_running = False
         self._is_unbound = False
-        """Whether its position is of another generation."""
-        self._saved = -1
-        """Its position in the store."""
-        self._taken: list[Entry] = []
-        """Messages that the open batch will enqueue."""
-        self._unconfirmed = 0
-        """Operations that enqueue and are not committed yet."""
+        """Whether the position is of another generation."""
         self._outstanding = 0
         """Messages in the outbox that have not ended."""
         self._outstanding_bytes = 0
@@ -169,7 +165,7 @@ class Sink:
 
     async def stop(self) -> None:
         """Take no more messages, and give those that are being sent GRACE_S to end."""
-        self._is_running = False
+        self.record.close()
         self._tasks.cancel_nowait()
         await self.dispatcher.stop(GRACE_S)
         await self.sender.close()
@@ -201,26 +197,27 @@ class Sink:
     @property
     def _quota(self) -> int:
         """How many more messages may wait in the outbox."""
-        if not self._is_running or self._outstanding_bytes >= OUTSTANDING_BYTES_MAX:
+        if not self.record.consumer_id or self._outstanding_bytes >= OUTSTANDING_BYTES_MAX:
             return 0
         return self.settings.outstanding - self._outstanding
 
     @property
     def has_quota(self) -> bool:
         """Whether the open batch takes another message."""
-        return self._quota > 0 and len(self._taken) < ENQUEUE_MAX
+        return self._quota > 0 and len(self.record.taken) < ENQUEUE_MAX
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
-        """Have the open batch enqueue a message. False: there is no room."""
+        """Have the open batch enqueue a message. False: the sink has no quota."""
         del qos, options
         if not self.has_quota:
             return False
         if self.router.has_expired(entry):
             self.metrics.expired += 1
             return True
-        if not self._taken:
+        if not self.record.taken:
+            self.dispatcher.is_due = True
             self._join()
-        self._taken.append(entry)
+        self.record.taken.append(entry)
         self._outstanding += 1
         self._outstanding_bytes += len(entry.payload)
         return True
@@ -232,7 +229,7 @@ class Sink:
             self.losses.skipped(self.client_id, error)
             return True
         self.collect()  # enqueue what it has taken
-        self._is_running = False
+        self.record.close()
         cause = self._report_reset(Finding(Verdict.RESET, "history-unavailable", error))
         self._tasks.spawn(self._reset(cause))
         return False
@@ -241,19 +238,18 @@ class Sink:
         """Try again later: the store could not be read or written."""
         if isinstance(error, Fenced):
             log.error("sink %r: another broker runs it, so this one stops it", self.name)
-            self._is_running = False
+            self.record.close()
         elif isinstance(error, StoreError):  # the committer logs it
             log.debug("sink %r waits: %s", self.name, error)
         else:
             log.error("sink %r: messages cannot be enqueued", self.name, exc_info=error)
-        asyncio.get_running_loop().call_later(AGAIN_S, self._go_on)
+        asyncio.get_running_loop().call_later(AGAIN_S, self._read_more)
 
     def reached(self) -> None:
         """Bind the position to the current generation: it was read to the end."""
         if self._is_unbound:
             self._is_unbound = False
-            op = Bind(self._consumer_id, self._incarnation, self._saved)
-            self.committer.submit(op, retry=False)
+            self.record.bind()
 
     def reader(self) -> Reader:
         return Reader(self.committer, self._subscriptions)
@@ -263,86 +259,80 @@ class Sink:
 
     def checkpoint(self) -> None:
         """Save the position, if it has moved without a message (by the clock)."""
-        if self.cursor.at != self._saved:
-            self.committer.join(self, lazy=True)
+        self.record.checkpoint()
 
     def collect(self) -> None:
         """Enqueue what was taken, and claim what is due, in the open batch (the committer)."""
-        if self._is_running and self.cursor.at != self._saved:
-            taken, self._taken = self._taken, []
-            self._saved = self.cursor.at
-            self._enqueue(taken)
-            self.dispatcher.is_due |= bool(taken)
+        self.record.collect()
         self.dispatcher.collect()
 
-    def _enqueue(self, taken: list[Entry]) -> None:
-        queue, now_ms = self.name.encode(), self.committer.clock.now_ms()
-        attempts_max = len(self.settings.retry) + 1
-        self._unconfirmed += 1
-        self.committer.submit(
-            Advance(
-                self._consumer_id,
-                self._incarnation,
-                cursor=self._saved,
-                checkpoint=True,
-                enqueue=[Enqueue(queue, e, now_ms, attempts_max=attempts_max) for e in taken],
-            ),
-            partial(self._enqueued, taken),
-            retry=False,
-        )
-
     def _enqueued(self, taken: list[Entry], outcome: Outcome) -> None:
-        self._unconfirmed -= 1
         if not isinstance(outcome, BaseException):
             self.metrics.fed += len(taken)
-            self._go_on()
+            self._read_more()
             return
-        self._saved = -1
         if taken:  # read them again, and what was taken since
             self.cursor.go_back(taken[0].offset - 1)
-            since, self._taken = self._taken, []
+            since, self.record.taken = self.record.taken, []
             for entry in taken + since:
                 self._uncount(len(entry.payload))
         self.failed(outcome)
 
-    # ------------------------------------------------------------------- room in the outbox
+    # ---------------------------------------------------------------------- from its record
+
+    def fenced(self, error: BaseException) -> None:
+        """Handle a write that the store has refused."""
+        self.failed(error)
+
+    def found(self, inflights: list[InFlightMessage]) -> None:
+        """Do nothing: a sink has no deliveries."""
+
+    def drop(self, inflight: InFlightMessage) -> None:
+        """Do nothing: a sink has no deliveries."""
+
+    def saved(self, changes: Changes) -> None:
+        """Do nothing: a sink has no deliveries."""
+
+    # --------------------------------------------------------------- capacity of the outbox
 
     def _ended(self, payload_bytes: int | None) -> None:
-        """Count a message that will not be sent again. None = its size is not known."""
+        """Count a message that will not be sent again.
+
+        payload_bytes: None = the size is not known.
+        """
         if payload_bytes is None:
             payload_bytes = self._outstanding_bytes // max(self._outstanding, 1)
         self._uncount(payload_bytes)
-        self._go_on()
+        self._read_more()
 
     def _uncount(self, payload_bytes: int) -> None:
         self._outstanding = max(self._outstanding - 1, 0)
         self._outstanding_bytes = max(self._outstanding_bytes - payload_bytes, 0)
 
-    def _go_on(self) -> None:
-        """Read on, if there is room for more than a few messages."""
+    def _read_more(self) -> None:
+        """Read more history, if the outbox has capacity for more than a few messages."""
         enough = min(self.settings.outstanding // 4 + 1, ENQUEUE_MAX)
         if not self.cursor.live and self._quota >= enough:
             self.cursor.pump()
 
     def look(self, queue: Backlog) -> None:
-        """Compare the counts with the outbox: an operator may have reissued messages (each
-        second)."""
-        if not (self.cursor.live or self._taken or self._unconfirmed):
+        """Compare the counts with the outbox each second: an operator may reissue messages."""
+        if not (self.cursor.live or self.record.taken or self.record.uncommitted):
             outstanding = queue.waiting + queue.claimed
             per_message = self._outstanding_bytes // max(self._outstanding, 1)
             self._outstanding_bytes = per_message * outstanding
             self._outstanding = outstanding
-            self._go_on()
+            self._read_more()
         self.dispatcher.look(queue.oldest_due_ms)
 
     # ---------------------------------------------------------------------- the position
 
     async def _acquire(self, reset: Cause | None = None) -> None:
-        """Own the record, and begin at its position. reset: why the position is dropped instead.
-        Raises StoreError."""
-        self._incarnation = os.urandom(INCARNATION_BYTES)
-        owner = self.client_id, self._incarnation, self.client_id
-        outcome = await acquire(self.router, *owner, clean=reset is not None, why=reset)
+        """Own the record, and begin at its position. Raises StoreError.
+
+        reset: why the position is dropped instead.
+        """
+        outcome = await self.record.acquire(self.client_id, reset)
         self.losses.deleted(outcome.lost)
         assert outcome.snapshot is not None
         snapshot = outcome.snapshot
@@ -360,27 +350,25 @@ class Sink:
         if finding.verdict is Verdict.REBIND:
             log.warning("sink %r: %s; it resumes unchecked", self.name, finding.error)
         self._is_unbound = finding.verdict is Verdict.REBIND
-        self._consumer_id = snapshot.consumer.id
         at = begin = self.committer.last
         if snapshot.subscriptions:
             at = snapshot.consumer.cursor
-        elif reset is None:  # a new sink; one that was reset goes on from the head
+        elif reset is None:  # a new sink; one that was reset continues from the head
             at = begin = self._start(outcome.log.floor, begin)
         self._subscriptions = await store_filters(
             self.router, snapshot, self.settings.filters, begin=begin, at=at
         )
         if not snapshot.subscriptions:
-            at = await self._skip_compacted(at)
-        self._saved = at
+            at = await self._skip_compacted(snapshot.consumer, at)
         self.cursor = Cursor(self, self.committer, at)
-        self._is_running = True
+        self.record.own(self, replace(snapshot.consumer, cursor=at), self.cursor)
         for queue in await self.committer.store.outbox.backlog():
             if queue.queue == self.name.encode():
                 self._outstanding = queue.waiting + queue.claimed
         self.cursor.pump()
 
     def _start(self, floor: int, head: int) -> int:
-        """Where a new sink begins."""
+        """Return the offset at which a new sink begins."""
         start = self.settings.start
         if start == "head":
             return head
@@ -397,20 +385,20 @@ class Sink:
             )
         return begin
 
-    async def _skip_compacted(self, at: int) -> int:
-        """Move a new sink behind the last of its messages that was deleted before it existed. That
-        is no loss. Returns its position. Raises StoreError."""
+    async def _skip_compacted(self, consumer: Consumer, at: int) -> int:
+        """Move a new sink behind the last matching message that was deleted before the sink
+        existed, which is no loss. Returns the position. Raises StoreError."""
         snapshot = await self.committer.store.snapshot(self.client_id)
         if snapshot is None or snapshot.loss is None:
             return at
         at = snapshot.loss.pruned_through
         log.warning("sink %r starts after offset %d: older messages are incomplete", self.name, at)
-        await self.committer.apply(Advance(self._consumer_id, self._incarnation, cursor=at))
+        await self.committer.apply(Advance(consumer.id, consumer.incarnation, cursor=at))
         return at
 
     async def _reset(self, cause: Cause) -> None:
-        """Go on from the head, as soon as the store takes it."""
-        while not self._is_running:
+        """Continue from the head, as soon as the store can write."""
+        while not self.record.consumer_id:
             try:
                 await self._acquire(cause)
             except StoreError as error:

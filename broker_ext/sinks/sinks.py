@@ -1,4 +1,4 @@
-"""All sinks of a broker, and the care of the outbox: ended leases, and messages to delete.
+"""All sinks of a broker, and the upkeep of the outbox: ended leases, and messages to delete.
 
 If a sink is taken out of the configuration, the broker keeps its position, and the history behind
 it, for UNUSED_S: it may be a mistake in the YAML. Its messages in the outbox stay until they are
@@ -50,7 +50,7 @@ def reload_senders(senders: Mapping[str, Destination]) -> dict[str, str]:
 
 
 class Sinks:
-    """Starts, looks after and stops the sinks of a broker."""
+    """Starts, maintains and stops the sinks of a broker."""
 
     def __init__(
         self, router: Router, settings: Settings, losses: Losses, log_state: LogState
@@ -65,13 +65,12 @@ class Sinks:
         self.log_state = log_state
 
     async def start(self) -> None:
-        """Start the configured sinks. Raises StoreError, and ValueError for a file that cannot be
-        used."""
+        """Start the configured sinks. Raises StoreError, and ValueError for an unusable file."""
         configured = {SINK_PREFIX + s.name.encode() for s in self.settings.sinks}
         async for one in records_of(self.committer.store, SINK_PREFIX):
             if one.client_id not in configured and one.expiry_s is None:
                 await self._leave(one.client_id)
-        # the workers that held messages ended with their process
+        # the workers that had leased messages ended with their process
         if any(queue.claimed for queue in await self.committer.store.outbox.backlog()):
             await self._reap(all_leases=True)
         for settings in self.settings.sinks:
@@ -104,7 +103,7 @@ class Sinks:
         )
 
     def reload(self) -> dict[str, str]:
-        """As ``reload_senders``; a paused sink tries its new files at once."""
+        """Do as ``reload_senders`` does. A paused sink tries its new files at once."""
         failures = reload_senders({sink.name: sink.sender for sink in self.sinks})
         for sink in self.sinks:
             if sink.name not in failures:

@@ -44,8 +44,8 @@ from storage.system.clock import Clock
 SECRET_BYTES_MIN: Final = 16
 """A shorter secret can be guessed from one signed message."""
 ANSWER_BYTES_MAX: Final = 64 << 10
-"""Most that is read of an answer, so that its connection can be used again. A longer answer closes
-the connection."""
+"""The sender reads so much of an answer, to use the connection again. A longer answer closes the
+connection."""
 RETRY_AFTER_MS_MAX: Final = 24 * 3600 * 1000
 """A typo in a Retry-After must not stop a sink for years."""
 IDLE_S: Final = 15.0
@@ -79,8 +79,10 @@ def request_url(text: str) -> URL:
 
 
 def retry_after_ms(value: str | None, wall_ms: int) -> int:
-    """How long a Retry-After asks the broker to wait [RFC 9110, 10.2.3]; 0 = not at all, or longer
-    than RETRY_AFTER_MS_MAX. Pure."""
+    """Return how long a Retry-After asks the broker to wait [RFC 9110, 10.2.3]. Pure.
+
+    Returns 0 for no wait, and for one that is longer than RETRY_AFTER_MS_MAX.
+    """
     text = (value or "").strip()
     try:
         if text.isascii() and text.isdecimal():
@@ -96,7 +98,7 @@ def retry_after_ms(value: str | None, wall_ms: int) -> int:
 
 
 def signing_key(line: bytes) -> bytes:
-    """The key in a line of ``secret_file``. Raises ValueError."""
+    """Return the key in a line of ``secret_file``. Raises ValueError."""
     key = line
     if line.startswith(b"whsec_"):
         try:
@@ -111,7 +113,7 @@ def signing_key(line: bytes) -> bytes:
 
 
 def sign(keys: Sequence[bytes], event_id: str, timestamp: int, body: bytes) -> str:
-    """The value of webhook-signature. Pure."""
+    """Return the value of webhook-signature. Pure."""
     signed = f"{event_id}.{timestamp}.".encode() + body
     return " ".join(
         "v1," + base64.b64encode(hmac.digest(key, signed, hashlib.sha256)).decode() for key in keys
@@ -119,7 +121,7 @@ def sign(keys: Sequence[bytes], event_id: str, timestamp: int, body: bytes) -> s
 
 
 def json_body(outgoing: Outgoing) -> bytes:
-    """A message as JSON. A payload that is not UTF-8 is in base64. Pure."""
+    """Encode a message as JSON. A payload that is not UTF-8 is in base64. Pure."""
     message = outgoing.message
     payload, encoding = _text(message.payload)
     fields: dict[str, Any] = {
@@ -143,7 +145,7 @@ def _text(data: bytes) -> tuple[str, str]:
 
 
 def _properties(message: Entry) -> dict[str, Any]:
-    """The MQTT 5 properties that are for applications."""
+    """Return the MQTT 5 properties that are for applications."""
     found: dict[str, Any] = {}
     users: list[list[str]] = []
     for ident, value in _pairs(message):
@@ -168,7 +170,7 @@ def _pairs(message: Entry) -> Sequence[tuple[int, Any]]:
 
 
 def _content_type(message: Entry) -> str:
-    """The publisher's, if it can be a header."""
+    """Return the publisher's Content Type, if it can stand in a header."""
     for ident, value in _pairs(message):
         if ident == Property.CONTENT_TYPE and isinstance(value, bytes):
             text = value.decode()
@@ -298,7 +300,7 @@ def _header(name: str, value: bytes) -> str:
 
 
 def _reason(error: Exception) -> str:
-    """Why there is no connection."""
+    """Return why there is no connection."""
     if isinstance(error, aiohttp.ClientProxyConnectionError):
         return "no connection to the proxy"
     if isinstance(error, aiohttp.ClientSSLError):
