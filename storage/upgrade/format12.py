@@ -42,7 +42,7 @@ class Format12(OldStore):
 
     FORMAT = 12
     CONSUMER = FixedLayout(
-        "generation:16s expiry_s:Q user_bytes:H incarnation:16s cursor:Q next_claim:Q next_held:Q"
+        "generation:16s expiry_s:Q user_bytes:H incarnation:16s cursor:Q next_claim:Q next_copy:Q"
         " next_packet_id:H detached_ms:Q created_ms:Q version:B qos0_after:Q _:24s"
     )
     OUTBOX = FixedLayout(

@@ -48,7 +48,7 @@ class Format3(OldStore):
     FORMAT = 3
     CONSUMER = FixedLayout(
         "version:B next_packet_id:H incarnation:16s generation:16s cursor:Q next_claim:Q"
-        " next_held:Q expiry_s:Q detached_ms:Q created_ms:Q _:24s qos0_after:Q user_bytes:H"
+        " next_copy:Q expiry_s:Q detached_ms:Q created_ms:Q _:24s qos0_after:Q user_bytes:H"
     )
     OUTBOX = FixedLayout(
         "state:B failure:B has_body:B attempts:H attempts_max:H queue:Q created_ms:Q due_ms:Q"

@@ -58,6 +58,7 @@ class Fixture(Deployment):
         place = {"path": str(self.file.resolve()), "inode": self.file.stat().st_ino}
         self.sidecar.write_text(json.dumps(json.loads(self.sidecar.read_text()) | place))
         self.content = json.loads((folder / "content.json").read_text())
+        rename_fields(self.content)
         self.packet_ids = json.loads((folder / "packet_ids.json").read_text())
         self.generation = self.content["log"]["generation"]
 
@@ -313,3 +314,17 @@ def test_a_repair_reports_how_many_messages_it_lost(tmp_path):
     lost = [e for e in site.content["history"] if e["offset"] <= found["repaired"]["lost_through"]]
     assert (found["repaired"]["lost_entries"], found["repaired"]["done"]) == (len(lost), [])
     assert lost[-1]["payload"] == "exactly once"
+
+
+def rename_fields(recorded):
+    """Give the fields that a release has recorded the names that they have today."""
+    for session in recorded["sessions"]:
+        session["copies"] = session.pop("held")
+        session["consumer"]["next_copy"] = session["consumer"].pop("next_held")
+    if recorded["format"] == FORMAT:
+        names = {
+            "judged": "watermark",
+            "next_account": "next_filter",
+            "journal_room": "journal_capacity",
+        }
+        recorded["ends"] = {names.get(name, name): one for name, one in recorded["ends"].items()}
