@@ -22,7 +22,7 @@ from storage.api.errors import StoreOfOtherVersion
 from storage.rows.checksum import checked, with_crc
 from storage.rows.kv import ReadTxn, Space, WriteTxn
 
-FORMAT: Final = 13
+FORMAT: Final = 14
 """The version of all layouts. storage.upgrade migrates older ones."""
 
 _FORMAT_KEY: Final = b"format"

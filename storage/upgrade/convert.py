@@ -16,20 +16,22 @@ from storage.api.errors import StoreCorrupt, StoreFull, StoreOfOtherVersion
 from storage.api.outbox import Failure, State
 from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring
+from storage.engine import losses
 from storage.engine.check import check
 from storage.maintenance.builder import Builder
 from storage.maintenance.files import Kind, Step, open_database, opened_with
 from storage.outbox.rows import MessageRow, encode_audit
 from storage.outbox.tables import Tables
-from storage.rows.blocks import encode_message
+from storage.rows.blocks import encode_message, encode_sparse
 from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
-from storage.rows.meta import FORMAT, Applied, Ends, Identity, read_ends
+from storage.rows.meta import FORMAT, Applied, Ends, Identity, read_ends, write_headroom
 from storage.upgrade.format3 import Format3
 from storage.upgrade.format12 import Format12
+from storage.upgrade.format13 import Format13
 from storage.upgrade.layouts import OldStore, format_of
 from storage.upgrade.trees import Damaged, open_trees
 
-READERS: Final[dict[int, type[OldStore]]] = {3: Format3, 12: Format12}
+READERS: Final[dict[int, type[OldStore]]] = {3: Format3, 12: Format12, 13: Format13}
 
 GROWTH: Final = 1.5
 INDEX_BYTES: Final = 128
@@ -86,7 +88,7 @@ def convert(
         database.write(identity.write)
         if applied := old.applied():
             database.write(Applied(*applied).write)
-        seal_topics |= "topic_name" in old.encrypted
+        seal_topics |= "subscription" in old.encrypted
         database_keys = unlock(
             database, keyring, path=str(file), is_new=True, seal_topics=seal_topics
         )
@@ -96,9 +98,11 @@ def convert(
         _copy_outbox(old, builder)
         messages = _copy_history(old, builder, step)
         step("building the index")
-        builder.finish()
+        builder.finish(known=old.filter_losses())
         if isinstance(old, Format3):
             builder.leave_headroom()
+        elif headroom := old.headroom():
+            database.write(partial(write_headroom, headroom))
         database.sync()
     step("verifying")
     with closing(open_database(file, old.trees.kind)) as database:
@@ -129,6 +133,8 @@ def _copy_sessions(old: OldStore, builder: Builder) -> None:
         builder.retained(message)
     for will in old.wills():
         builder.will(will)
+    for lost in old.lost_backlogs():
+        builder.defer(partial(losses.add, lost=lost), losses.FILTERS_BYTES_MAX)
 
 
 def _copy_outbox(old: OldStore, builder: Builder) -> None:
@@ -156,7 +162,10 @@ def _copy_history(old: OldStore, builder: Builder, step: Step) -> int:
     floor, head = old.ends["floor"], old.ends["head"]
     messages = shown = 0
     for block in old.blocks():
-        builder.block(block.entries, block.stored_ms)
+        if block.entries:
+            # with its whole range: rows for the gaps could take a full history over its limit
+            raw = encode_sparse(block.first, block.last, block.entries, block.stored_ms)
+            builder.encoded_block(block.first, raw)
         messages += len(block.entries)
         if (tenths := 10 * (block.last - floor) // (head - floor)) > shown:
             shown = tenths
@@ -171,6 +180,7 @@ def _verify(old: OldStore, messages: int, txn: ReadTxn) -> None:
     if faults := check(txn):
         raise Damaged(faults[0])
     counts = {"messages": (read_ends(txn).messages, messages)}
+    counts["lost backlogs"] = len(losses.read(txn)), len(old.lost_backlogs())
     for space in _COUNTED:
         name = space.name.lower()
         counts[f"rows of kind {name}"] = sum(1 for _ in txn.scan(space)), old.count(name)

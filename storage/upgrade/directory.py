@@ -25,6 +25,7 @@ from threading import Event
 from typing import Final
 
 from storage.api.errors import StoreUnavailable
+from storage.disk import live_head
 from storage.disk.identity import Sidecar, changed, mint
 from storage.disk.store import DurableStore
 from storage.encryption.keys import Keyring
@@ -90,7 +91,10 @@ def upgrade(data: Path, *, keyring: Keyring | None, seal_topics: bool = False, s
             shutil.rmtree(workspace, ignore_errors=True)
             raise
         if sidecar is not None:
+            outdated, _ = read_sidecar(data, kind)
             sidecar.write(sidecar_file(data, kind))
+            if outdated is not None:
+                live_head.remove(outdated.live_head)
     _must_be_closed(file)
     file.with_name(f"{file.name}-lock").unlink(missing_ok=True)  # LMDB's readers of the old file
     rename(workspace / VERIFIED, file)

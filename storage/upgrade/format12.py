@@ -28,7 +28,7 @@ from storage.upgrade.layouts import (
 from storage.upgrade.trees import Damaged
 
 _ENDS: Final = FixedLayout(
-    "head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q bytes_max:Q tombstones:Q"
+    "head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q bytes_max:Q deleted:Q"
     " next_message:Q next_claim:Q next_queue:Q next_audit:Q"
 )
 _SUBSCRIPTION: Final = Struct(">BBIQQQH")

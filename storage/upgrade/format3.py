@@ -7,13 +7,12 @@ topics and filters are encrypted too, and keys hold hashes of them: so names are
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import cached_property
 from struct import Struct
 from typing import Final
 from zlib import crc32
 
-from storage.api import Consumer, Entry, RetainedDue, Subscription
+from storage.api import Entry, RetainedDue, Subscription
 from storage.encryption.keys import Keyring
 from storage.upgrade.layouts import (
     ENTRY,
@@ -75,7 +74,7 @@ class Format3(OldStore):
         names, table = raw[_BLOCK.size : table_at], raw[table_at:bodies_at]
         if crcs != [crc32(part, first & MASK) for part in (raw[: _BLOCK.size - 8] + names, table)]:
             raise Damaged(f"the block at offset {first} is damaged")
-        entries = decode_entries(first, names, table, raw[bodies_at:], _body_seed)
+        entries = decode_entries(first, names, table, raw[bodies_at:], seed_of=_body_seed)
         return OldBlock(first, first + count - 1, stored_ms, entries)
 
     def _member(self, claim: bytes) -> tuple[int, bytes]:
@@ -109,15 +108,6 @@ class Format3(OldStore):
             self.encrypted |= dict.fromkeys(
                 ("topic_name", "subscription"), bool(flags & _PLAIN_NAMES)
             )
-
-    def consumers(self) -> Iterator[Consumer]:
-        """Every record began with next_packet_id 0, which now marks a session that was reset."""
-        for consumer in super().consumers():
-            is_in_use = consumer.next_packet_id == 0 and any(
-                any(self.trees.scan(space, consumer.id.to_bytes(8)))
-                for space in ("subscription", "claim", "inbound")
-            )
-            yield replace(consumer, next_packet_id=1) if is_in_use else consumer
 
     def retained(self) -> Iterator[Entry]:
         """Retained messages had no numbers."""

@@ -1,8 +1,8 @@
-"""The layouts that store formats 3 and 12 share. They are frozen. All numbers are big-endian.
+"""The layouts that the released store formats share. They are frozen. All numbers are big-endian.
 
     meta        b"format" -> u32; b"identity" -> 16s db_id, 16s generation, u64 boot
-    mark        topic id u64 -> last deleted offset u64
-    topic_name  topic id u64 -> topic
+    mark        topic id u64 -> last deleted offset u64; up to format 12
+    topic_name  topic id u64 -> topic; up to format 12
     inbound     consumer id u64, packet id u16 -> nothing
     will        incarnation -> u32 delay_s, u64 due_ms, number, u16 client_bytes, user_bytes,
                 client id, user, message
@@ -16,14 +16,25 @@ An encrypted row is bound to the database, the number of its space and its key.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from struct import Struct
 from typing import Any, ClassVar, Final, NamedTuple
 from zlib import crc32
 
 from cryptography.exceptions import InvalidTag
 
-from storage.api import Claim, Consumer, Delivery, Entry, Subscription, Will
+from storage.api import (
+    Claim,
+    Consumer,
+    Delivery,
+    Entry,
+    Headroom,
+    Loss,
+    LostBacklog,
+    Subscription,
+    Will,
+)
 from storage.api.errors import SealKeyMissing, SealKeyWrong
 from storage.api.outbox import AuditRecord
 from storage.encryption.cipher import Xaes, is_encrypted, number_in
@@ -52,6 +63,7 @@ SPACES: Final = {
     "mark": 5,
     "consumer": 8,
     "subscription": 9,
+    "filter": 10,
     "claim": 11,
     "held": 12,
     "inbound": 13,
@@ -62,9 +74,10 @@ SPACES: Final = {
     "outbox_queue": 21,
     "audit": 26,
     "lent": 27,
+    "loss": 28,
 }
-"""The spaces that cannot be derived, as format 12 numbers them. Format 3 needs the numbers of its
-encrypted spaces only, which are the same."""
+"""The spaces that cannot be derived, as formats 12 and 13 number them. Format 3 needs the numbers
+of its encrypted spaces only, which are the same."""
 MESSAGE_SPACES: Final = frozenset({"history", "held", "retained", "will", "outbox_body", "lent"})
 
 
@@ -111,11 +124,16 @@ def decode_entries(
     packed_names: bytes,
     table: bytes,
     bodies: bytes,
+    *,
     seed_of: Callable[[int, int, int, int], int] | None = None,
+    distances: Sequence[int] | None = None,
+    flag_bits: int = _RETAINED,
 ) -> list[Entry]:
     """Decode the parts of a block, without tombstones. Raises Damaged.
 
     seed_of: (offset, bits, topic, origin) -> where the CRC of a body starts. None = at 0.
+    distances: of each entry from the first offset. None = the entries have no gaps.
+    flag_bits: the bits that are ``Entry.flags``.
     """
     names: list[bytes] = []
     at = 0
@@ -125,7 +143,8 @@ def decode_entries(
         names.append(packed_names[start:at])
     entries: list[Entry] = []
     at = 0
-    for offset, (size, crc, bits, topic, origin) in enumerate(ENTRY.iter_unpack(table), first):
+    for position, (size, crc, bits, topic, origin) in enumerate(ENTRY.iter_unpack(table)):
+        offset = first + (distances[position] if distances else position)
         body = bodies[at : at + size]
         at += size
         if crc32(body, seed_of(offset, bits, topic, origin) if seed_of else 0) != crc:
@@ -138,7 +157,7 @@ def decode_entries(
             properties, body = body[4:end], body[end:]
         if (name := names[topic]) != _TOMBSTONE:
             client = b"" if origin == _NO_ORIGIN else names[origin]
-            qos, flags = bits & _QOS, bits & _RETAINED
+            qos, flags = bits & _QOS, bits & flag_bits
             entries.append(Entry(offset, name, body, qos, flags, client, expires_ms, properties))
     return entries
 
@@ -146,8 +165,9 @@ def decode_entries(
 class OldStore(ABC):
     """Reads a store of a released format. Every method may raise Damaged.
 
-    ends: counters, by their names in storage.rows.meta.Ends. encrypted: the encrypted spaces, and
-    whether each may have plain rows, too. It is known after ``unlock``.
+    ends: counters, by their names in storage.rows.meta.Ends.
+    messages: how many entries the history has.
+    encrypted: encrypted space -> whether it may have plain rows, too. ``unlock`` fills it in.
     """
 
     FORMAT: ClassVar[int]
@@ -162,7 +182,7 @@ class OldStore(ABC):
         self.identity: tuple[str, str, int] = db_id.hex(), generation.hex(), boot
         self._bound_id: bytes = db_id
         self.ends = self._read_ends()
-        self.messages = self.ends["head"] - self.ends["floor"] - self.ends.pop("tombstones", 0)
+        self.messages = self.ends["head"] - self.ends["floor"] - self.ends.pop("deleted", 0)
 
     # ------------------------------------------------------------------- what the formats differ in
 
@@ -171,7 +191,8 @@ class OldStore(ABC):
         """Return the tree of a space, and the prefix of its keys there."""
 
     @abstractmethod
-    def _read_ends(self) -> dict[str, int]: ...
+    def _read_ends(self) -> dict[str, int]:
+        """Return ``ends``, and under "deleted" how many entries above the floor are gone."""
 
     @abstractmethod
     def _record(self, raw: bytes, seed: int, what: str) -> bytes:
@@ -199,6 +220,18 @@ class OldStore(ABC):
         """Return the rows about payloads that retained copies share
         (storage.engine.retained_copies)."""
         return iter(())
+
+    def filter_losses(self) -> dict[bytes, Loss]:
+        """Return filter -> its last lost entry. The marks answer for filters that are left out."""
+        return {}
+
+    def lost_backlogs(self) -> list[LostBacklog]:
+        """Return the recorded losses of consumers, the oldest first."""
+        return []
+
+    def headroom(self) -> Headroom | None:
+        """Return the raised default limits, None = the store has none."""
+        return None
 
     # -------------------------------------------------------------------------------------- rows
 
@@ -262,6 +295,11 @@ class OldStore(ABC):
         """Count the rows of a space."""
         return sum(1 for _ in self.trees.scan(*self._place(space)))
 
+    def _count_own(self, space: str, owner: int) -> int:
+        """Count the rows of a consumer in a space."""
+        tree, prefix = self._place(space)
+        return sum(1 for _ in self.trees.scan(tree, prefix + owner.to_bytes(8)))
+
     def blocks(self) -> Iterator[OldBlock]:
         """Return the history above the floor."""
         through = floor = self.ends["floor"]
@@ -283,15 +321,31 @@ class OldStore(ABC):
             yield topic, int.from_bytes(offset)
 
     def consumers(self) -> Iterator[Consumer]:
-        """Return the records of sessions, groups and sinks."""
+        """Return the records of sessions, groups and sinks.
+
+        In these formats, next_packet_id 0 means Session Present 0 only in a record that is empty.
+        Now it does in any record, so the others get 1.
+        """
         for key, raw in self._rows("consumer"):
             number = int.from_bytes(key)
-            fields, names = self.CONSUMER.read(self._record(raw, number, f"consumer {number}"))
-            user_bytes = fields.pop("user_bytes")
-            fields["generation"] = fields["generation"].hex()
-            if fields["expiry_s"] == NONE:
-                fields["expiry_s"] = None
-            yield Consumer(number, names[user_bytes:], names[:user_bytes], **fields)
+            packed = self._record(raw, number, f"consumer {number}")
+            consumer = Consumer(number, **self._consumer_fields(number, packed))
+            is_present = consumer.next_packet_id == 0 and (
+                self._count_own("subscription", number)
+                or any(self.claims(number))
+                or self.inbound(number)
+            )
+            yield replace(consumer, next_packet_id=1) if is_present else consumer
+
+    def _consumer_fields(self, number: int, packed: bytes) -> dict[str, Any]:  # noqa: ARG002
+        """Return the fields of the consumer with this id, by their names in ``Consumer``."""
+        fields, names = self.CONSUMER.read(packed)
+        user_bytes = fields.pop("user_bytes")
+        fields.update(user=names[:user_bytes], client_id=names[user_bytes:])
+        fields["generation"] = fields["generation"].hex()
+        if fields["expiry_s"] == NONE:
+            fields["expiry_s"] = None
+        return fields
 
     def subscriptions(self, owner: int) -> list[Subscription]:
         """Return the subscriptions of a consumer."""

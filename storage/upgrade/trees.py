@@ -53,12 +53,16 @@ class _SqliteTrees:
             "SELECT 1 FROM sqlite_schema WHERE sql NOT LIKE 'CREATE TABLE%'"
         ).fetchone():
             raise Damaged("its schema is not ours")
+        numbered = "SELECT name FROM sqlite_schema WHERE sql LIKE '%(k INTEGER PRIMARY KEY%'"
+        self._numbered = {name for (name,) in self._execute(numbered)}
+        """The tables whose keys are integers. Such a key stands for a u64."""
 
     def scan(self, tree: str, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         sql = f"SELECT k, v FROM {tree} WHERE k >= ? ORDER BY k"  # noqa: S608 - our own names
-        if tree == "history":
-            for offset, block in self._execute(sql, (0,)):
-                yield offset.to_bytes(8), block
+        if tree in self._numbered:
+            for number, value in self._execute(sql, (0,)):
+                if (key := number.to_bytes(8)).startswith(prefix):
+                    yield key, value
             return
         for key, value in self._execute(sql, (prefix,)):
             if not key.startswith(prefix):
@@ -66,9 +70,10 @@ class _SqliteTrees:
             yield key, value
 
     def replace(self, tree: str, key: bytes, value: bytes | None) -> None:
-        self._execute(f"DELETE FROM {tree} WHERE k = ?", (key,))  # noqa: S608
+        stored_key = int.from_bytes(key) if tree in self._numbered else key
+        self._execute(f"DELETE FROM {tree} WHERE k = ?", (stored_key,))  # noqa: S608
         if value is not None:
-            self._execute(f"INSERT INTO {tree} VALUES (?, ?)", (key, value))  # noqa: S608
+            self._execute(f"INSERT INTO {tree} VALUES (?, ?)", (stored_key, value))  # noqa: S608
 
     def used_bytes(self) -> int:
         pages, free, size = (

@@ -200,6 +200,12 @@ async def dump(kind, data, keys):
             "outbox": [await store.outbox.show(number) for number in range(1, 10)],
             "audit": await store.outbox.audit(),
         }
+        if hasattr(store, "losses"):
+            content["losses"] = await store.losses()
+        if marks := find("storage.engine.marks:losses"):
+            rows = await store._read(lambda txn: sorted(marks(txn)))
+            content["marks"] = {topic.decode("latin-1"): offset for topic, offset in rows}
+        content["headroom"] = getattr(opened, "headroom", None)
         return _plain(content)
 
 

@@ -1,16 +1,20 @@
-"""Record a release: `python -m tests.releases.record stores|surface VENV/bin/python`.
+"""Record a release: `python -m tests.releases.record stores|compacted|surface VENV/bin/python`.
 
 VENV has the release installed. `stores` writes fixtures/FORMAT-KIND-VARIANT.tar.xz: the data
 directory of a broker that was killed, its backup, its keys, and what its own code read from it.
 `surface` adds what the release offers to surface.txt.
 
-Format 3 was recorded from commit 5b06100, and format 12 from e2a4495.
+`compacted` is for 0.2.0 alone: it upgrades two stores of format 3, and runs compacted.py on them.
+
+Format 3 was recorded from commit 5b06100, format 12 from e2a4495, and format 13 from ea253c7.
 """
 
 import asyncio
 import json
 import os
 import shutil
+import signal
+import subprocess
 import sys
 import tarfile
 from itertools import product
@@ -32,11 +36,17 @@ async def record_store(site, variant):
     site.inside("seed", site.kind, site.data, site.keys)
     if variant != "plain":
         site.run("keygen", site.keys, "--id", "newer")
-    fixture = site.folder / "fixture"
     async with site.serving(**({"seal_topics": True} if variant == "topics" else {})):
         ids = await traffic.late(site)
-        site.command("backup", fixture / "backup")
-    shutil.copytree(site.data, fixture / "data", ignore=shutil.ignore_patterns("*.sock"))
+        site.command("backup", site.folder / "fixture" / "backup")
+    archive_store(site, variant, ids, FIXTURES)
+
+
+def archive_store(site, variant, ids, target):
+    fixture = site.folder / "fixture"
+    shutil.copytree(
+        site.data, fixture / "data", ignore=shutil.ignore_patterns("*.sock", "format-*")
+    )
     if site.keys:
         shutil.copy(site.keys, fixture)
     (sidecar,) = fixture.glob("data/*.identity.json")
@@ -45,7 +55,7 @@ async def record_store(site, variant):
     (fixture / "content.json").write_text(json.dumps(content))
     (fixture / "packet_ids.json").write_text(json.dumps(ids))
     name = f"{content['format']}-{site.kind}-{variant}.tar.xz"
-    with tarfile.open(FIXTURES / name, "w:xz") as archive:
+    with tarfile.open(target / name, "w:xz") as archive:
         archive.add(fixture, ".")
 
 
@@ -59,6 +69,17 @@ def record_stores(python, folder):
         asyncio.run(record_store(site, variant))
 
 
+def record_compacted(python, folder):
+    for kind, variant in (("sqlite", "topics"), ("lmdb", "plain")):
+        site = Deployment(folder / kind, kind, python)
+        with tarfile.open(FIXTURES / f"3-{kind}-{variant}.tar.xz") as archive:
+            archive.extractall(site.folder, filter="data")
+        script = Path(__file__).with_name("compacted.py")
+        ended = subprocess.run([python, "-P", script, kind, site.data, site.keys], check=False)
+        assert ended.returncode == -signal.SIGKILL
+        archive_store(site, variant, {}, FIXTURES / "compacted")
+
+
 def record_surface(python, folder):
     site = Deployment(folder, "sqlite", python)
     lines = {*surface.LIST.read_text().splitlines(), *site.inside("declared")}
@@ -70,5 +91,5 @@ def record_surface(python, folder):
 
 if __name__ == "__main__":
     with TemporaryDirectory() as scratch:
-        record = {"stores": record_stores, "surface": record_surface}[sys.argv[1]]
-        record(sys.argv[2], Path(scratch))
+        jobs = {"stores": record_stores, "compacted": record_compacted, "surface": record_surface}
+        jobs[sys.argv[1]](sys.argv[2], Path(scratch))

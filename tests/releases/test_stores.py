@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 import os
+import re
 import shutil
 import signal
 import sqlite3
@@ -13,6 +14,7 @@ import tarfile
 from contextlib import closing
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -38,11 +40,18 @@ from tests.releases import inside, traffic
 from tests.releases.deployment import Deployment
 from tests.releases.record import FIXTURES
 
-ALL = sorted(path.name.removesuffix(".tar.xz") for path in FIXTURES.iterdir())
-SOME = ["3-sqlite-topics", "3-lmdb-plain", "12-sqlite-plain", "12-lmdb-sealed"]
+ALL = sorted(path.name.removesuffix(".tar.xz") for path in FIXTURES.glob("*.tar.xz"))
+SOME = ["3-sqlite-topics", "3-lmdb-plain", "12-sqlite-plain", "12-lmdb-sealed", "13-lmdb-topics"]
 EACH = [name if name in SOME else pytest.param(name, marks=pytest.mark.campaign) for name in ALL]
 
-DERIVED = {"format", "bytes", "blocks", "marks", "indexed", "boot"}
+DERIVED = {
+    ".format",
+    ".log.bytes",
+    ".log.boot",
+    *(f".ends.{name}" for name in ("bytes", "blocks", "marks", "marks_merged", "next_account")),
+    *(f".ends.{name}" for name in ("indexed", "cleaned", "judged", "released", "revisited")),
+    *(f".ends.journal_{name}" for name in ("first", "next", "room")),
+}
 """Fields that an upgrade computes again."""
 REMOVED = {"next_topic", "gone", "worker"}
 
@@ -69,7 +78,10 @@ class Fixture(Deployment):
         found, recorded = await self.dump(), self.content
         if recorded["format"] == 3:
             recorded = in_todays_terms(recorded, found)
-        ignored = DERIVED | REMOVED if recorded["format"] < FORMAT else set()
+        ignored = set()
+        if recorded["format"] < FORMAT:
+            ignored = DERIVED | REMOVED
+            mark_sessions_as_present(recorded)
         assert list(differences(recorded, found, ignored)) == []
         return found
 
@@ -83,15 +95,21 @@ class Fixture(Deployment):
             trees.replace(tree, key, value)
 
 
+def mark_sessions_as_present(recorded):
+    """Apply the translation of storage.upgrade.layouts."""
+    for session in recorded["sessions"]:
+        if session["subscriptions"] or session["claims"] or session["inbound"]:
+            session["consumer"]["next_packet_id"] = session["consumer"]["next_packet_id"] or 1
+
+
 def in_todays_terms(recorded, found):
-    """Apply the three translations of storage.upgrade.format3."""
+    """Apply the two translations of storage.upgrade.format3."""
     numbers = [message["offset"] for message in found["retained"]]
     assert sorted(numbers) == list(range(1, len(numbers) + 1))
     for message, number in zip(recorded["retained"], numbers, strict=True):
         message["offset"] = number
     for session in recorded["sessions"]:
         for subscription in session["subscriptions"]:
-            session["consumer"]["next_packet_id"] = session["consumer"]["next_packet_id"] or 1
             if subscription["options"] == 0x40:
                 subscription.update(options=0, retained={"through": len(numbers), "after": ""})
     return recorded
@@ -101,7 +119,8 @@ def differences(recorded, found, ignored, path=""):
     """Compare all that was recorded. Later formats may have more fields."""
     if isinstance(recorded, dict) and isinstance(found, dict):
         for key in recorded.keys() - ignored:
-            yield from differences(recorded[key], found.get(key), ignored, f"{path}.{key}")
+            if f"{path}.{key}" not in ignored:
+                yield from differences(recorded[key], found.get(key), ignored, f"{path}.{key}")
     elif isinstance(recorded, list) and len(recorded) == len(found):
         for number, pair in enumerate(zip(recorded, found, strict=True)):
             yield from differences(*pair, ignored, f"{path}[{number}]")
@@ -109,8 +128,9 @@ def differences(recorded, found, ignored, path=""):
         yield path, recorded, found
 
 
-def test_each_format_has_fixtures_and_each_old_one_a_reader():
-    assert {int(name.partition("-")[0]) for name in ALL} == {*convert.READERS, FORMAT}
+def test_each_earlier_format_has_fixtures_and_a_reader():
+    """The current format gets its fixtures when it is released."""
+    assert {int(name.partition("-")[0]) for name in ALL} - {FORMAT} == set(convert.READERS)
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -162,7 +182,7 @@ def _upgrade_until_killed(data, calls):
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("name", ["12-sqlite-plain", "3-lmdb-plain"])
+@pytest.mark.parametrize("name", ["13-sqlite-plain", "3-lmdb-plain"])
 async def test_a_kill_at_any_step_keeps_content_and_generation(tmp_path, name):
     for calls in count():
         site = Fixture(tmp_path / "site", name)
@@ -200,8 +220,9 @@ async def test_a_copied_store_still_gets_a_new_generation(tmp_path):
     assert (await site.dump())["log"]["generation"] != site.generation
 
 
-async def test_a_replica_keeps_its_generation_and_its_place_in_the_log(tmp_path):
-    site, applied = Fixture(tmp_path, "12-lmdb-plain"), Applied(7, b"d" * 16)
+@pytest.mark.parametrize("name", ["12-lmdb-plain", "13-sqlite-plain"])
+async def test_a_replica_keeps_its_generation_and_its_place_in_the_log(tmp_path, name):
+    site, applied = Fixture(tmp_path, name), Applied(7, b"d" * 16)
     site.replace("meta", b"applied", with_crc((7).to_bytes(8) + applied.digest))
     site.sidecar.unlink()
     store = open_store(site.kind, site.data)
@@ -210,7 +231,7 @@ async def test_a_replica_keeps_its_generation_and_its_place_in_the_log(tmp_path)
     assert (found, log.generation) == (applied, site.generation)
 
 
-@pytest.mark.parametrize("name", ["3-lmdb-sealed", "12-sqlite-sealed"])
+@pytest.mark.parametrize("name", ["3-lmdb-sealed", "12-sqlite-sealed", "13-sqlite-topics"])
 async def test_missing_keys_or_disk_space_change_nothing(tmp_path, monkeypatch, name):
     site = Fixture(tmp_path, name)
     add_key(tmp_path / "wrong", "newer")
@@ -270,7 +291,7 @@ def test_a_newer_manifest_is_refused_by_name(tmp_path):
     assert "has version 99" in site.run("restore", tmp_path, "--data", site.data).err
 
 
-@pytest.mark.parametrize("name", ["3-sqlite-sealed", "12-lmdb-sealed"])
+@pytest.mark.parametrize("name", ["3-sqlite-sealed", "12-lmdb-sealed", "13-sqlite-sealed"])
 async def test_backup_and_check_leave_an_old_store_as_it_is(tmp_path, name):
     site = Fixture(tmp_path, name)
     site.command("backup", tmp_path / "again")
@@ -301,6 +322,13 @@ def test_a_command_that_upgrades_says_where_the_old_database_is(tmp_path):
     assert str(site.data / "format-12") in ended.err
 
 
+@pytest.mark.parametrize("number", convert.READERS)
+def test_a_reader_does_not_depend_on_the_current_layouts(number):
+    for module in (f"format{number}", "layouts"):
+        source = Path(convert.__file__).with_name(f"{module}.py").read_text()
+        assert not re.search(r"^\s*(from|import) storage\.(rows|engine)", source, re.MULTILINE)
+
+
 def test_the_broker_does_not_import_old_layouts():
     modules = "broker_ext.cli.running, broker_ext.plugin.plugin, broker_ext.cluster.node"
     program = f"import sys, {modules}; sys.exit('storage.upgrade' in sys.modules)"
@@ -308,7 +336,8 @@ def test_the_broker_does_not_import_old_layouts():
 
 
 def test_a_repair_reports_how_many_messages_it_lost(tmp_path):
-    site = Fixture(tmp_path, f"{FORMAT}-lmdb-plain")
+    site = Fixture(tmp_path, "13-lmdb-plain")
+    site.command("upgrade")
     site.file.write_bytes(site.file.read_bytes().replace(b"exactly once", b"exactly 0nce"))
     found = json.loads(site.command("check", "--repair", "--json"))
     lost = [e for e in site.content["history"] if e["offset"] <= found["repaired"]["lost_through"]]

@@ -1,4 +1,4 @@
-"""A cluster of version 0.1.0, run from its own commit, is upgraded with its configuration."""
+"""A cluster of an earlier release, run from its own commit, is upgraded with its configuration."""
 
 import os
 import shutil
@@ -20,16 +20,22 @@ from tests.programs import free_port
 
 pytestmark = pytest.mark.campaign
 
-RELEASE = "e2a4495"
+RELEASES = {"0.1.0": "e2a4495", "0.2.0": "ea253c7"}
+
+
+@pytest.fixture(params=RELEASES)
+def version(request):
+    return request.param
 
 
 @pytest.fixture
-def released(tmp_path):
+def released(version, tmp_path):
     """The command that serves with the released code."""
+    commit = RELEASES[version]
     git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", RELEASE]):
-        pytest.skip(f"it needs commit {RELEASE} of the git history")
-    archive = subprocess.check_output([*git, "archive", RELEASE, "broker_ext", "storage"])
+    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
+        pytest.skip(f"it needs commit {commit} of the git history")
+    archive = subprocess.check_output([*git, "archive", commit, "broker_ext", "storage"])
     subprocess.run(["tar", "x"], cwd=tmp_path, input=archive, check=True)
     main = "from broker_ext.cli import main; main()"
     return ("env", f"PYTHONPATH={tmp_path}", sys.executable, "-c", main, *SERVE[1:])
@@ -82,15 +88,23 @@ async def test_records_that_no_surviving_node_had_applied_are_kept(old):
     assert not inspect(c.data).violations
 
 
-async def test_the_steps_of_the_manual_with_a_standby_that_was_forgotten(old, released):
+async def test_the_steps_of_the_manual_with_a_standby_that_was_forgotten(old, version, released):
     a, b, c = old
     await queue_messages(a)
     await b.stop()
     await c.stop()
     b.start()
-    await fails_with(b, "speaks cluster protocol 1")
+    if version == "0.1.0":
+        await fails_with(b, "speaks cluster protocol 1")
+    else:
+        await b.ready()
+        with closing(await Wire.open(b, "forwarded")) as forwarded:
+            await forwarded.subscribe("forwarded")
     await a.stop()
     await b.owns()
+    if version != "0.1.0":
+        with closing(await Wire.open(b, "forwarded")) as forwarded:
+            assert forwarded.session_present
     c.start(command=released)
     assert await c.exit_code() != 0
     assert "use the version of the other nodes" in c.log()
