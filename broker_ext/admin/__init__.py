@@ -1,1 +1,1 @@
-"""What an operator asks a running broker, and the socket that he asks through."""
+"""The admin API, the dashboard, health checks and Prometheus metrics of a running broker."""

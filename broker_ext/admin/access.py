@@ -1,11 +1,11 @@
-"""Who may do what on the site, told by the headers of a request. Pure.
+"""Authorizes a request to the admin listener by its headers. Pure.
 
 Rule 1. The token may do everything.
 Rule 2. On loopback, everybody else may read.
 Rule 3. A page of another origin may do nothing but link to here. A browser names the origin, or at
         least says that the request is for another site.
-Rule 4. Without the token, the site is asked for by an address or as localhost. Another name may
-        belong to a page that has its name point to this machine (DNS rebinding).
+Rule 4. Without the token, the Host header must be an IP address or localhost. Another name may
+        belong to an attacker who points it at this machine (DNS rebinding).
 """
 
 from __future__ import annotations
@@ -20,15 +20,22 @@ from broker_ext.admin.operations import Caller
 
 
 class AdminAccess:
-    """The rules of one site. token: the secret. is_open: whether rule 2 holds."""
+    """The access rules of one admin listener.
+
+    token: The secret that permits everything.
+    is_open: Whether requests without the token may read (rule 2).
+    """
 
     def __init__(self, token: str, *, is_open: bool) -> None:
         self.token = token
         self.is_open = is_open
 
     def caller(self, headers: Mapping[str, str], address: str) -> Caller:
-        """Who asks. address: for the log. Raises OperationRefused for somebody who may not even
-        read."""
+        """Identify the sender of a request.
+
+        address: The peer's address, for the log.
+        Raises OperationRefused if the sender may not even read.
+        """
         host = headers.get("Host", "")
         origin = headers.get("Origin")
         is_embedded = (
@@ -52,7 +59,7 @@ class AdminAccess:
 
 
 def _host_of(origin: str) -> str:
-    """The host and port in an origin; "" if it is none."""
+    """Return the host and port of an origin, or "" if the origin is malformed."""
     try:
         return urlsplit(origin).netloc.lower()
     except ValueError:
@@ -60,7 +67,7 @@ def _host_of(origin: str) -> str:
 
 
 def _is_plain(host: str) -> bool:
-    """Whether the Host of a request is an address, or localhost, which nobody can point here."""
+    """Return whether a Host header is an IP address or localhost, which DNS cannot rebind."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
     except ValueError:

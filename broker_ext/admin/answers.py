@@ -12,7 +12,11 @@ from broker_ext.admin.compat import Counts, RecordKeys
 
 
 class Problem(TypedDict):
-    """Why a request failed. code: the HTTP status."""
+    """Why a request failed.
+
+    code: The HTTP status.
+    message: The reason, for a person.
+    """
 
     code: int
     message: str
@@ -35,7 +39,12 @@ class Connected(TypedDict):
 
 
 class HistoryExtent(TypedDict):
-    """head: the newest offset. floor: nothing is stored up to here. bytes_max: 0 = no limit."""
+    """The extent of the history.
+
+    head: The offset of the newest message.
+    floor: No message is stored at or below this offset.
+    bytes_max: The limit on the size; 0 means no limit.
+    """
 
     generation: str
     head: int
@@ -45,8 +54,12 @@ class HistoryExtent(TypedDict):
 
 
 class History(HistoryExtent):
-    """The history and its limits, 0 = none. bytes_per_s: growth over the last hour. full_ms: when
-    it reaches bytes_max at that rate. writing: whether the store accepts writes."""
+    """The history and its limits. A limit of 0 means no limit.
+
+    bytes_per_s: The growth of the history over the last hour.
+    full_ms: When the history reaches bytes_max at that rate.
+    writing: Whether the store accepts writes.
+    """
 
     messages: int
     messages_max: int
@@ -57,7 +70,10 @@ class History(HistoryExtent):
 
 
 class Statistics(TypedDict):
-    """Counters since the start, and current state. waiting_bytes: not committed yet."""
+    """The counters since the start, and the current state.
+
+    waiting_bytes: The size of the writes that are not committed yet.
+    """
 
     counts: Counts
     connections: int
@@ -69,7 +85,11 @@ class Statistics(TypedDict):
 
 
 class LastHour(TypedDict):
-    """One value per 10 seconds, oldest first. at_ms: end of the interval. bytes: history size."""
+    """The last hour, with one value per 10 seconds, oldest first.
+
+    at_ms: The end of each interval.
+    bytes: The size of the history.
+    """
 
     at_ms: list[int]
     published: list[int]
@@ -81,7 +101,11 @@ class LastHour(TypedDict):
 
 
 class EventRow(TypedDict):
-    """An event. version: the MQTT protocol level. about: details that depend on the kind."""
+    """An event of a client or of the broker.
+
+    version: The MQTT protocol level of the connection.
+    about: The details, which depend on the kind.
+    """
 
     number: int
     at_ms: int
@@ -101,8 +125,14 @@ class EventPage(TypedDict):
 
 
 class GroupRow(TypedDict):
-    """A shared subscription. members: connected. durable_members: persistent, online or not.
-    lag: offsets behind the head. waiting: not assigned to a member. under_way: in flight."""
+    """A shared subscription.
+
+    members: The number of online members.
+    durable_members: The number of members with a persistent session, online or offline.
+    lag: How many offsets the group is behind the head.
+    waiting: The number of messages that are not assigned to a member.
+    under_way: The number of in-flight messages.
+    """
 
     name: str
     durable: bool
@@ -121,7 +151,10 @@ class GroupPage(TypedDict):
 
 
 class RetainedRow(TypedDict):
-    """A retained message. origin: the publisher's client id."""
+    """A retained message.
+
+    origin: The client id of the publisher.
+    """
 
     topic: str
     qos: int
@@ -147,7 +180,10 @@ class Deleted(TypedDict):
 
 
 class Outlook(TypedDict):
-    """What a CONNECT without Clean Start would get now. code: 200, 409 or 410."""
+    """What a CONNECT without Clean Start would get now.
+
+    code: 200 if the session resumes with its whole backlog, else 409 or 410.
+    """
 
     code: int
     session_present: bool
@@ -156,8 +192,11 @@ class Outlook(TypedDict):
 
 
 class SubscriptionRow(TypedDict):
-    """A subscription. It matches messages after since_offset. denied_ms: since when the ACL has
-    paused it."""
+    """A subscription.
+
+    since_offset: The subscription matches messages after this offset.
+    denied_ms: Since when the ACL has paused the subscription.
+    """
 
     filter: str
     qos: int
@@ -173,7 +212,10 @@ class TopicBacklog(TypedDict):
 
 
 class InFlight(TypedDict):
-    """An unacknowledged delivery. State received: QoS 2, between PUBREC and PUBCOMP."""
+    """An unacknowledged delivery.
+
+    state: A QoS 2 delivery is "received" between PUBREC and PUBCOMP.
+    """
 
     offset: int
     topic: str
@@ -184,8 +226,12 @@ class InFlight(TypedDict):
 
 
 class LossRow(TypedDict):
-    """A lost backlog. kind: reset, skipped, expired, forgotten or denied. code: 409, 410 or 0.
-    messages: 0 if unknown."""
+    """A lost backlog.
+
+    kind: One of reset, skipped, expired, forgotten and denied.
+    code: 409, 410, or 0 if neither applies.
+    messages: The number of lost messages, or 0 if it is unknown.
+    """
 
     client_id: str
     at_ms: int
@@ -198,9 +244,13 @@ class LossRow(TypedDict):
 class SessionRow(RecordKeys):
     """A session. A clean (transient) one has only the required keys.
 
-    since_ms: when it connected or went offline. waits: queued and in-flight messages, counted up
-    to 10,000. holds: queued bytes. loses_ms: when it will lose messages, if within a day.
-    near_limit: the option that it is about to exceed. Only the operation `session` has the lists.
+    Only the operation `session` returns the lists.
+
+    since_ms: When the client connected or went offline.
+    waits: The number of queued and in-flight messages, counted up to 10,000.
+    holds: The size of the queued messages in bytes.
+    loses_ms: When the session will lose messages, if that is within a day.
+    near_limit: The option whose limit the session is about to exceed.
     """
 
     client_id: str
@@ -250,9 +300,15 @@ class NearLimit(TypedDict):
 
 
 class LossReport(TypedDict):
-    """last: lost messages within the last day. next: will lose some within a day. largest: has the
-    largest backlog. counted_ms: when backlogs were counted for next, near_limit and largest.
-    recent: the last 20 losses, newest first. dropped: messages since the start, by reason."""
+    """Who lost messages, and who is about to.
+
+    last: The subscribers that lost messages within the last day.
+    next: The subscribers that will lose messages within a day.
+    largest: The client with the largest backlog.
+    counted_ms: When backlogs were counted for next, near_limit and largest.
+    recent: The last 20 losses, newest first.
+    dropped: The number of messages dropped since the start, by reason.
+    """
 
     last: Affected
     next: Affected
@@ -315,7 +371,11 @@ class TracedMessage(TypedDict):
 
 
 class TracedSubscriber(TypedDict):
-    """why: the evidence for the outcome. by_ms: it was delivered no later than this."""
+    """What became of a message for one subscriber.
+
+    why: The evidence for the outcome.
+    by_ms: The message was delivered no later than this.
+    """
 
     client_id: str
     outcome: Outcome
@@ -324,7 +384,11 @@ class TracedSubscriber(TypedDict):
 
 
 class Trace(TypedDict):
-    """counts: subscribers by outcome, also those beyond the limit. more: the list is cut."""
+    """What became of a message.
+
+    counts: The number of subscribers by outcome, including those beyond the limit.
+    more: Whether the list of subscribers is cut.
+    """
 
     message: TracedMessage
     counts: dict[str, int]
@@ -338,9 +402,10 @@ class Trace(TypedDict):
 class QueueRow(TypedDict):
     """A sink or outbox queue.
 
-    backlog: all that it has yet to deliver: waiting, claimed, and messages in the history that
-    have not entered the outbox. trouble: why it cannot deliver. oldest_ms: how long the first
-    message has been due. next_due_ms: when it will be due.
+    backlog: The number of undelivered messages: waiting, claimed, or still in the history.
+    trouble: Why the sink cannot deliver.
+    oldest_ms: For how long the first message has been due.
+    next_due_ms: When the first message will be due.
     """
 
     queue: str
@@ -360,8 +425,12 @@ class QueueRow(TypedDict):
 
 
 class OutboxMessage(TypedDict):
-    """A message of the outbox. until_ms: end of its lease. said: the receiver's last response.
-    The optional keys need has_body; payload is base64."""
+    """A message of the outbox. The optional keys need has_body.
+
+    until_ms: When the lease of the message ends.
+    said: The last response of the receiver.
+    payload: The payload in base64.
+    """
 
     id: int
     queue: str

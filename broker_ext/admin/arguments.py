@@ -19,7 +19,7 @@ Operation: TypeAlias = Callable[..., Awaitable[Any]]
 the request and of the response."""
 
 PAGE_MAX: Final = 1000
-"""Rows of one answer."""
+"""The most rows in one response."""
 
 NUMBER_MAX: Final = (1 << 63) - 1
 
@@ -28,7 +28,7 @@ Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
 
 def name_of(text: str) -> bytes:
-    """A name as it came in JSON, as it is stored. Raises OperationRefused."""
+    """Encode a name from a request as the store has it. Raises OperationRefused."""
     try:
         return text.encode()
     except UnicodeEncodeError:  # a surrogate, from undecodable bytes on the command line
@@ -36,7 +36,7 @@ def name_of(text: str) -> bytes:
 
 
 def number_of(text: str) -> int:
-    """A number in the place where a page ended. Raises OperationRefused."""
+    """Parse a number in a page token. Raises OperationRefused."""
     if not (text.isascii() and text.isdecimal() and len(text) <= len(str(NUMBER_MAX))):
         raise OperationRefused(400, "'after' must be the 'next' of the previous page")
     return min(int(text), NUMBER_MAX)
@@ -61,8 +61,7 @@ def arguments_type(operation: Operation) -> type[msgspec.Struct]:
 
 
 def read_arguments(schema: type[msgspec.Struct], body: bytes) -> dict[str, Any]:
-    """Decode a request body, which may be empty, into keyword arguments. Raises
-    OperationRefused."""
+    """Decode a JSON or empty request body into keyword arguments. Raises OperationRefused."""
     try:
         # json.loads accepts a BOM and UTF-16, which Windows tools send; msgspec's parser does not.
         parsed = json.loads(body or b"{}")

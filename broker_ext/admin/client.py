@@ -1,4 +1,4 @@
-"""Asking a running broker through its control socket (``broker_ext.admin.control``)."""
+"""The client of a running broker's control socket (``broker_ext.admin.control``)."""
 
 from __future__ import annotations
 
@@ -18,15 +18,18 @@ SOCKET_NAME: Final = "control.sock"
 ADDRESS_BYTES_MAX: Final = 103
 """Longest path of a Unix socket that every POSIX system takes (Linux: 107)."""
 PAGE: Final = 100
-"""Rows that are asked for at a time: each may take some ms to find."""
+"""Rows per request. Each may take the broker some milliseconds."""
 ANSWER_S: Final = 30.0
 """How long a broker may take to answer."""
 
 
 @contextlib.contextmanager
 def address(path: Path) -> Iterator[str]:
-    """The address of a Unix socket at ``path``, also where the path is longer than addresses may
-    be: then by way of its directory's descriptor. Raises OSError where that is not possible."""
+    """Yield the address of the Unix socket at ``path``.
+
+    A path that is too long for an address is reached through the descriptor of its directory.
+    Raises OSError on a system where that is not possible.
+    """
     if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:
         yield str(path)
         return
@@ -71,11 +74,11 @@ def call(data: Path, name: str, *, timeout_s: float = ANSWER_S, **arguments: Any
         connection.request(
             "POST", f"/api/{name}", json.dumps(arguments), {"Content-Type": "application/json"}
         )
-        answer = connection.getresponse()
-        told = json.loads(answer.read())
-        if answer.status == http.client.OK:
-            return told["result"]
-        raise OperationRefused(told["error"]["code"], told["error"]["message"])
+        response = connection.getresponse()
+        body = json.loads(response.read())
+        if response.status == http.client.OK:
+            return body["result"]
+        raise OperationRefused(body["error"]["code"], body["error"]["message"])
     except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
         raise NoAnswer(f"the broker on {data} does not answer on {path}") from error
     finally:
@@ -83,7 +86,7 @@ def call(data: Path, name: str, *, timeout_s: float = ANSWER_S, **arguments: Any
 
 
 def pages(data: Path, name: str, limit: int, **arguments: Any) -> tuple[list[dict[str, Any]], bool]:
-    """The first rows of an operation that answers in pages, and whether there are more."""
+    """Return the first rows of a paged operation, and whether there are more."""
     found: list[dict[str, Any]] = []
     after = ""
     while True:

@@ -1,5 +1,7 @@
-"""The cluster that a broker belongs to: its nodes, the servers of its log, and who owns the
-sessions. Every node answers, also one that owns nothing."""
+"""Operations on the cluster: its nodes, its NATS servers, and the owner of the sessions.
+
+Every node answers them, also a standby.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +15,13 @@ from storage.api.errors import StoreUnavailable
 
 
 class NodeRow(TypedDict):
-    """A node. behind: log records that it has not applied. trouble: why it cannot take over or, as
-    the owner, write. forwarding_trouble: why it cannot forward clients to the owner. differences:
-    its options that are not those in force."""
+    """A node of the cluster.
+
+    behind: The number of log records that the node has not applied.
+    trouble: Why the node cannot take over or, as the owner, cannot write.
+    forwarding_trouble: Why the node cannot forward clients to the owner.
+    differences: The node's options that differ from those in force.
+    """
 
     node: str
     role: Literal["owner", "standby", "away"]
@@ -27,15 +33,22 @@ class NodeRow(TypedDict):
 
 
 class ServerRow(TypedDict):
-    """A NATS server. state: leader, current, behind or away."""
+    """A NATS server.
+
+    state: One of leader, current, behind and away (offline).
+    """
 
     name: str
     state: str
 
 
 class ClusterStatus(TypedDict):
-    """node: the one that answers. owner: the one that has the sessions, "" = none. servers: empty
-    if NATS does not answer."""
+    """The state of the cluster.
+
+    node: The node that answers.
+    owner: The node that owns the sessions, or "" if none does.
+    servers: The NATS servers. The list is empty if NATS does not answer.
+    """
 
     node: str
     owner: str
@@ -44,7 +57,10 @@ class ClusterStatus(TypedDict):
 
 
 class Moved(TypedDict):
-    """owner: the node that had the sessions when the move was requested."""
+    """A move was requested.
+
+    owner: The node that owned the sessions at the time of the request.
+    """
 
     owner: str
 
@@ -62,10 +78,12 @@ async def cluster(broker: Broker) -> ClusterStatus:
 
 
 async def cluster_move(broker: Broker, *, node: str, apply_limits: bool = False) -> Moved:
-    """Have another node own the sessions.
+    """Move the sessions to another node.
 
-    The owner closes its connections gracefully and restarts as a standby. apply_limits: put the
-    limits of that node in force even where they are stricter, which may delete messages.
+    The owner closes its connections gracefully and restarts as a standby.
+
+    apply_limits: Put the limits of the new owner in force even where they are stricter. This may
+        delete messages.
     """
     known = _cluster_of(broker)
     nodes = known.nodes()
@@ -86,7 +104,7 @@ async def cluster_move(broker: Broker, *, node: str, apply_limits: bool = False)
 
 
 async def servers_of(known: Cluster) -> list[ServerState]:
-    """The servers of the log; [] = they do not answer."""
+    """Return the NATS servers of the log, or [] if they do not answer."""
     with suppress(StoreUnavailable):
         return await known.servers()
     return []

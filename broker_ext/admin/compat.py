@@ -18,7 +18,10 @@ def unprefixed_route(operations: Iterable[str]) -> str:
 
 @dataclass(slots=True)
 class Counts(Metrics):
-    """Counters since the start. logged: messages appended to the history."""
+    """The counters since the start.
+
+    logged: The number of messages appended to the history.
+    """
 
     logged: int = 0
 
@@ -30,7 +33,11 @@ def counts(broker: Broker) -> Counts:
 
 
 class RecordKeys(TypedDict, total=False):
-    """lag: offsets behind the head, matching or not. expiry_s: None = never."""
+    """The raw fields of a persistent session.
+
+    lag: How many offsets the session is behind the head, whether they match or not.
+    expiry_s: The session expiry interval; null means never.
+    """
 
     lag: int
     created_ms: int

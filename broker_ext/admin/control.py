@@ -1,11 +1,11 @@
-"""The control socket: what an operator asks a running broker, and what it does for him.
+"""The control socket, through which the command line reaches a running broker.
 
-The Unix socket ``control.sock`` in the data directory answers as the site does, and everything is
-permitted. ``broker_ext.admin.client`` is the other side.
+The Unix socket ``control.sock`` in the data directory serves the admin API without a token.
+``broker_ext.admin.client`` is its client.
 
-Rule 1. Who may read the data may ask: the socket has mode 0600 from its first moment.
-Rule 2. It never costs the broker its start: what cannot be opened is one line in the log.
-Rule 3. A socket of a broker that was killed is replaced, one that answers never.
+Rule 1. Only the owner of the data may connect: the socket has mode 0600 from its first moment.
+Rule 2. If the socket cannot be opened, that is logged and the broker starts without it.
+Rule 3. The socket of a killed broker is replaced. A socket that answers is left alone.
 """
 
 from __future__ import annotations
@@ -29,12 +29,14 @@ OWNER: Final = Caller("the control socket", may_write=True)
 
 
 class Control:
-    """The control socket of one broker. ``start`` when the broker has loaded, ``stop`` before it
-    stops."""
+    """The control socket of one broker.
+
+    Call ``start`` when the broker has loaded, and ``stop`` before the broker stops.
+    """
 
     def __init__(self, operations: Operations, health: Health, directory: Path) -> None:
         self.path = directory.absolute() / SOCKET_NAME
-        self._answers = operations, health
+        self._handlers = operations, health
         self._inode = 0
         self._server: Server | None = None
 
@@ -45,14 +47,14 @@ class Control:
         except OSError as error:
             log.warning("no control socket at %s: %s", self.path, error.strerror or error)
             return
-        self._server = Server(OWNER.name, opened, *self._answers, lambda *_: OWNER)
+        self._server = Server(OWNER.name, opened, *self._handlers, lambda *_: OWNER)
         self._server.start()
 
     def _open(self) -> socket.socket:
         path = self.path
         if path.exists() and not stat.S_ISSOCK(path.lstat().st_mode):
             raise OSError(errno.EEXIST, "there is something else of this name")
-        if _answers(path):
+        if _is_listening(path):
             raise OSError(errno.EADDRINUSE, "another process answers there")
         fresh = path.with_name(f"{SOCKET_NAME}.new")
         fresh.unlink(missing_ok=True)
@@ -70,7 +72,7 @@ class Control:
         return opened
 
     async def stop(self) -> None:
-        """Take no more requests, end those in flight. Idempotent."""
+        """Stop accepting requests, and end those in flight. Idempotent."""
         server, self._server = self._server, None
         if server is None:
             return
@@ -80,7 +82,7 @@ class Control:
         await server.stop()
 
 
-def _answers(path: Path) -> bool:
+def _is_listening(path: Path) -> bool:
     """Whether somebody listens on a socket."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)

@@ -1,9 +1,9 @@
 """Why an operation is not carried out.
 
-CannotOperate   the text is one line for a person: what, and what to do
-+-- NoBroker    no broker is running on the data directory
-+-- NoAnswer    one is running, and does not answer
-+-- Refused     the broker answers no
+CannotOperate           the text is one line that says what failed and what to do
++-- NoBroker            no broker is running on the data directory
++-- NoAnswer            a broker is running, but does not answer
++-- OperationRefused    the broker refuses the operation
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ class NoAnswer(CannotOperate):
 
 
 class OperationRefused(CannotOperate):
-    """The broker answers no. code: in the style of HTTP. The text has our own words."""
+    """The broker refuses the operation. The text never quotes another exception.
+
+    code: The HTTP status of the response.
+    """
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)

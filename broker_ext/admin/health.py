@@ -23,7 +23,10 @@ FREE_SHARE_MIN: Final = 0.05
 
 
 class Check(NamedTuple):
-    """One thing that was looked at. reason: one sentence for a person."""
+    """The result of one health check.
+
+    reason: One sentence for a person.
+    """
 
     name: str
     state: Literal["ok", "warning", "failing"]
@@ -31,7 +34,11 @@ class Check(NamedTuple):
 
 
 class Health:
-    """Looks at one broker. data: its directory. is_listening: whether its listeners are bound."""
+    """Runs the health checks of one broker.
+
+    data: The data directory of the broker.
+    is_listening: Returns whether the MQTT listeners are bound.
+    """
 
     def __init__(self, broker: Broker, data: Path, is_listening: Callable[[], bool]) -> None:
         self._broker = broker
@@ -39,7 +46,7 @@ class Health:
         self._is_listening = is_listening
 
     async def ready(self) -> tuple[bool, dict[str, Any]]:
-        """Whether clients are served, and each check."""
+        """Return whether clients are served, and the result of each check."""
         checks = [await self._disk()]
         if self._broker.is_loaded:
             serving = [self._listeners(), self._store(), await self._sessions(), self._sinks()]
@@ -75,7 +82,7 @@ class Health:
         return Check("disk", state, f"{disk.free / disk.total:.0%} of the disk is free")
 
     async def _sessions(self) -> Check:
-        """Sessions lose messages when the history reaches its cap."""
+        """Warn if the history nears a limit, at which sessions lose messages."""
         usage = history_usage(self._broker, await self._broker.store.log())
         reason = f"the history takes {usage.share:.0%} of {usage.limit}"
         if usage.share >= NEAR:
@@ -93,7 +100,7 @@ class Health:
 
 
 def _cluster(cluster: Cluster) -> Check:
-    """A standby passes its clients on, so it serves them while there is an owner."""
+    """Check the node. A standby forwards its clients, so it serves while there is an owner."""
     nodes = cluster.nodes()
     owner = owner_of(nodes)
     if cluster.trouble:

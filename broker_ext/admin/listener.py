@@ -1,6 +1,6 @@
-"""The admin server on TCP: its address, TLS and token. ``broker_ext.admin.routes`` answers.
+"""The admin listener: its TCP address, TLS and token. ``broker_ext.admin.routes`` answers.
 
-If it cannot be opened, that is logged and the broker starts without it.
+If the listener cannot be opened, that is logged and the broker starts without it.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ log = logging.getLogger("amqtt_durable.site")
 TOKEN_NAME: Final = "admin.token"  # noqa: S105 - the name of its file
 TOKEN_CHARACTERS_MIN: Final = 20
 PORTS: Final = 10
-"""Ports that are tried one after the other."""
+"""How many consecutive ports are tried."""
 
 
 class AdminListener:
-    """The site of one broker. ``start`` when the broker has loaded, ``stop`` before it stops.
+    """Serves the admin API and the dashboard of one broker.
 
-    data: the directory that has the token, unless the settings name a file. url: where the site is;
-    "" = it is not open. reserved: ports of MQTT listeners, which may not be bound yet.
+    Call ``start`` when the broker has loaded, and ``stop`` before the broker stops.
+
+    data: The directory of the token, unless the settings name a file.
+    reserved: The ports of MQTT listeners, which may not be bound yet.
+    url: The address of the dashboard, or "" while the listener is closed.
     """
 
     def __init__(
@@ -47,7 +50,7 @@ class AdminListener:
         reserved: Collection[int] = (),
     ) -> None:
         self.url = ""
-        self._answers = operations, health
+        self._handlers = operations, health
         self._settings = settings
         self._reserved = reserved
         self._token_file = Path(settings.token_file or data / TOKEN_NAME).expanduser()
@@ -56,7 +59,7 @@ class AdminListener:
         self._server: Server | None = None
 
     def start(self) -> None:
-        """Open the site; requests may come from now on."""
+        """Open the listener. Requests may come from now on."""
         settings, bind = self._settings, parse_bind(self._settings.bind)
         try:
             self._tls = server_tls(settings)
@@ -70,19 +73,19 @@ class AdminListener:
         self.url = f"{'https' if self._tls else 'http'}://{where}"
         log.info("the dashboard is at %s", self.url)
         self._server = Server(
-            "the dashboard", opened, *self._answers, self._access.caller, self._tls
+            "the dashboard", opened, *self._handlers, self._access.caller, self._tls
         )
         self._server.start()
 
     async def stop(self) -> None:
-        """Take no more requests, end those in flight. Idempotent."""
+        """Stop accepting requests, and end those in flight. Idempotent."""
         server, self._server = self._server, None
         self.url = ""
         if server is not None:
             await server.stop()
 
     def reload(self) -> None:
-        """Read the token and the certificate again; a file that is no use changes nothing."""
+        """Read the token and the certificate again. An unusable file changes nothing."""
         if self._server is None:
             return
         try:
@@ -96,8 +99,11 @@ class AdminListener:
 
 
 def _listen(bind: BindAddress, reserved: Collection[int]) -> socket.socket:
-    """Open a listening socket. If the port is taken, then on one of the next ports, or on any that
-    is free. host "": on every interface, by IPv4 and IPv6. Raises OSError."""
+    """Open a listening socket. If the port is taken, try the next ones, and then any free one.
+
+    bind: An empty host means every interface, with IPv4 and IPv6.
+    Raises OSError.
+    """
     is_dual = not bind.host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if is_dual or ":" in bind.host else socket.AF_INET
 
@@ -129,8 +135,10 @@ def check_admin_listener(settings: AdminSettings) -> None:
 
 
 def server_tls(settings: AdminSettings) -> ssl.SSLContext | None:
-    """Read the certificate; None = it has none. Raises OSError and ValueError for files that are no
-    use."""
+    """Load the certificate, or return None if the settings name none.
+
+    Raises OSError or ValueError for an unusable file.
+    """
     if not settings.cert_file:
         return None
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)

@@ -1,10 +1,10 @@
-"""The table of operations: what an operator can ask of a running broker, and have it do.
+"""The table of the admin API's operations, and the code that calls them.
 
-The control socket and the site both answer with this, so an operation is the same on both. The
-command of an operation stands in the module of the same name in ``broker_ext.cli``.
+The control socket and the admin listener share this table, so an operation is the same on both.
+The command of an operation is in the module of the same name in ``broker_ext.cli``.
 
 Rule 1. Arguments are checked against the signature of the operation before it is called.
-Rule 2. An answer has our own words, never the text of an exception (P13).
+Rule 2. A response never quotes the text of an exception (P13).
 Rule 3. Each call that changes something leaves a line in the log: who asked, for what, with what
         outcome.
 """
@@ -50,7 +50,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "outbox_purge": outbox.outbox_purge,
     "outbox_audit": outbox.outbox_audit,
 }
-"""Beside those of ``broker_ext.admin.rekey``, which need the keys of the broker."""
+"""``broker_ext.admin.rekey`` adds the operations that need the encryption keys."""
 
 WRITES: Final = frozenset(
     {
@@ -73,11 +73,15 @@ ON_STANDBY: Final = frozenset({"cluster", "cluster_move", "events", "rekey", "re
 log = logging.getLogger("amqtt_durable.control")
 
 LOGGED_MAX: Final = 300
-"""Characters of the arguments in the log."""
+"""The most characters of a call's arguments that are logged."""
 
 
 class Caller(NamedTuple):
-    """Who asks. name: for the log. may_write: also for what changes something, and for payloads."""
+    """The sender of a request.
+
+    name: The log calls the sender this.
+    may_write: Whether the sender may change something, and read payloads.
+    """
 
     name: str
     may_write: bool
@@ -92,8 +96,9 @@ class Operations:
         self._arguments = {name: arguments_type(one) for name, one in by_name.items()}
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
-        """Carry out one operation. body: its arguments, a JSON object or nothing.
+        """Carry out one operation.
 
+        body: The arguments as a JSON object. The body may be empty.
         Returns the HTTP status, and ``{"result": ...}`` or ``{"error": {"code", "message"}}``.
         """
         try:
@@ -109,8 +114,8 @@ class Operations:
             return error(refusal.code, str(refusal))
         status, answer = await self._carry_out(name, operation, given)
         if name in WRITES:
-            told = " ".join(f"{key}={value!r}" for key, value in given.items())[:LOGGED_MAX]
-            log.info("%s asked for %s %s: %d", caller.name, name, told, status)
+            arguments = " ".join(f"{key}={value!r}" for key, value in given.items())[:LOGGED_MAX]
+            log.info("%s asked for %s %s: %d", caller.name, name, arguments, status)
         return status, answer
 
     async def _carry_out(
@@ -131,7 +136,7 @@ class Operations:
 
 
 def _where_to_ask(standby: Broker) -> str:
-    """Name the node that has what a standby has not."""
+    """Return the message with which a standby refers a caller to the owner."""
     assert standby.cluster is not None, "a broker that is alone answers when it has loaded"
     owner = owner_of(standby.cluster.nodes())
     if owner and owner != standby.cluster.name:
@@ -140,5 +145,5 @@ def _where_to_ask(standby: Broker) -> str:
 
 
 def error(code: int, message: str) -> tuple[int, dict[str, Any]]:
-    """Refuse a call: its status and its answer."""
+    """Return the status and the body of a response that refuses a call."""
     return code, {"error": {"code": code, "message": message}}

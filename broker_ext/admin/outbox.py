@@ -30,12 +30,12 @@ from storage.api.outbox import (
 from storage.commit.committer import Committer
 
 PURGE_MAX: Final = 200
-"""Messages that one request deletes: other commits wait for no more."""
+"""The most messages that one request deletes, so that other commits do not wait long."""
 ACTOR_BYTES_MAX: Final = 255
 
 
 class OutboxSource(Protocol):
-    """What answers: a running broker, or a store that the command line has opened."""
+    """A running broker, or a store that the command line has opened."""
 
     store: Store
     committer: Committer
@@ -45,23 +45,23 @@ class OutboxSource(Protocol):
         ...
 
     def destinations(self) -> dict[str, str]:
-        """The queue of each sink -> where it sends."""
+        """Return the destination of each sink, by the name of its queue."""
         ...
 
 
-async def outbox_backlog(place: OutboxSource) -> list[answers.QueueRow]:
+async def outbox_backlog(source: OutboxSource) -> list[answers.QueueRow]:
     """Get the backlog of each sink and outbox queue."""
-    now_ms = place.committer.clock.now_ms()
-    destinations = place.destinations()
-    queues = {text_of(one.queue): one for one in await place.store.outbox.backlog()}
+    now_ms = source.committer.clock.now_ms()
+    destinations = source.destinations()
+    queues = {text_of(one.queue): one for one in await source.store.outbox.backlog()}
     unused = {name: Backlog(b"") for name in destinations.keys() - queues.keys()}
-    sinks = place.sinks.sinks if isinstance(place, Broker) else []
+    sinks = source.sinks.sinks if isinstance(source, Broker) else []
     failing = {sink.name: sink for sink in sinks if sink.trouble}
     return [
         {
             "queue": name,
             "destination": destinations.get(name, ""),
-            "backlog": one.waiting + one.claimed + await _in_history(place.store, name),
+            "backlog": one.waiting + one.claimed + await _in_history(source.store, name),
             "trouble": failing[name].trouble if name in failing else "",
             "trouble_since_ms": failing[name].trouble_since_ms if name in failing else 0,
             "waiting": one.waiting,
@@ -79,56 +79,62 @@ async def outbox_backlog(place: OutboxSource) -> list[answers.QueueRow]:
 
 
 async def _in_history(store: Store, sink: str) -> int:
-    """Messages of a sink that the outbox had no room for yet (``outstanding``)."""
+    """Count a sink's messages that are still in the history, because of ``outstanding``."""
     return (await store.backlog(SINK_PREFIX + sink.encode())).messages
 
 
 async def outbox_dead_letters(
-    place: OutboxSource, *, queue: str, after: str = "", limit: int = 100
+    source: OutboxSource, *, queue: str, after: str = "", limit: int = 100
 ) -> answers.DeadLetterPage:
     """List the dead letters of a queue."""
     limit = min(max(limit, 1), PAGE_MAX)
-    page = await place.store.outbox.dead_letters(name_of(queue), _after(after), limit)
+    page = await source.store.outbox.dead_letters(name_of(queue), _after(after), limit)
     last = page[-1] if len(page) == limit else None
     return {
-        "dead_letters": [_shown(message) for message in page],
+        "dead_letters": [_message_row(message) for message in page],
         "next": f"{last.ended_ms}-{last.id}" if last is not None else "",
     }
 
 
 async def outbox_show(
-    place: OutboxSource, *, message_id: int, payload: bool = False
+    source: OutboxSource, *, message_id: int, payload: bool = False
 ) -> answers.OutboxMessage:
     """Get one message. Its payload needs the token."""
     try:
-        message = await place.store.outbox.show(message_id)
+        message = await source.store.outbox.show(message_id)
     except MessageDamaged:
         raise OperationRefused(410, f"message {message_id} is damaged") from None
     if message is None:
         raise OperationRefused(404, f"there is no message {message_id}")
-    shown = _shown(message)
+    row = _message_row(message)
     if payload and message.message is not None:
-        shown["payload"] = base64.b64encode(message.message.payload).decode()
-    return shown
+        row["payload"] = base64.b64encode(message.message.payload).decode()
+    return row
 
 
-async def outbox_reissue(place: OutboxSource, *, message_id: int, actor: str) -> answers.Reissued:
-    """Send a dead letter again, as a new message. actor: who asks, for the audit."""
-    now_ms = place.committer.clock.now_ms()
+async def outbox_reissue(source: OutboxSource, *, message_id: int, actor: str) -> answers.Reissued:
+    """Send a dead letter again, as a new message.
+
+    actor: The audit records this name.
+    """
+    now_ms = source.committer.clock.now_ms()
     op = Reissue(message_id, now_ms, name_of(actor)[:ACTOR_BYTES_MAX])
     try:
-        reissued = cast("ReissueOutcome", await place.committer.apply(op))
+        reissued = cast("ReissueOutcome", await source.committer.apply(op))
     except ReissueRefused as error:
         raise OperationRefused(404 if error.found == "gone" else 409, str(error)) from None
-    place.outbox_changed()
+    source.outbox_changed()
     return {"message_id": message_id, "new_id": reissued.id, "queue": text_of(reissued.queue)}
 
 
-async def outbox_drop(place: OutboxSource, *, message_id: int, actor: str) -> answers.Dropped:
-    """Delete a dead letter. actor: who asks, for the audit."""
-    now_ms = place.committer.clock.now_ms()
+async def outbox_drop(source: OutboxSource, *, message_id: int, actor: str) -> answers.Dropped:
+    """Delete a dead letter.
+
+    actor: The audit records this name.
+    """
+    now_ms = source.committer.clock.now_ms()
     try:
-        await place.committer.delete(Drop(message_id, now_ms, name_of(actor)[:ACTOR_BYTES_MAX]))
+        await source.committer.delete(Drop(message_id, now_ms, name_of(actor)[:ACTOR_BYTES_MAX]))
     except ReissueRefused as error:
         if error.found == "gone":
             raise OperationRefused(404, str(error)) from None
@@ -138,26 +144,26 @@ async def outbox_drop(place: OutboxSource, *, message_id: int, actor: str) -> an
 
 
 async def outbox_purge(
-    place: OutboxSource, *, done_kept_ms: int, dead_kept_ms: int, queue: str = ""
+    source: OutboxSource, *, done_kept_ms: int, dead_kept_ms: int, queue: str = ""
 ) -> answers.Purged:
     """Delete up to 200 finished messages and dead letters that are older than the given ages."""
-    now_ms = place.committer.clock.now_ms()
+    now_ms = source.committer.clock.now_ms()
     op = Purge(
         done_before_ms=now_ms - min(max(done_kept_ms, 0), now_ms),
         dead_before_ms=now_ms - min(max(dead_kept_ms, 0), now_ms),
         limit=PURGE_MAX,
         queue=name_of(queue),
     )
-    purged = cast("PurgeOutcome", await place.committer.delete(op))
+    purged = cast("PurgeOutcome", await source.committer.delete(op))
     return {"messages": purged.messages, "more": purged.more}
 
 
 async def outbox_audit(
-    place: OutboxSource, *, after: int = 0, limit: int = 100
+    source: OutboxSource, *, after: int = 0, limit: int = 100
 ) -> answers.AuditPage:
     """List who reissued or deleted which dead letter."""
     limit = min(max(limit, 1), PAGE_MAX)
-    page = await place.store.outbox.audit(after, limit)
+    page = await source.store.outbox.audit(after, limit)
     records: list[answers.AuditRow] = [
         {
             "number": record.number,
@@ -172,9 +178,9 @@ async def outbox_audit(
     return {"records": records, "next": page[-1].number if len(page) == limit else 0}
 
 
-def _shown(message: Message) -> answers.OutboxMessage:
+def _message_row(message: Message) -> answers.OutboxMessage:
     body = message.message
-    shown: answers.OutboxMessage = {
+    row: answers.OutboxMessage = {
         "id": message.id,
         "queue": text_of(message.queue),
         "state": message.state.name.lower(),
@@ -193,13 +199,13 @@ def _shown(message: Message) -> answers.OutboxMessage:
         "has_body": body is not None,
     }
     if body is not None:
-        shown |= {
+        row |= {
             "topic": text_of(body.topic),
             "qos": body.qos,
             "payload_bytes": len(body.payload),
             "expires_ms": body.expires_ms,
         }
-    return shown
+    return row
 
 
 def _after(text: str) -> tuple[int, int]:

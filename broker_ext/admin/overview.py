@@ -1,4 +1,4 @@
-"""The broker as a whole: what it counts, what happened, its groups and its retained messages."""
+"""Operations on the broker as a whole: metrics, events, groups and retained messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from storage.api import RetainedDue, Subscription
 from storage.api.errors import StoreUnavailable
 
 WAIT_S_MAX: Final = 20
-"""How long an operation may wait for news: less than a client waits for an answer."""
+"""The longest wait for a new event. It is shorter than a client's timeout."""
 
 
 async def figures(broker: Broker) -> answers.Statistics:
@@ -84,7 +84,7 @@ async def events(
 ) -> answers.EventPage:
     """List the events after a number, or the newest.
 
-    wait_s: how long to wait if there is none, 20 at most.
+    wait_s: How long to wait if there is no event, 20 seconds at most.
     """
     if kind and kind not in LEVELS:
         raise OperationRefused(

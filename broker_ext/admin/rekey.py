@@ -1,4 +1,4 @@
-"""Sealing everything with the current key: ``rekey``, beside a running broker and without one.
+"""Re-encrypts a store with the current key, with or without a running broker (``rekey``).
 
 The keys are read again from where the configuration has them, so a new first key in the file counts
 without a restart. A variable of the environment stays what it was at the start. Each step is a
@@ -23,14 +23,22 @@ from storage.encryption.keys import Keyring
 log = logging.getLogger("amqtt_durable.rekey")
 
 RETRY_S: Final = 1.0
-"""After a step that the disk did not take."""
+"""The pause after a step that the store could not write."""
 
 
 @dataclass(slots=True)
 class Progress:
-    """state: idle, running, done or failed. key_id: the new key. key_ids: all that are still
-    needed. space, through: the table at hand, and the share of it that is done. looked_at, written,
-    unreadable: rows."""
+    """The progress of re-encryption.
+
+    state: One of idle, running, done and failed.
+    key_id: The id of the new key.
+    key_ids: The ids of all keys that are still needed.
+    space: The table that is being re-encrypted.
+    through: The fraction of that table that is done.
+    looked_at: The number of rows read.
+    written: The number of rows re-encrypted.
+    unreadable: The number of rows that no key decrypts.
+    """
 
     state: str = "idle"
     key_id: str = ""
@@ -43,7 +51,10 @@ class Progress:
 
 
 class Rekeying:
-    """Seals everything in one store. keys: reads them."""
+    """Re-encrypts one store.
+
+    keys: Reads the keys from where the configuration has them.
+    """
 
     def __init__(self, store: DurableStore, keys: Callable[[], Keyring]) -> None:
         self.progress = Progress()
@@ -52,9 +63,9 @@ class Rekeying:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, *, seal_topics: bool = False) -> asyncio.Task[None]:
-        """Begin, unless it is in flight. Returns the task that does it. seal_topics: encrypt
-        topics too.
+        """Begin re-encryption unless it is in progress, and return its task.
 
+        seal_topics: Whether topics are encrypted too.
         Raises KeysUnusable, SealKeyMissing, SealKeyWrong, StoreUnavailable.
         """
         if self._task is None or self._task.done() or seal_topics:
@@ -65,8 +76,10 @@ class Rekeying:
         return self._task
 
     async def read_keys(self) -> list[str]:
-        """Seal new rows with the first key. Returns the ids of the keys that are needed, that one
-        first. Raises as ``start``."""
+        """Reload the keys, and encrypt new rows with the first one.
+
+        Returns the ids of the keys that are needed, beginning with that one. Raises as ``start``.
+        """
         return await self._store.encrypt_with(self._keys())
 
     async def stop(self) -> None:
@@ -102,7 +115,10 @@ class Rekeying:
 
 
 def rekeying_operations(rekeying: Rekeying | None) -> dict[str, Operation]:
-    """The operations ``rekey`` and ``rekey_progress``. rekeying: None = the broker has no keys."""
+    """Return the operations ``rekey`` and ``rekey_progress``.
+
+    rekeying: This is None if the broker has no keys.
+    """
 
     async def rekey(_: Broker, *, seal_topics: bool = False) -> Progress:
         """Reload the keys, and start re-encrypting the store with the first one."""
@@ -114,7 +130,7 @@ def rekeying_operations(rekeying: Rekeying | None) -> dict[str, Operation]:
         try:
             await rekeying.start(seal_topics=seal_topics)
         except (KeysUnusable, SealKeyMissing, SealKeyWrong) as error:
-            # nothing of a key is in them, and who may ask may read the file
+            # these errors contain no key material, and the caller may read the key file
             raise OperationRefused(409, str(error)) from None
         return rekeying.progress
 

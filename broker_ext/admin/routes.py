@@ -1,9 +1,9 @@
-"""What operators are answered over HTTP, on the control socket and on the site.
+"""The HTTP routes of the control socket and of the admin listener.
 
-Rule 1. The server that hands a request on says who asks. The health and the files of the page are
-        for everybody.
-Rule 2. Nothing is loaded from elsewhere, and no other page may show this one.
-Rule 3. Each request has an end: operations take turns, and what takes too long is given up.
+Rule 1. The server of a request identifies its caller. Health checks and the dashboard's files need
+        no token.
+Rule 2. The dashboard loads nothing from other origins, and no other page may embed it.
+Rule 3. Concurrent operations are limited, and each request has a timeout.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ log = logging.getLogger("amqtt_durable.http")
 REQUEST_BYTES_MAX: Final = 1 << 19
 """Enough for the longest client id or topic, with each byte written out."""
 CONNECTIONS_MAX: Final = 100
-"""Further ones are closed at once, so that clients of the broker find file descriptors."""
+"""Further connections are closed at once, so that MQTT clients find file descriptors."""
 IDLE_S: Final = 30.0
 """How long a connection may be open without a request."""
 HANDSHAKE_S: Final = 10.0
@@ -48,7 +48,7 @@ OPERATIONS_MAX: Final = 8
 ANSWER_S: Final = 30.0
 """Time that a request may take, its body and its turn included."""
 PATIENCE_S: Final = 1.0
-"""Time that metrics wait for the most urgent sessions; after that, the next answer has them."""
+"""How long a scrape waits for the backlog scan. A later result goes into the next scrape."""
 WATCHERS_MAX: Final = 20
 PAGE: Final = Path(__file__).parent / "page"
 
@@ -70,7 +70,7 @@ async def serve(
     caller_of: CallerOf,
     tls: ssl.SSLContext | None,
 ) -> Callable[[], Awaitable[None]]:
-    """Answer on a listening socket. Returns what ends that."""
+    """Serve HTTP on a listening socket. Returns the function that stops the server."""
     runner = web.AppRunner(
         Routes(operations, health, caller_of).application(),
         access_log=None,
@@ -110,19 +110,19 @@ async def serve(
 
 @log.addFilter
 def _is_ours(record: logging.LogRecord) -> bool:
-    """Keep what is no HTTP out of the log: strangers could fill it."""
+    """Keep malformed HTTP out of the log, which unauthenticated peers could fill with it."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
 class _TooManyConnections(asyncio.Protocol):
-    """A connection too many."""
+    """Closes a connection beyond CONNECTIONS_MAX."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
 
 
 class Routes:
-    """The answers of one server."""
+    """The request handlers of one server."""
 
     def __init__(self, operations: Operations, health: Health, caller_of: CallerOf) -> None:
         self._operations = operations
@@ -135,10 +135,10 @@ class Routes:
 
     def application(self) -> web.Application:
         """Make the application."""
-        made = web.Application(client_max_size=REQUEST_BYTES_MAX, middlewares=[_bounded])
-        made.on_response_prepare.append(_add_headers)
-        made.on_shutdown.append(self._end)
-        made.add_routes(
+        application = web.Application(client_max_size=REQUEST_BYTES_MAX, middlewares=[_bounded])
+        application.on_response_prepare.append(_add_headers)
+        application.on_shutdown.append(self._end)
+        application.add_routes(
             [
                 web.get("/", self._index),
                 web.static("/page", PAGE),
@@ -151,13 +151,13 @@ class Routes:
                 web.post(unprefixed_route(self._operations.by_name), self._operate),
             ]
         )
-        return made
+        return application
 
     async def _index(self, _: web.Request) -> web.FileResponse:
         return web.FileResponse(PAGE / "index.html")
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:
-        """Server-sent events, for as long as somebody reads them."""
+        """Stream the dashboard's updates as server-sent events, until the browser leaves."""
         self._caller(request)
         if self._watchers >= WATCHERS_MAX:
             raise OperationRefused(503, "too many dashboards are open")
@@ -165,11 +165,11 @@ class Routes:
         self._watchers += 1
         try:
             await response.prepare(request)
-            async for news in self._live.news():
+            async for update in self._live.stream():
                 async with asyncio.timeout(ANSWER_S):
-                    await response.write(b"data: %s\n\n" % json.dumps(news).encode())
+                    await response.write(b"data: %s\n\n" % json.dumps(update).encode())
         except ConnectionResetError:
-            pass  # the page was closed
+            pass  # the dashboard was closed
         except TimeoutError:
             assert request.transport is not None
             request.transport.abort()  # nobody reads it
@@ -181,8 +181,8 @@ class Routes:
         return web.json_response({"live": True})
 
     async def _ready(self, _: web.Request) -> web.Response:
-        is_ready, told = await self._health.ready()
-        return web.json_response(told, status=200 if is_ready else 503)
+        is_ready, report = await self._health.ready()
+        return web.json_response(report, status=200 if is_ready else 503)
 
     async def _metrics(self, request: web.Request) -> web.Response:
         self._caller(request)
@@ -212,13 +212,13 @@ class Routes:
         await self._urgent.stop()
 
     def _caller(self, request: web.Request) -> Caller:
-        """Who asks. Raises OperationRefused for somebody who may not."""
+        """Identify the sender of a request. Raises OperationRefused if it may not even read."""
         return self._caller_of(request.headers, request.remote or "")
 
 
 @web.middleware
 async def _bounded(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Answer also what is refused, and what takes too long."""
+    """Apply the timeout, and turn refusals into JSON responses."""
     try:
         async with asyncio.timeout(None if request.path == "/updates" else ANSWER_S):
             return await handler(request)

@@ -1,6 +1,6 @@
-"""Answers operators on a listening socket, from the first request on.
+"""An HTTP server on a listening socket, which is set up when the first request arrives.
 
-``broker_ext.admin.routes`` has the answers. It is imported (in a thread) when the first request
+``broker_ext.admin.routes`` has the routes. It is imported (in a thread) when the first request
 arrives, because aiohttp takes half a second; until then the request waits in the socket's backlog.
 """
 
@@ -21,14 +21,17 @@ log = logging.getLogger("amqtt_durable.control")
 
 BACKLOG: Final = 16
 RETRY_S: Final = 5.0
-"""How long it waits after a failure: file descriptors may have run out."""
+"""The pause after a failed setup. File descriptors may have run out."""
 
 CallerOf: TypeAlias = Callable[[Mapping[str, str], str], Caller]
-"""Says who asks, by the headers of a request and its address. Raises Refused."""
+"""Identifies a caller by the headers and the address of a request. Raises OperationRefused."""
 
 
 class Server:
-    """``start`` and ``stop``, once each. name: for the log."""
+    """Serves the admin API on one socket. Call ``start`` and ``stop`` once each.
+
+    name: The log calls the server this.
+    """
 
     def __init__(
         self,
@@ -41,18 +44,18 @@ class Server:
     ) -> None:
         self._name = name
         self._socket = opened
-        self._answers = operations, health, caller_of
+        self._handlers = operations, health, caller_of
         self._tls = tls
         self._beginning: asyncio.Task[None] | None = None
         self._end: Callable[[], Awaitable[None]] | None = None
 
     def start(self) -> None:
-        """Requests may come from now on."""
+        """Wait for the first request."""
         self._socket.setblocking(False)
         asyncio.get_running_loop().add_reader(self._socket, self._first_request)
 
     async def stop(self) -> None:
-        """Take no more requests, end those in flight, and close the socket."""
+        """Stop accepting requests, end those in flight, and close the socket."""
         asyncio.get_running_loop().remove_reader(self._socket)
         if self._beginning is not None:
             self._beginning.cancel()
@@ -66,16 +69,16 @@ class Server:
         self._beginning = asyncio.ensure_future(self._begin())
 
     async def _begin(self) -> None:
-        is_told = False
+        is_logged = False
         while self._end is None:
             try:
                 routes = await asyncio.to_thread(importlib.import_module, "broker_ext.admin.routes")
-                self._end = await routes.serve(self._socket.dup(), *self._answers, self._tls)
+                self._end = await routes.serve(self._socket.dup(), *self._handlers, self._tls)
             except Exception as error:
-                if not is_told:
+                if not is_logged:
                     is_known = isinstance(error, (OSError, ImportError))
                     log.warning(
                         "%s is not served yet: %s", self._name, error, exc_info=not is_known
                     )
-                is_told = True
+                is_logged = True
                 await asyncio.sleep(RETRY_S)

@@ -31,8 +31,8 @@ from storage.engine.filter_state import needs, start_of
 from storage.topics.filters import matches
 
 PAGE: Final = 500
-SPAN: Final = 1000
-"""How far back a message of a topic is looked for at first; eight times as far each time."""
+SEARCH_OFFSETS: Final = 1000
+"""How many offsets the search for a topic goes back at first. Each step goes eight times as far."""
 
 
 class _Fate(NamedTuple):
@@ -46,11 +46,17 @@ DEAD_LETTER: Final = _Fate("dead letter", "see `outbox dead-letters`")
 
 
 class _Traced(NamedTuple):
-    """A message. message: None = the history does not have it any more. given_up: why nobody who is
-    behind gets it, None = they do. counted: reasons of drops without a client that may apply to it.
-    is_counted: it was stored since the start, so its drops are in the counts. letters: consumers
-    that have it as a dead letter. gaps: those that skipped it. denied: connected clients whose ACL
-    denies its topic."""
+    """The message that is traced, and the evidence about it.
+
+    message: This is None if the history no longer has the message.
+    given_up: Why consumers that are behind will not get the message, or None if they will.
+    counted: The reasons of drops that were counted without a client, and may apply to the message.
+    is_counted: Whether the message was stored since the start, so that its drops are in the
+        counters.
+    letters: The consumers that have the message as a dead letter.
+    gaps: The consumers that skipped the message.
+    denied: The online clients whose ACL denies the topic.
+    """
 
     offset: int
     topic: bytes
@@ -63,7 +69,7 @@ class _Traced(NamedTuple):
     denied: frozenset[bytes]
 
     def ahead(self, position: str) -> _Fate:
-        """Of a consumer that has not come to it."""
+        """Return the fate for a consumer that has not reached the message."""
         if self.message is None:
             return _Fate("lost", f"{position}, and the message was deleted")
         if self.given_up:
@@ -71,7 +77,7 @@ class _Traced(NamedTuple):
         return _Fate("waits", position)
 
     def passed(self, client_id: bytes, position: str) -> _Fate:
-        """Of a consumer that is past it."""
+        """Return the fate for a consumer that is past the message."""
         if client_id in self.denied:
             return _Fate("delivered or given up", f"{position}, but its ACL denies the topic now")
         if self.given_up and (self.given_up in self.counted or not self.is_counted):
@@ -85,8 +91,12 @@ class _Traced(NamedTuple):
 async def trace(
     broker: Broker, *, topic: str = "", at_ms: int = 0, offset: int = 0, limit: int = 100
 ) -> answers.Trace:
-    """Find a message, by its offset or as the newest of a topic at a time (0 = now), and say what
-    became of it for each subscriber."""
+    """Report what became of a message for each subscriber.
+
+    topic: The newest message of this topic is traced, unless an offset is given.
+    at_ms: The message is the newest at this time; 0 means now.
+    offset: The offset of the message.
+    """
     name, store = name_of(topic), broker.store
     if not (topic or offset > 0):
         raise OperationRefused(400, "name a topic or an offset")
@@ -123,13 +133,12 @@ async def trace(
 
 
 async def _find(store: Store, topic: bytes, at_ms: int) -> int:
-    """The newest message of a topic that was stored at or before a time. Raises
-    OperationRefused."""
+    """Return the offset of a topic's newest message at a time. Raises OperationRefused."""
     log = await store.log()
     end = await _last_at(store, log.floor, log.head, at_ms) if at_ms else log.head
-    span, found = SPAN, 0
+    distance, found = SEARCH_OFFSETS, 0
     while end > log.floor:
-        start = at = max(end - span, log.floor)
+        start = at = max(end - distance, log.floor)
         while at < end:
             history_range = await store.read(
                 at, topic.__eq__, filters=[topic], entries_max=PAGE, bytes_max=1 << 20
@@ -143,7 +152,7 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
             at = history_range.through
         if found:
             break
-        end, span = start, span * 8
+        end, distance = start, distance * 8
     if not at_ms:  # a newer one may have been deleted
         history_range = await store.read(
             found, topic.__eq__, filters=[topic], entries_max=1, bytes_max=1
@@ -168,7 +177,7 @@ async def _last_at(store: Store, low: int, high: int, at_ms: int) -> int:
 
 
 async def _fetch(store: Store, offset: int) -> Entry | None:
-    """None: the history does not have it any more. Raises OperationRefused."""
+    """Return a message, or None if the history no longer has it. Raises OperationRefused."""
     if offset > (await store.log()).head:
         raise OperationRefused(404, f"there is no message {offset} yet")
     try:
@@ -225,9 +234,9 @@ async def _denied(broker: Broker, topic: bytes) -> frozenset[bytes]:
 
 async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
     offset, topic, message, *_ = traced
-    told: answers.TracedMessage = {"offset": offset, "topic": text_of(topic)}
+    described: answers.TracedMessage = {"offset": offset, "topic": text_of(topic)}
     if message is not None:
-        told |= {
+        described |= {
             "qos": message.qos,
             "retain": bool(message.flags),
             "origin": text_of(message.origin),
@@ -235,7 +244,7 @@ async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
             "payload_bytes": len(message.payload),
             "expires_ms": message.expires_ms,
         }
-    return told
+    return described
 
 
 def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
@@ -271,7 +280,7 @@ async def _letters(broker: Broker, offset: int) -> frozenset[bytes]:
 async def _subscribers(
     broker: Broker, traced: _Traced, limit: int
 ) -> tuple[Counter[str], list[answers.TracedSubscriber]]:
-    """How many had which outcome, and the first of them."""
+    """Return the number of subscribers by outcome, and the first ``limit`` of them."""
     counts: Counter[str] = Counter()
     listed: dict[str, list[answers.TracedSubscriber]] = {
         outcome: [] for outcome in get_args(answers.Outcome)
@@ -308,8 +317,10 @@ async def _subscribers(
 
 
 async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[LostBacklog, _Fate]]:
-    """The outcomes that recorded losses prove. The subscriber's position cannot: it is gone, or has
-    moved past the loss."""
+    """Yield the outcomes that recorded losses prove.
+
+    The subscriber's position cannot prove them, because it is gone or has moved past the loss.
+    """
     for number, loss in enumerate(list(broker.losses.recent)):
         if not number % PAGE:
             await asyncio.sleep(0)
@@ -342,13 +353,16 @@ def _current(broker: Broker, traced: _Traced, backlog_owner: BacklogOwner) -> Ba
 
 
 async def _left_ms(store: Store, backlog_owner: BacklogOwner) -> int:
-    """When a client went offline, 0 = it is connected."""
+    """Return when a client went offline, or 0 if it is online."""
     snapshot = await store.snapshot(backlog_owner.client_id)
     return 0 if snapshot is None else snapshot.consumer.detached_ms
 
 
 async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, since: int) -> _Fate:
-    """since: the lowest offset after which one of its matching filters needs messages."""
+    """Decide what became of the message for one consumer.
+
+    since: The lowest offset after which a matching filter of the consumer needs messages.
+    """
     offset, client_id = traced.offset, backlog_owner.client_id
     if client_id in traced.letters:
         return DEAD_LETTER

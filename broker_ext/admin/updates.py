@@ -1,5 +1,7 @@
-"""What the page shows, as it changes. All that watch share one look at the broker, and
-nobody looks while nobody watches."""
+"""The stream of updates for the dashboard.
+
+All open dashboards share one poll of the broker. Nothing is polled while none is open.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,12 @@ from storage.api.errors import StoreError
 from storage.system.clock import Clock
 
 SHARE: Final = 20
-"""The question is asked again after so many times as long as the answer took: so all that ask take
-a twentieth of the broker's time at most."""
+"""A query is repeated after so many times its own duration, so that it takes a twentieth of the
+broker's time at most."""
 EVERY_S: Final = 2.0
 PATIENCE_S: Final = 0.5
-"""What takes longer is shown when it is there."""
-PAGE: Final = Caller("the page", may_write=False)
+"""How long a poll waits for a query. A later result goes into a later update."""
+DASHBOARD: Final = Caller("the dashboard", may_write=False)
 SHOWN: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "history": ("history", {}),
     "losses": ("losses", {}),
@@ -30,11 +32,15 @@ SHOWN: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "hour": ("hour", {}),
     "cluster": ("cluster", {}),
 }
-"""Name on the page -> operation and its arguments."""
+"""The operation and arguments for each part of an update."""
 
 
 class CachedAnswer:
-    """One question. value: the last answer; at_ms: when it was asked for, 0 = there is none yet."""
+    """A query whose result is cached.
+
+    value: The last result.
+    at_ms: When the last result was requested, or 0 if there is none yet.
+    """
 
     def __init__(self, clock: Clock, ask: Callable[[], Awaitable[Any]]) -> None:
         self.value: Any = None
@@ -45,8 +51,10 @@ class CachedAnswer:
         self._due_s = 0.0
 
     async def get(self, patience_s: float) -> Any:
-        """Ask again if it is time to, and give the last answer. It goes on beside if it takes
-        longer than ``patience_s``."""
+        """Repeat the query if it is due, and return the last result.
+
+        patience_s: How long to wait for the query. After that it continues in the background.
+        """
         if self._asking is None and self._clock.monotonic() >= self._due_s:
             self._asking = asyncio.ensure_future(self._renew())
         if self._asking is not None:
@@ -54,7 +62,7 @@ class CachedAnswer:
         return self.value
 
     async def stop(self) -> None:
-        """Ask no more."""
+        """Cancel the query."""
         if self._asking is not None:
             self._asking.cancel()
             await asyncio.gather(self._asking, return_exceptions=True)
@@ -70,7 +78,7 @@ class CachedAnswer:
 
 
 class Updates:
-    """The looks at one broker."""
+    """Polls one broker for its dashboards."""
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
@@ -79,44 +87,46 @@ class Updates:
             name: CachedAnswer(self._clock, partial(self._call, *call))
             for name, call in SHOWN.items()
         }
-        self._seen: dict[str, Any] = {}
-        self._looking: asyncio.Task[None] | None = None
+        self._state: dict[str, Any] = {}
+        self._polling: asyncio.Task[None] | None = None
         self._is_over = False
 
-    async def news(self) -> AsyncIterator[dict[str, Any]]:
-        """Yield everything, and from then on what has changed."""
-        told: dict[str, Any] = {}
+    async def stream(self) -> AsyncIterator[dict[str, Any]]:
+        """Yield the whole state first, and then the parts that changed."""
+        sent: dict[str, Any] = {}
         while not self._is_over:
-            if told or not self._seen:
-                if self._looking is None or self._looking.done():
-                    self._looking = asyncio.ensure_future(self._look())
-                await asyncio.shield(self._looking)
-            seen = self._seen
+            if sent or not self._state:
+                if self._polling is None or self._polling.done():
+                    self._polling = asyncio.ensure_future(self._poll())
+                await asyncio.shield(self._polling)
+            state = self._state
             yield {
                 name: value
-                for name, value in seen.items()
-                if name not in told or told[name] != value
+                for name, value in state.items()
+                if name not in sent or sent[name] != value
             }
-            told = seen
+            sent = state
 
     async def stop(self) -> None:
-        """End all that watch."""
+        """End all streams."""
         self._is_over = True
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.gather(self._looking, return_exceptions=True)
+        if self._polling is not None:
+            self._polling.cancel()
+            await asyncio.gather(self._polling, return_exceptions=True)
         await asyncio.gather(*(part.stop() for part in self._parts.values()))
 
-    async def _look(self) -> None:
-        await asyncio.sleep(EVERY_S if self._seen else 0)
+    async def _poll(self) -> None:
+        await asyncio.sleep(EVERY_S if self._state else 0)
         await asyncio.gather(*(part.get(PATIENCE_S) for part in self._parts.values()))
         known = {name: part for name, part in self._parts.items() if part.at_ms}
-        self._seen = {
+        self._state = {
             "at_ms": self._clock.now_ms(),
             "looked_ms": {name: part.at_ms for name, part in known.items()},
             **{name: part.value for name, part in known.items()},
         }
 
     async def _call(self, operation: str, arguments: dict[str, Any]) -> Any:
-        _, answer = await self._operations.answer(operation, json.dumps(arguments).encode(), PAGE)
+        _, answer = await self._operations.answer(
+            operation, json.dumps(arguments).encode(), DASHBOARD
+        )
         return answer.get("result")

@@ -1,5 +1,6 @@
-"""The command line `amqtt-durable`: `serve` runs a durable broker, `demo` shows what it is for,
-`docs` prints the manual.
+"""The command line `amqtt-durable`.
+
+`serve` runs a durable broker, `demo` shows what it is for, and `docs` prints the manual.
 
 `backup`, `restore`, `migrate`, `check` and `rekey` are what an operator does to a data directory.
 They are declared here and import what they need when they run: `serve` must listen soon, so it
@@ -31,7 +32,7 @@ __all__ = ["app", "main"]
 
 
 class Commands(TyperGroup):
-    """All commands. What cannot be done is told in one line."""
+    """The group of all commands. It prints CannotOperate as one line."""
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command that was chosen."""
@@ -57,7 +58,7 @@ SealTopicsOption: TypeAlias = Annotated[
 ]
 
 
-def _tell_version(wanted: bool) -> None:
+def _print_version(wanted: bool) -> None:
     if wanted:
         from importlib.metadata import version  # noqa: PLC0415
 
@@ -70,7 +71,7 @@ def _amqtt_durable(
     version: Annotated[
         bool,
         typer.Option(
-            "--version", help="Print the versions.", callback=_tell_version, is_eager=True
+            "--version", help="Print the versions.", callback=_print_version, is_eager=True
         ),
     ] = False,
 ) -> None:

@@ -1,4 +1,4 @@
-"""Where commands ask: the broker that serves a store or, where none does, the store itself."""
+"""Sends a command to the broker that serves a store or, if none runs, to the store itself."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ P = ParamSpec("P")
 
 
 class BrokerOrStore:
-    """If no broker runs, the store is opened for the first question, and closed at the end."""
+    """The target of a command. Without a broker, the first operation opens the store."""
 
     def __init__(self, store: StoreOptions) -> None:
         self._store = store
@@ -52,7 +52,7 @@ def at_broker_or_store(
 
     @wraps(command)
     def run(store: StoreOptions, /, *args: P.args, **kwargs: P.kwargs) -> None:
-        with BrokerOrStore(store) as place:
-            command(place, *args, **kwargs)
+        with BrokerOrStore(store) as target:
+            command(target, *args, **kwargs)
 
     return at_store(run)

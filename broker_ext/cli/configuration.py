@@ -1,11 +1,11 @@
-"""What is to be served: a file's configuration and the options, put together.
+"""Merges a configuration file and the options of `serve`.
 
 Rule 1  A file is amqtt's own YAML. Options override it, and what is missing is inserted: our
-        plugin, a default listener on loopback, authentication on loopback, the page for operators.
+        plugin, a default listener on loopback, authentication on loopback, the admin listener.
 Rule 2  Any user is accepted on loopback only. Elsewhere the file must have `access` options
         or an authentication plugin, or `serve` refuses.
 Rule 3  Every `bind` is checked and rewritten as amqtt can use it.
-Rule 4  What amqtt would refuse in words that name nothing is refused here.
+Rule 4  What amqtt would refuse with an unhelpful message is refused here first.
 Rule 5  amqtt takes no text for a plugin's option that is an enum, and YAML has nothing else. So the
         text is converted here.
 """
@@ -51,8 +51,11 @@ class CannotServe(CannotOperate):
 
 
 def root_cause(exc: BaseException) -> str:
-    """Say in one line what `exc` began with: amqtt wraps what went wrong once or twice. What the
-    store says is for people; what it began with is not."""
+    """Describe the first cause of an exception in one line.
+
+    amqtt wraps an error once or twice. The search ends at a StoreError, whose text is written for
+    people while that of its cause is not.
+    """
     while exc.__cause__ is not None and not isinstance(exc, StoreError):
         exc = exc.__cause__
     if isinstance(exc, OSError) and exc.strerror:
@@ -96,12 +99,14 @@ def serving_config(
     admin: str | None = None,
     cluster: Mapping[str, str | None] = {},
 ) -> dict[str, Any]:
-    """Put a file's configuration and the options together: what amqtt's Broker is given.
+    """Merge a file's configuration and the options into the configuration of amqtt's Broker.
 
-    loaded: the file as read, {} without one; it is not changed. Options that are None leave the
-    file's word. Raises CannotServe when a rule of this module refuses. Does no more than that,
-    except that a host name is resolved, a free port looked for, and a plugin of the file
-    imported to know whether it authenticates.
+    An option that is None leaves the file's value. The only side effects are these: a host name is
+    resolved, a free port is looked for, and the file's plugins are imported to see whether they
+    authenticate.
+
+    loaded: The content of the file, or {} without one. It is not changed.
+    Raises CannotServe if a rule of this module is broken.
     """
     plugins = _plugins(loaded)
     name = our_plugin(plugins)
@@ -118,7 +123,7 @@ def serving_config(
         raise CannotServe(str(exc)) from exc
     if data is not None or "data" not in ours:
         ours["data"] = str((data or DEFAULT_DATA).absolute())
-    ours |= {key: word for key, word in (("store", store), ("durability", durability)) if word}
+    ours |= {key: value for key, value in (("store", store), ("durability", durability)) if value}
     if key_file is not None:
         ours["seal_key_file"] = str(key_file.absolute())
         ours.pop("seal_key_env", None)
@@ -136,12 +141,12 @@ def serving_config(
 
 
 def our_plugin(plugins: Mapping[str, Any]) -> str:
-    """Give the name under which a `plugins` section has our plugin, or should have it."""
+    """Return the name under which a `plugins` section has our plugin, or should have it."""
     return next((name for name in PLUGIN_NAMES if name in plugins), PLUGIN)
 
 
 def _plugins(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Give the plugins of a file as amqtt reads them: a mapping, or a list of names and mappings.
+    """Return the plugins of a file as amqtt reads them: a mapping, or a list of names and mappings.
 
     A file of amqtt's older style (`auth:`, no `plugins:`) is refused: as soon as one plugin is
     named, amqtt ignores `auth:`, and the file's authentication would silently be gone.
@@ -166,7 +171,7 @@ def _plugins(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _listeners(config: Mapping[str, Any], bind: BindAddress | None) -> dict[str, dict[str, Any]]:
-    """Give the listeners with every `bind` as amqtt can use it, and the default one bound."""
+    """Return the listeners with every `bind` as amqtt can use it, and the default one bound."""
     section = config.get("listeners") or {}
     if not isinstance(section, dict) or not all(isinstance(one, dict) for one in section.values()):
         raise CannotServe("'listeners' must map the name of each listener to its settings")
@@ -205,7 +210,7 @@ def _check_amqtt(loaded: Mapping[str, Any], listeners: Mapping[str, Mapping[str,
 
 
 def _with_a_port(bind: BindAddress) -> BindAddress:
-    """Choose the free port that port 0 asks for, so that it can be told.
+    """Choose the free port that port 0 asks for, so that it can be printed.
 
     It may be taken again before amqtt binds it; then `serve` says so, and can be asked again.
     """
@@ -221,7 +226,7 @@ def _with_a_port(bind: BindAddress) -> BindAddress:
 
 
 def bound(listeners: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, BindAddress]]:
-    """Give (type, where) of each listener of a serving_config that opens a socket."""
+    """Yield the type and address of each listener of a serving_config that opens a socket."""
     for listener in listeners.values():
         kind = str(listener.get("type", "tcp"))
         if listener.get("bind") is not None and kind != "external":
@@ -232,16 +237,20 @@ def bound(listeners: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, Bin
 def _admit_local_clients(
     listeners: Mapping[str, Mapping[str, Any]], access: AccessSettings
 ) -> dict[str, Any]:
-    """Return the plugin that admits everybody, if some listener has no access options. Raises
-    CannotServe unless those listeners are on loopback."""
-    unguarded = {name: one for name, one in listeners.items() if not access.of(name).admits_clients}
-    for name in unguarded:
+    """Return the plugin that admits everybody, if some listener has no access options.
+
+    Raises CannotServe unless those listeners are on loopback.
+    """
+    open_listeners = {
+        name: one for name, one in listeners.items() if not access.of(name).admits_clients
+    }
+    for name in open_listeners:
         if access.of(name).proxy_from:
             raise CannotServe(
                 f"listener {name!r} is behind a proxy, so others can connect: give it a "
                 "password_file, user_from or allow_anonymous"
             )
-    for _, bind in bound(unguarded):
+    for _, bind in bound(open_listeners):
         if not bind.is_loopback():
             raise CannotServe(
                 f"refusing to listen on {bind}, where others can connect, without "
@@ -249,7 +258,7 @@ def _admit_local_clients(
                 "allow_anonymous under 'access' (see `amqtt-durable docs security`) or with an "
                 f"authentication plugin, or bind to loopback with --bind {DEFAULT_BIND}"
             )
-    return {ANONYMOUS: {"allow_anonymous": True}} if unguarded else {}
+    return {ANONYMOUS: {"allow_anonymous": True}} if open_listeners else {}
 
 
 def _is_authentication(plugin: str) -> bool:

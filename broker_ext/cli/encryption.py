@@ -1,4 +1,4 @@
-"""`keygen` and `rekey`: making keys, and sealing everything with the newest one."""
+"""`keygen` makes a key, and `rekey` re-encrypts the store with the newest one."""
 
 from __future__ import annotations
 
@@ -32,8 +32,12 @@ def keygen(file: Path, key_id: str | None) -> str:
 
 
 def rekey(store: StoreOptions, *, as_json: bool, seal_topics: bool = False) -> None:
-    """Seal everything with the first key, in the broker that serves the store or, where none does,
-    here. Print what was done. seal_topics: encrypt topic names too, from now on."""
+    """Re-encrypt the store with the first key, and print the result.
+
+    A running broker does the work. Without one, this process does.
+
+    seal_topics: Whether topic names are encrypted too, from now on.
+    """
     try:
         done = call(store.data, "rekey", seal_topics=seal_topics)
     except NoBroker:
@@ -42,7 +46,7 @@ def rekey(store: StoreOptions, *, as_json: bool, seal_topics: bool = False) -> N
     else:
         if any(store.keys):
             typer.echo("a broker is running, and uses its own keys", err=True)
-    while done["state"] == "running":  # the broker goes on, whether somebody looks or not
+    while done["state"] == "running":  # the broker continues even if this command ends
         show_step(f"{done['looked_at']} rows")
         time.sleep(POLL_S)
         done = call(store.data, "rekey_progress")
@@ -60,7 +64,7 @@ def rekey(store: StoreOptions, *, as_json: bool, seal_topics: bool = False) -> N
 
 
 async def _rekey_here(store: StoreOptions, *, seal_topics: bool) -> dict[str, Any]:
-    """Seal everything in a store that no broker serves."""
+    """Re-encrypt a store that no broker serves."""
     keyring = store.keys.read()
     if keyring is None:
         raise CannotOperate(

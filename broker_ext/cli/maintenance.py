@@ -41,7 +41,7 @@ from storage.upgrade.backups import renew, summarize, trial_upgrade
 from storage.upgrade.directory import upgrade as upgrade_directory
 
 LINES_MAX = 100
-"""Sentences of one kind printed; --json has all of them."""
+"""The most findings of one kind that are printed. --json has all of them."""
 
 STOP_IT = "stop the broker first"
 NEW_GENERATION = (
@@ -216,12 +216,13 @@ def _print_findings(data: Path, found: Inspection) -> None:
         if kind in found.rows:
             typer.echo(f"  {name}: {found.rows[kind][0]}")
     if found.key_ids:
-        typer.echo(f"sealed with: {', '.join(found.key_ids)}")
+        typer.echo(f"encrypted with: {', '.join(found.key_ids)}")
     if found.unseen:
-        typer.echo(f"{found.unseen} sealed rows were not checked: name their keys with --key-file")
+        unchecked = f"{found.unseen} encrypted rows were not checked"
+        typer.echo(f"{unchecked}: name their keys with --key-file")
     if found.applied:
         typer.echo(
-            f"copy of a cluster's log: record {found.applied}, content {found.content or '?'}"
+            f"replica of a cluster's log: record {found.applied}, content {found.content or '?'}"
         )
     if found.mints:
         typer.echo(f"it gets a new generation at the next start: {found.mints}")

@@ -34,7 +34,7 @@ PAGES: Final = (
     "performance",
     "limits",
 )
-"""In the order in which most people need them."""
+"""The pages, in the order in which most readers need them."""
 
 
 def show(name: str | None) -> None:

@@ -25,8 +25,10 @@ from storage.upgrade.directory import upgrade
 
 
 async def open_offline(data: Path, keys: Keys) -> tuple[DurableStore, SystemClock, Opened]:
-    """Open the store in ``data``: it, its clock and what it says of itself. Raises CannotOperate
-    where there is none, and what ``StoreOptions.open`` raises."""
+    """Open the store in ``data``. Returns the store, its clock and its state at opening.
+
+    Raises CannotOperate if there is no store, and StoreError if it cannot be opened.
+    """
     try:
         kind = kind_in(data)
         must_not_be_a_backup(data)
@@ -79,7 +81,7 @@ class OfflineStore:
         await self.store.close()
 
     async def forget(self, client_id: bytes) -> bool:
-        """Delete a session. Its will waits for nobody: the next start publishes it."""
+        """Delete a session. The next start publishes its will without a delay."""
         gone = await delete_offline(self.committer, client_id)
         for will in self._wills if gone is not None else ():
             if will.client_id == client_id:
@@ -91,8 +93,8 @@ class OfflineStore:
         return await assign_offline(self.committer, client_id, user)
 
     def outbox_changed(self) -> None:
-        """The next start finds it."""
+        """Do nothing: the next start finds the change."""
 
     def destinations(self) -> dict[str, str]:
-        """They are in the broker's configuration."""
+        """Return no destinations: only the broker's configuration has them."""
         return {}

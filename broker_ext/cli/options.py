@@ -31,7 +31,7 @@ KeyEnvOption = Annotated[
 
 
 def duration(text: str) -> int:
-    """Read a time such as 90d or 12h, in ms; a number alone could be meant in any unit."""
+    """Parse a duration such as 90d or 12h into milliseconds. The unit is required."""
     from broker_ext.config.validation import Unit, amount  # noqa: PLC0415 - not for `--help`
 
     seconds = amount(text, Unit.SECONDS)
@@ -41,7 +41,10 @@ def duration(text: str) -> int:
 
 
 def moment(text: str) -> int:
-    """Read a time, in ms since the epoch: one of a clock (UTC, if it does not say), or 2h ago."""
+    """Parse a time into milliseconds since the epoch.
+
+    text: An ISO 8601 time, in UTC unless it names a zone, or an age such as 2h.
+    """
     import time  # noqa: PLC0415 - not for `--help`
     from datetime import UTC, datetime  # noqa: PLC0415
 
@@ -59,13 +62,17 @@ def moment(text: str) -> int:
 
 
 class Keys(NamedTuple):
-    """Where the keys of a sealed store are, if they are anywhere."""
+    """The source of an encrypted store's keys.
+
+    file: The path of a key file.
+    variable: The name of an environment variable.
+    """
 
     file: Path | None = None
     variable: str | None = None
 
     def read(self) -> Keyring | None:
-        """Raises KeysUnusable."""
+        """Return the keys, or None if no source is named. Raises KeysUnusable."""
         from storage.encryption.keys import read_keys  # noqa: PLC0415 - not for `--help`
 
         return read_keys(file=self.file, variable=self.variable or "")

@@ -1,4 +1,4 @@
-"""`outbox`: what sinks have to send, and dead letters, of a running broker or of a store."""
+"""`outbox`: the backlogs of sinks and dead letters, with or without a running broker."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, pretty_exceptions
 PAGE: Final = 500
 
 Columns: TypeAlias = Mapping[str, Callable[[dict[str, Any]], str]]
-"""Head of a column -> its cell in the row of an answer."""
+"""The function that formats each column's cell, by the column's heading."""
 
 QUEUES: Final[Columns] = {
     "queue": lambda one: readable(one["queue"]),
@@ -69,29 +69,29 @@ QueueOption = Annotated[str | None, typer.Option("--queue", help="Only this sink
 @app.command()
 @at_broker_or_store
 def backlog(
-    place: BrokerOrStore, as_json: JsonOption = False, _unmask: UnmaskOption = False
+    target: BrokerOrStore, as_json: JsonOption = False, _unmask: UnmaskOption = False
 ) -> None:
     """Show the backlog of each webhook, bridge and queue."""
-    _print(place.ask("outbox_backlog"), QUEUES, as_json=as_json)
+    _print(target.ask("outbox_backlog"), QUEUES, as_json=as_json)
 
 
 @app.command()
 @at_broker_or_store
 def dead_letters(
-    place: BrokerOrStore,
+    target: BrokerOrStore,
     queue: QueueOption = None,
     limit: LimitOption = 1000,
     as_json: JsonOption = False,
     _unmask: UnmaskOption = False,
 ) -> None:
     """List messages that will not be retried."""
-    _print(list(islice(_letters(place, queue), limit)), LETTERS, as_json=as_json)
+    _print(list(islice(_letters(target, queue), limit)), LETTERS, as_json=as_json)
 
 
 @app.command()
 @at_broker_or_store
 def show(
-    place: BrokerOrStore,
+    target: BrokerOrStore,
     message_id: Annotated[int, typer.Argument(metavar="ID", min=1)],
     payload: Annotated[
         bool, typer.Option("--payload", help="Include the payload, in base64.")
@@ -100,7 +100,7 @@ def show(
     _unmask: UnmaskOption = False,
 ) -> None:
     """Show one message."""
-    found = place.ask("outbox_show", message_id=message_id, payload=payload)
+    found = target.ask("outbox_show", message_id=message_id, payload=payload)
     if as_json:
         print_json(found)
         return
@@ -115,7 +115,7 @@ def show(
 @app.command()
 @at_broker_or_store
 def reissue(
-    place: BrokerOrStore,
+    target: BrokerOrStore,
     ids: Annotated[list[int] | None, typer.Argument(metavar="ID")] = None,
     all_of: Annotated[
         str | None, typer.Option("--all", metavar="SINK", help="Every dead letter of a sink.")
@@ -129,13 +129,13 @@ def reissue(
     if bool(ids) == (all_of is not None):
         raise typer.BadParameter("name the messages, or a sink with --all")
     if all_of is not None:
-        ids = [one["id"] for one in _letters(place, all_of)]  # all, before the first dies again
+        ids = [one["id"] for one in _letters(target, all_of)]  # all, before the first dies again
     actor = _actor()
     done: list[dict[str, Any]] = []
     refused: list[dict[str, Any]] = []
     for message_id in ids or []:
         try:
-            done.append(place.ask("outbox_reissue", message_id=message_id, actor=actor))
+            done.append(target.ask("outbox_reissue", message_id=message_id, actor=actor))
         except OperationRefused as error:
             refused.append({"message_id": message_id, "code": error.code, "error": str(error)})
     if as_json:
@@ -153,7 +153,7 @@ def reissue(
 
 @app.command()
 @at_broker_or_store
-def drop(place: BrokerOrStore, ids: Annotated[list[int], typer.Argument(metavar="ID")]) -> None:
+def drop(target: BrokerOrStore, ids: Annotated[list[int], typer.Argument(metavar="ID")]) -> None:
     """Delete dead letters.
 
     Recorded in the audit. Exits with 1 if an ID is not a dead letter.
@@ -161,7 +161,7 @@ def drop(place: BrokerOrStore, ids: Annotated[list[int], typer.Argument(metavar=
     actor, is_done = _actor(), True
     for message_id in ids:
         try:
-            place.ask("outbox_drop", message_id=message_id, actor=actor)
+            target.ask("outbox_drop", message_id=message_id, actor=actor)
             typer.echo(f"message {message_id} is deleted")
         except OperationRefused as error:
             typer.echo(f"amqtt-durable: {error}", err=True)
@@ -173,7 +173,7 @@ def drop(place: BrokerOrStore, ids: Annotated[list[int], typer.Argument(metavar=
 @app.command()
 @at_broker_or_store
 def purge(
-    place: BrokerOrStore,
+    target: BrokerOrStore,
     queue: QueueOption = None,
     done: Annotated[
         int | None,
@@ -197,11 +197,11 @@ def purge(
     done = kept_ms("--done", done, done_days, default_days=30)
     dead = kept_ms("--dead", dead, dead_days, default_days=90)
     if queue is not None:
-        _queues(place, queue)
+        _queues(target, queue)
     messages = 0
     more = True
     while more:
-        purged = place.ask("outbox_purge", queue=queue or "", done_kept_ms=done, dead_kept_ms=dead)
+        purged = target.ask("outbox_purge", queue=queue or "", done_kept_ms=done, dead_kept_ms=dead)
         messages += purged["messages"]
         more = purged["more"]
     if as_json:
@@ -212,12 +212,12 @@ def purge(
 
 @app.command()
 @at_broker_or_store
-def audit(place: BrokerOrStore, as_json: JsonOption = False) -> None:
+def audit(target: BrokerOrStore, as_json: JsonOption = False) -> None:
     """List who reissued or deleted which dead letter."""
-    page = place.ask("outbox_audit", limit=PAGE)
+    page = target.ask("outbox_audit", limit=PAGE)
     found: list[dict[str, Any]] = page["records"]
     while page["next"]:
-        page = place.ask("outbox_audit", after=page["next"], limit=PAGE)
+        page = target.ask("outbox_audit", after=page["next"], limit=PAGE)
         found += page["records"]
     _print(found, AUDIT, as_json=as_json)
 
@@ -229,10 +229,12 @@ def _print(found: list[dict[str, Any]], columns: Columns, *, as_json: bool) -> N
         rows(tuple(columns), [[cell(one) for cell in columns.values()] for one in found])
 
 
-def _queues(place: BrokerOrStore, only: str | None) -> list[str]:
-    """The names of all queues, or the one that is asked for. Raises CannotOperate if there is no
-    such queue: the name may be mistyped."""
-    known = [one["queue"] for one in place.ask("outbox_backlog")]
+def _queues(target: BrokerOrStore, only: str | None) -> list[str]:
+    """Return the names of all queues, or just the one in ``only``.
+
+    Raises CannotOperate if that queue does not exist, because its name may be mistyped.
+    """
+    known = [one["queue"] for one in target.ask("outbox_backlog")]
     if only is None:
         return known
     if only not in known:
@@ -241,11 +243,11 @@ def _queues(place: BrokerOrStore, only: str | None) -> list[str]:
     return [only]
 
 
-def _letters(place: BrokerOrStore, queue: str | None) -> Iterator[dict[str, Any]]:
-    for name in _queues(place, queue):
+def _letters(target: BrokerOrStore, queue: str | None) -> Iterator[dict[str, Any]]:
+    for name in _queues(target, queue):
         after = ""
         while True:
-            page = place.ask("outbox_dead_letters", queue=name, after=after, limit=PAGE)
+            page = target.ask("outbox_dead_letters", queue=name, after=after, limit=PAGE)
             yield from page["dead_letters"]
             after = page["next"]
             if not after:

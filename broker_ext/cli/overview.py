@@ -1,4 +1,4 @@
-"""A running broker as a whole: history, messages, events, groups and figures."""
+"""`top`, `history`, `retained`, `events`, `groups` and `figures`."""
 
 from __future__ import annotations
 

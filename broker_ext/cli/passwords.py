@@ -78,7 +78,7 @@ def _password(user: str) -> str:
 
 @contextmanager
 def _lines(file: Path) -> Iterator[list[str]]:
-    """Give the lines of a file, and save what has become of them."""
+    """Yield the lines of a file, and save them when the caller has changed them."""
     file = file.resolve()  # a link stays one
     try:
         directory = os.open(file.parent, os.O_RDONLY)
@@ -97,7 +97,7 @@ def _lines(file: Path) -> Iterator[list[str]]:
 
 
 def _drop(lines: list[str], users: Collection[str]) -> bool:
-    """Take the lines of some users out; whether there was one."""
+    """Remove the lines of some users. Returns whether there was one."""
     before = len(lines)
     lines[:] = [line for line in lines if line.partition(":")[0].strip(BLANKS) not in users]
     return len(lines) < before

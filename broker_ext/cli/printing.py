@@ -1,4 +1,4 @@
-"""Answers of a broker as a person reads them in a terminal."""
+"""Formats the results of the admin API for a terminal."""
 
 from __future__ import annotations
 
@@ -46,17 +46,17 @@ def date(ms: int) -> str:
 
 
 def history_line(found: dict[str, Any], losses: dict[str, Any]) -> str:
-    """How much history is kept, how much may be, until when that is enough, and who holds most."""
+    """Describe the history: its size, its limit, when it is full, and the largest backlog."""
     allowed = f" of {size(found['bytes_max'])}" if found["bytes_max"] else ""
-    told = [f"history {size(found['bytes'])}{allowed}", f"{found['messages']:,} messages"]
+    parts = [f"history {size(found['bytes'])}{allowed}", f"{found['messages']:,} messages"]
     if found["full_ms"]:
         left_ms = max(found["full_ms"] - time.time() * 1000, 0)
-        told.append(f"full in {lasting(left_ms)} at the last hour's rate")
+        parts.append(f"full in {lasting(left_ms)} at the last hour's rate")
     if losses["largest"]:
-        told.append(f"largest backlog: {readable(losses['largest'])}")
+        parts.append(f"largest backlog: {readable(losses['largest'])}")
     if not found["writing"]:
-        told.append("THE STORE CANNOT WRITE")
-    return ", ".join(told)
+        parts.append("THE STORE CANNOT WRITE")
+    return ", ".join(parts)
 
 
 def loss_lines(found: dict[str, Any], queues: list[dict[str, Any]]) -> list[str]:
@@ -109,7 +109,7 @@ def print_json(found: object) -> None:
 
 
 def readable(text: str) -> str:
-    """Text as a terminal can take it."""
+    """Quote text that has control characters, which a terminal would interpret."""
     return text if text.isprintable() else repr(text)
 
 

@@ -1,4 +1,4 @@
-"""Running the broker of `serve` in this process: one line when it listens, one when it cannot."""
+"""Runs the broker of `serve` in this process, with its log and its notifications for systemd."""
 
 from __future__ import annotations
 
@@ -29,8 +29,9 @@ logger = logging.getLogger("amqtt_durable")
 
 
 class LogWriter(logging.StreamHandler[TextIO]):
-    """Writes the log lines of one turn of the event loop together, and others at once. Each write
-    lets another thread run, and then the loop waits for it: 0.1 ms for each client that connects.
+    """Writes the log lines of one turn of the event loop together, and other lines at once.
+
+    Each write lets another thread run, which costs the loop 0.1 ms for each client that connects.
     """
 
     def __init__(self) -> None:
@@ -85,7 +86,7 @@ class _JsonLines(logging.Formatter):
     """A log record as one JSON object; that of an event has the event's fields, too."""
 
     def format(self, record: logging.LogRecord) -> str:
-        told = {
+        entry = {
             "time_ms": int(record.created * 1000),
             "level": record.levelname.lower(),
             "logger": record.name,
@@ -93,14 +94,17 @@ class _JsonLines(logging.Formatter):
         }
         event: Event | None = getattr(record, "event", None)
         if event is not None:
-            told["event"] = event._asdict()
+            entry["event"] = event._asdict()
         if record.exc_info:
-            told["traceback"] = record.exc_text or self.formatException(record.exc_info)
-        return json.dumps(told)
+            entry["traceback"] = record.exc_text or self.formatException(record.exc_info)
+        return json.dumps(entry)
 
 
 def set_up_logging(level: str | None, *, as_json: bool = False) -> None:
-    """Log to stderr: warnings of everybody and our own news, or all at the level asked for."""
+    """Log to stderr.
+
+    level: The level of every logger. With None, ours log at info and all others at warning.
+    """
     # no line names them, and each client that connects is a line
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
     writer = LogWriter()
@@ -189,7 +193,7 @@ async def _serve(config: dict[str, Any]) -> None:
 
 def _make(config: dict[str, Any]) -> Broker:
     """Make amqtt's broker and its plugins, or raise CannotServe with the root cause."""
-    with _told_here():
+    with _without_startup_errors():
         try:
             broker = Broker(config)
         except Exception as exc:
@@ -204,7 +208,7 @@ async def _start(config: dict[str, Any]) -> Broker:
     broker = _make(config)
     reload = DurableSessionPlugin.of(broker).reload
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
-    with _told_here():
+    with _without_startup_errors():
         try:
             await broker.start()
         except Exception as exc:
@@ -215,29 +219,31 @@ async def _start(config: dict[str, Any]) -> Broker:
 
 
 @contextlib.contextmanager
-def _told_here() -> Iterator[None]:
-    """Keep a failed start out of the log, amqtt's traceback too: CannotServe tells it in a line.
+def _without_startup_errors() -> Iterator[None]:
+    """Keep a failed start and amqtt's traceback out of the log: CannotServe reports it in a line.
 
-    Under `amqtt -c` these records are all there is, therefore whoever logs them must.
+    The records cannot be dropped where they are made, because `amqtt -c` has no other report.
     """
     messages = {"Broker startup failed", "the broker does not start: %s"}
 
-    def is_told_here(record: logging.LogRecord) -> bool:
+    def is_other_record(record: logging.LogRecord) -> bool:
         return record.msg not in messages
 
     handlers = logging.getLogger().handlers
     for handler in handlers:
-        handler.addFilter(is_told_here)
+        handler.addFilter(is_other_record)
     try:
         yield
     finally:
         for handler in handlers:
-            handler.removeFilter(is_told_here)
+            handler.removeFilter(is_other_record)
 
 
 def _summary(config: Mapping[str, Any], page: str = "") -> str:
-    """Say in one line where it listens, where the data is, which store, what a commit means, and
-    where the page for operators is."""
+    """Describe the listeners, the data directory, the store and its durability in one line.
+
+    page: The URL of the dashboard, or "" if there is none.
+    """
     plugins = config["plugins"]
     ours = read_settings(plugins[our_plugin(plugins)])
     where = ", ".join(f"{bind} ({kind})" for kind, bind in bound(config["listeners"]))
@@ -248,8 +254,8 @@ def _summary(config: Mapping[str, Any], page: str = "") -> str:
     )
 
 
-def notify(*news: str) -> None:
-    """Send assignments such as ``READY=1``; nothing if nobody asked for them."""
+def notify(*assignments: str) -> None:
+    """Send assignments such as ``READY=1`` to systemd, if it has set NOTIFY_SOCKET."""
     path = os.environ.get("NOTIFY_SOCKET", "")
     if not path:
         return
@@ -257,11 +263,11 @@ def notify(*news: str) -> None:
         path = f"\0{path[1:]}"  # unix(7): an abstract address
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as to:
         to.setblocking(False)
-        to.sendto("\n".join(news).encode(), path)
+        to.sendto("\n".join(assignments).encode(), path)
 
 
 async def stay_alive() -> None:
-    """Say that the event loop turns, twice in the time that systemd waits for a word."""
+    """Notify systemd's watchdog twice per interval, for as long as the event loop runs."""
     while interval_us := int(os.environ.get("WATCHDOG_USEC", "0")):
         notify("WATCHDOG=1")
         await asyncio.sleep(interval_us / 2_000_000)

@@ -1,4 +1,4 @@
-"""`sessions`, `session`, `kick` and `forget`: one client, or those that wait."""
+"""`sessions`, `session`, `kick`, `forget` and `assign`."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ def columns(row: dict[str, Any]) -> tuple[str, ...]:
     head = readable(row["client_id"]), state, ago(row["since_ms"])
     if row["kind"] == "transient":
         return (*head, "-", "-", "-", "clean session")
-    waits = f"{MOST:,} or more" if row["waits"] == MOST else f"{row['waits']:,}"
-    holds = size(row["holds"]) if row["holds"] else "-"
+    backlog = f"{MOST:,} or more" if row["waits"] == MOST else f"{row['waits']:,}"
+    queued_size = size(row["holds"]) if row["holds"] else "-"
     outlook = row["now"]["text"]
     if row["loses_ms"]:
         outlook += f"; loses messages in {lasting(row['loses_ms'] - time.time() * 1000)}"
     if row["near_limit"]:
         outlook += f"; near {row['near_limit']}"
-    return (*head, waits, ago(row["oldest_ms"]), holds, outlook)
+    return (*head, backlog, ago(row["oldest_ms"]), queued_size, outlook)
 
 
 @app.command()
@@ -127,7 +127,7 @@ def kick(
 @app.command()
 @at_broker_or_store
 def forget(
-    place: BrokerOrStore,
+    target: BrokerOrStore,
     client_id: Annotated[str | None, typer.Argument(metavar="CLIENT_ID")] = None,
     user: Annotated[
         str | None, typer.Option(metavar="USER", help="All sessions of this user.")
@@ -151,13 +151,13 @@ def forget(
     which: dict[str, Any] = {"client_id": client_id}
     if client_id is None:
         which = {"user": user, "older_than_ms": older_than or 0}
-    _change_all(partial(place.ask, "forget", **which), "forgotten", "deleted")
+    _change_all(partial(target.ask, "forget", **which), "forgotten", "deleted")
 
 
 @app.command()
 @at_broker_or_store
 def assign(
-    place: BrokerOrStore,
+    target: BrokerOrStore,
     to: Annotated[str, typer.Option(metavar="USER", help="The new owner.")],
     client_id: Annotated[str | None, typer.Argument(metavar="CLIENT_ID")] = None,
     from_user: Annotated[
@@ -173,7 +173,7 @@ def assign(
     if [client_id is not None, from_user is not None, all_sessions].count(True) != 1:
         raise typer.BadParameter("give exactly one of CLIENT_ID, --from and --all")
     ask = partial(
-        place.ask,
+        target.ask,
         "assign",
         user=to,
         client_id=client_id,

@@ -1,4 +1,4 @@
-"""`top`: how much is stored, what flows, and who waits, live in a terminal."""
+"""`top`: the history, the traffic and the backlogs, live in a terminal."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(data: Path, *, is_once: bool, pause_s: float) -> None:
 
 
 class _MetricsSample:
-    """What was counted at a time."""
+    """The broker's counters at one time."""
 
     def __init__(self, data: Path) -> None:
         found = call(data, "figures")
@@ -45,7 +45,7 @@ class _MetricsSample:
         self.counts: dict[str, Any] = found["counts"]
 
     def flow(self, name: str, before: _MetricsSample | None) -> str:
-        """How often something came since then, or how often it came at all."""
+        """Describe a counter: its rate since an earlier sample, or its total without one."""
         if before is None:
             return f"{self.counts[name]:,} {name}"
         seconds = self.at_s - before.at_s

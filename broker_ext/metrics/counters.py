@@ -1,4 +1,4 @@
-"""Counts that are kept as work is done, never by scanning."""
+"""Counters, which are updated as work is done and never by a scan."""
 
 from __future__ import annotations
 
@@ -14,50 +14,56 @@ TREND_S: Final = 300
 
 
 class DropReason(StrEnum):
-    """Why an accepted message did not reach a subscriber. The value names the counter in
-    ``Metrics``; the name, in lower case, is the ``reason`` label of the metric."""
+    """Why an accepted message did not reach a subscriber.
+
+    The value names the counter in ``Metrics``. The name, in lower case, is the ``reason`` label of
+    the Prometheus metric.
+    """
 
     SLOW_CLIENT = "dropped_qos0"
-    """QoS 0, and the client reads too slowly or the store is stalled."""
+    """The message has QoS 0, and the client reads too slowly or the store is stalled."""
     QUEUE_FULL = "dropped_queue"
     """The in-memory queue of a clean session or shared subscription is full."""
     RETAINED_FULL = "refused_retained"
-    """It was to be retained, and there is no room for it."""
+    """The message was to be retained, but a limit on retained messages is reached."""
     EXPIRED = "expired_messages"
-    """Its expiry passed while it was queued, retained or in the outbox."""
+    """The message's expiry passed while it was queued, retained or in the outbox."""
     FORBIDDEN = "forbidden"
     """The ACL denies the subscriber this topic, or its subscription beyond the grace period."""
     SUPERSEDED = "superseded"
     """The topic has ``keep: latest`` and a newer message, or a recovered will is outdated."""
     TOO_LARGE = "too_large"
-    """It exceeds the subscriber's Maximum Packet Size."""
+    """The message exceeds the subscriber's Maximum Packet Size."""
     NEVER_ACKNOWLEDGED = "undeliverable"
-    """It reached ``max_delivery_attempts``."""
+    """The message reached ``max_delivery_attempts``."""
     REJECTED = "dropped_rejected"
     """An MQTT 5 subscriber answered with an error reason code."""
     PUBLISH_DENIED = "dropped_publish_denied"
     """A denied will, or a refused PUBLISH whose sender cannot be told (MQTT 3.1.1, or QoS 0)."""
     SESSION_RESET = "dropped_session_reset"
-    """It was queued for a session that was reset (409 or 410)."""
+    """The message was queued for a session that was reset (409 or 410)."""
     SESSION_EXPIRED = "dropped_session_expired"
-    """It was queued for a session that expired."""
+    """The message was queued for a session that expired."""
     SESSION_ENDED = "dropped_session_ended"
-    """It was queued or in flight when a client or an operator ended its session or subscription."""
+    """A client or an operator ended the session or subscription that had the message."""
     RETENTION = "dropped_retention"
-    """A limit on the history deleted it, and the subscriber went on without it."""
+    """A limit on the history deleted the message, and the subscriber skipped it."""
     DAMAGED = "dropped_damaged"
-    """It is damaged on disk."""
+    """The message is damaged on disk."""
     SINK_FAILED = "dropped_sink_failed"
-    """A webhook or bridge gave up on it."""
+    """A webhook or bridge gave up on the message."""
 
 
 @dataclass(slots=True)
 class SinkFigures:
-    """The work of one sink since the start. Counts of events.
+    """The counters of one sink since the start.
 
-    fed: messages moved from the history into the outbox. released: given back unsent. lost: claims
-    that were no longer held when they were settled or extended. bytes: payloads delivered.
-    last_done_ms: 0 = never. last_failure: class and our words for it, "" = none.
+    fed: Messages that moved from the history into the outbox.
+    released: Messages that were given back unsent.
+    lost: Claims whose lease was gone when they were settled or extended.
+    bytes: The size of the delivered payloads.
+    last_done_ms: When the sink last delivered a message, or 0 if it never did.
+    last_failure: The class and description of the last failure, or "" if there was none.
     """
 
     fed: int = 0
@@ -76,19 +82,21 @@ class SinkFigures:
 
 @dataclass(slots=True)
 class Metrics:
-    """The work of the broker since it started. The counters that ``DropReason`` names change only
-    through ``drop``.
+    """The counters of a broker since the start.
 
-    connects_delayed: CONNECTs of a client id that came too often (max_connects_per_second).
-    queued_qos0: QoS 0 messages delivered that were published while their client was offline.
-    refused_topics: messages to a topic that is longer, or has more levels, than is allowed.
-    refused_quota: messages of MQTT 5 publishers refused with 0x97.
-    feeds, feeds_refused: subscriptions that read the history from the client's own position.
-    dead_letters_deleted: because there were too many (max_dead_letters, max_dead_bytes).
-    gaps: losses of history that were skipped (``on_history_pruned: skip``).
-    verified: sessions whose replay reached the end of the history.
-    resets: reason -> sessions deleted because their position could not be resumed.
-    sinks: name -> its work.
+    The counters that ``DropReason`` names change only through ``drop``.
+
+    connects_delayed: CONNECTs that waited because of max_connects_per_second.
+    queued_qos0: Delivered QoS 0 messages that were published while their client was offline.
+    refused_topics: Messages whose topic is too long or has too many levels.
+    refused_quota: Messages of MQTT 5 publishers that were refused with 0x97.
+    feeds: Subscriptions that read the history from the client's own position.
+    feeds_refused: Such subscriptions that were refused.
+    dead_letters_deleted: Dead letters that exceeded max_dead_letters or max_dead_bytes.
+    gaps: Gaps in the history that were skipped (``on_history_pruned: skip``).
+    verified: Sessions whose replay reached the end of the history.
+    resets: Sessions that were reset, by reason.
+    sinks: The counters of each sink, by name.
     """
 
     connections: int = 0
@@ -136,14 +144,20 @@ class Metrics:
     sinks: dict[str, SinkFigures] = field(default_factory=dict)
 
     def drop(self, reason: DropReason, messages: int = 1) -> None:
-        """Count accepted messages that a subscriber will never get, once per subscriber. Every
-        path that drops a message calls this."""
+        """Count accepted messages that a subscriber will never get, once per subscriber.
+
+        Every path that drops a message calls this.
+        """
         setattr(self, reason, getattr(self, reason) + messages)
 
 
 class Sample(NamedTuple):
-    """Counts at one time. reset: sessions that lost their place. unchecked: sessions that continued
-    in another generation. bytes: of the history."""
+    """Some counters at one time.
+
+    unchecked: Sessions that resumed in another generation.
+    reset: Sessions that were reset.
+    bytes: The size of the history.
+    """
 
     at_ms: int
     published: int
@@ -168,7 +182,7 @@ class HourOfSamples:
 
     @property
     def growth(self) -> float:
-        """Bytes a second by which the history grew; 0 = not known yet."""
+        """The growth of the history in bytes per second, or 0 while it is not known."""
         if not self.samples:
             return 0.0
         first, last = self.samples[0], self.samples[-1]

@@ -1,9 +1,10 @@
-"""Events of clients and of the store. Each is a line in the log, and is kept in memory for
-operators. Messages are no events.
+"""Events of clients and of the store. Each is logged, and kept in memory for the admin API.
 
-No single client can push out the events of all others, and neither can unauthenticated connections:
-of each client, and of all refusals together, the newest OF_ONE_MAX are kept. Nor can a client fill
-the log: of one that has more than LINES_MAX events in a minute, one in LINES_MAX is logged.
+A message is not an event.
+
+Neither one client nor unauthenticated connections can evict the events of all others: the newest
+    OF_ONE_MAX are kept of each client, and of all refusals together. Nor can a client fill the log:
+    beyond LINES_MAX events in a minute, one in LINES_MAX is logged.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ LEVELS: Final = {
     "store_stopped": logging.NOTSET,
     "store_writes": logging.NOTSET,
 }
-"""Kind of event -> level of its log line."""
+"""The log level of each kind of event."""
 UNAUTHENTICATED: Final = frozenset({"refused", "handshake_failed"})
 """Kinds that anybody who reaches a listener can cause. They are limited by kind, not by client."""
 
@@ -59,13 +60,18 @@ unauthenticated_log = logging.getLogger("amqtt_durable.strangers")
 
 
 def text_of(name: bytes) -> str:
-    """A client id, user or topic as text; bytes that are no UTF-8 are written out."""
+    """Decode a client id, user or topic. Bytes that are not UTF-8 are escaped."""
     return name.decode("utf-8", "backslashreplace")
 
 
 class Event(NamedTuple):
-    """number: 1, 2, 3, ... since the start. address, version: of the connection, "" and 0 = it is
-    not about one. about: what only events of this kind have."""
+    """Something that happened to a client or to the broker.
+
+    number: Events count from 1 since the start.
+    address: The address of the connection, or "" if the event concerns none.
+    version: The MQTT protocol level of the connection, or 0.
+    about: The details, which depend on the kind.
+    """
 
     number: int
     at_ms: int
@@ -77,7 +83,7 @@ class Event(NamedTuple):
     about: dict[str, Any]
 
     def __str__(self) -> str:
-        """One line, whatever is in the names."""
+        """Return the log line. Names are quoted, so that it stays one line."""
         _, _, line, client_id, user, address, version, about = self
         if client_id:
             line += f" client={client_id!r}"
@@ -98,10 +104,10 @@ class Events:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._kept: OrderedDict[int, Event] = OrderedDict()
-        self._of: dict[str, list[int]] = {}
-        """Client id, or NUL and a kind -> numbers of its events that are kept."""
+        self._by_source: dict[str, list[int]] = {}
+        """The numbers of the kept events, by source: a client id, or NUL and a kind."""
         self._last = 0
-        self._news: asyncio.Event | None = None
+        self._added: asyncio.Event | None = None
 
     def add(
         self,
@@ -130,36 +136,43 @@ class Events:
             record = logger.makeRecord(logger.name, level, __name__, 0, str(event), (), None)
             record.event = event
             logger.handle(record)
-        if self._news is not None:
-            self._news.set()
-            self._news = None
+        if self._added is not None:
+            self._added.set()
+            self._added = None
 
     def _keep(self, event: Event) -> list[int]:
-        """Returns the numbers of all events of its source."""
+        """Keep an event, and return the numbers of all kept events of its source."""
         self._kept[event.number] = event
         source = _source(event)
-        numbers = self._of.get(source)
+        numbers = self._by_source.get(source)
         if numbers is None:
-            numbers = self._of[source] = []
+            numbers = self._by_source[source] = []
         numbers.append(event.number)
         if len(numbers) > OF_ONE_MAX:
             del self._kept[numbers.pop(0)]
         elif len(self._kept) > EVENTS_MAX:
             oldest = self._kept.popitem(last=False)[1]
             source = _source(oldest)
-            del self._of[source][0]
-            if not self._of[source]:
-                del self._of[source]
+            del self._by_source[source][0]
+            if not self._by_source[source]:
+                del self._by_source[source]
         return numbers
 
     def _floods(self, event: Event, numbers: list[int]) -> bool:
-        """Whether an event is one of too many for the log. numbers: of its source."""
+        """Return whether an event is one too many for the log.
+
+        numbers: The numbers of the kept events of the same source.
+        """
         if len(numbers) <= LINES_MAX or event.number % LINES_MAX == 0:
             return False
         return event.at_ms - self._kept[numbers[-LINES_MAX - 1]].at_ms < MINUTE_MS
 
     def after(self, number: int = 0, client_id: str = "", kind: str = "") -> list[Event]:
-        """Return the events behind a number, in order; of one client or all, of one kind or all."""
+        """Return the events after a number, oldest first.
+
+        client_id: Only this client's events are returned; "" means those of all.
+        kind: Only events of this kind are returned; "" means every kind.
+        """
         if number > self._last:  # it is of an earlier process
             number = 0
         newest = takewhile(lambda event: event.number > number, reversed(self._kept.values()))
@@ -171,10 +184,10 @@ class Events:
         return found[::-1]
 
     async def next(self) -> None:
-        """Wait for the next one."""
-        if self._news is None:
-            self._news = asyncio.Event()
-        await self._news.wait()
+        """Wait for the next event."""
+        if self._added is None:
+            self._added = asyncio.Event()
+        await self._added.wait()
 
 
 def _source(event: Event) -> str:

@@ -31,13 +31,16 @@ _formatter = logging.Formatter()
 
 
 class LogLines(logging.Filter):
-    """A filter for loggers. lines_max: for each place in the code and minute, 0 = no limit."""
+    """A logging filter that escapes control characters and limits the rate of lines.
+
+    lines_max: The most lines a minute from each place in the code; 0 means no limit.
+    """
 
     def __init__(self, lines_max: int = LINES_MAX) -> None:
         super().__init__()
         self._lines_max = lines_max
         self._logged: dict[tuple[str, int], tuple[int, int]] = {}
-        """File and line -> minute, and lines in it."""
+        """The current minute and its number of lines, by file and line number."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         try:
@@ -72,7 +75,7 @@ def _escaped(text: str) -> str:
 def limited_logs(plugins: Iterable[logging.Logger], *, owns_process: bool) -> Iterator[None]:
     """Filter our logs, amqtt's, and those of its plugins.
 
-    owns_process: the broker is not embedded in another program.
+    owns_process: This is False if the broker is embedded in another program.
     """
     limited = (*LIMITED, "asyncio") if owns_process else LIMITED
     filters = {logging.getLogger(name): LogLines() for name in limited}

@@ -6,14 +6,19 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 BEHIND_MAX: Final = 10_000
-"""Records that a node may lack: a busy owner writes so many in some ten seconds."""
+"""How many records a standby may be behind. A busy owner writes so many in some ten seconds."""
 
 
 class NodeState(NamedTuple):
-    """A node. role: an ``away`` one is silent. behind: records that it has not applied. address:
-    where it takes the clients of other nodes. trouble: why it cannot take over or, as the owner,
-    cannot write; "" = it can. forwarding_trouble: why a standby cannot forward its clients.
-    differences: its options that are not those in force on the owner."""
+    """A node of the cluster.
+
+    role: A node is ``away`` (offline) while it sends no heartbeats.
+    behind: The number of log records that the node has not applied.
+    address: Where the node accepts clients that other nodes forward.
+    trouble: Why the node cannot take over or, as the owner, cannot write; "" if it can.
+    forwarding_trouble: Why a standby cannot forward its clients.
+    differences: The node's options that differ from those in force on the owner.
+    """
 
     node: str
     role: Literal["owner", "standby", "away"]
@@ -25,25 +30,31 @@ class NodeState(NamedTuple):
 
     @property
     def may_take_over(self) -> bool:
-        """Whether it can own the sessions at once if their owner dies."""
+        """Whether the node can take over at once if the owner dies."""
         return self.role == "standby" and not self.trouble and self.behind <= BEHIND_MAX
 
 
 class ServerState(NamedTuple):
-    """A NATS server that keeps the log. state: leader, current, behind or away."""
+    """A NATS server that stores the log.
+
+    state: One of leader, current, behind and away (offline).
+    """
 
     name: str
     state: str
 
 
 class Cluster(Protocol):
-    """What a broker knows of its cluster. name: of this node."""
+    """What a broker knows of its cluster.
+
+    name: The name of this node.
+    """
 
     name: str
 
     @property
     def trouble(self) -> str:
-        """Why this node cannot serve clients, or could not take over; "" = it can."""
+        """Why this node cannot serve clients or could not take over; "" if it can."""
         ...
 
     def nodes(self) -> list[NodeState]:
@@ -55,21 +66,23 @@ class Cluster(Protocol):
         ...
 
     async def move(self, node: str, *, apply_limits: bool = False) -> None:
-        """Have another node own the sessions, perhaps with its stricter limits.
+        """Move the sessions to another node.
 
-        Raises StoreUnavailable."""
+        apply_limits: Whether the limits of that node apply even where they are stricter.
+        Raises StoreUnavailable.
+        """
         ...
 
 
 def owner_of(nodes: Sequence[NodeState]) -> str:
-    """The node that owns the sessions; "" = none does."""
+    """Return the node that owns the sessions, or "" if none does."""
     return next((one.node for one in nodes if one.role == "owner"), "")
 
 
 def changes(
     before: Sequence[NodeState], now: Sequence[NodeState]
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Kind and details of each event between two looks."""
+    """Yield the kind and the details of each event between two states of the cluster."""
     owner = owner_of(now)
     if owner and owner != owner_of(before):
         yield "owner", {"node": owner}

@@ -2,7 +2,8 @@
 
 import { html, useState } from "./vendor/preact.js";
 
-/** run: does it. sure: what the button says before it does it, for what cannot be undone. */
+/** run: Makes the change.
+    sure: The button asks this first, if the change cannot be undone. */
 export function Action({ children, run, sure }) {
   const [state, setState] = useState("");
   const click = async () => {

@@ -1,8 +1,8 @@
 // Marks numbers that are not current.
 
 import { html } from "./vendor/preact.js";
-import { span } from "./words.js";
+import { duration } from "./format.js";
 
 const STALE_MS = 30000;
 
-export const Age = ({ what, at_ms, now }) => now - at_ms > STALE_MS && html`<p class="age">${what} as of ${span(now - at_ms)} ago.</p>`;
+export const Age = ({ what, at_ms, now }) => now - at_ms > STALE_MS && html`<p class="age">${what} as of ${duration(now - at_ms)} ago.</p>`;

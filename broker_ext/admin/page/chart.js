@@ -6,8 +6,9 @@ const HEIGHT = 56;
 const RANGE_MIN_S = 600;
 const dark = matchMedia("(prefers-color-scheme: dark)");
 
-/** lines: [{ values, color }], color: name of a CSS variable. One value for each of `times` (ms).
-    isBars: for what happens now and then. */
+/** times: The times of the values, in milliseconds.
+    lines: Each line has `values`, and a `color` that names a CSS variable.
+    isBars: Bars suit rare events better than a line. */
 export function Chart({ times, lines, label, isBars }) {
   const place = useRef();
   const chart = useRef();

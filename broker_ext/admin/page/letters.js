@@ -2,17 +2,17 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
-import { ask } from "./broker.js";
-import { count, span } from "./words.js";
+import { ask } from "./api.js";
+import { count, duration } from "./format.js";
 
 const PAGE = 20;
 
 function Queue({ queue, destination, dead, now }) {
   const isClients = queue === "$sessions";
   const [letters, setLetters] = useState([]);
-  const look = async () => setLetters((await ask("outbox_dead_letters", { queue, limit: PAGE })).dead_letters);
-  useEffect(() => { look(); }, [dead]);
-  const act = (name, one) => () => ask(name, { message_id: one.id, actor: "the page" }).then(look);
+  const refresh = async () => setLetters((await ask("outbox_dead_letters", { queue, limit: PAGE })).dead_letters);
+  useEffect(() => { refresh(); }, [dead]);
+  const act = (name, one) => () => ask(name, { message_id: one.id, actor: "the page" }).then(refresh);
   return html`
     <h3>${isClients ? "For clients" : queue} <span class="soft">${destination} · ${count(dead)}</span></h3>
     <table>
@@ -22,7 +22,7 @@ function Queue({ queue, destination, dead, now }) {
           <th scope="row">${one.topic}</th>
           ${isClients && html`<td>${one.destination}</td>`}
           <td class="loss">${one.said || one.failure.replace("_", " ")}</td>
-          <td>${span(now - one.ended_ms)}</td>
+          <td>${duration(now - one.ended_ms)}</td>
           <td class="actions">
             <${Action} run=${act("outbox_reissue", one)}>Send again<//>
             <${Action} run=${act("outbox_drop", one)} sure="Confirm delete">Delete<//>

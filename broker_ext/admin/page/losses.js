@@ -1,7 +1,7 @@
 // Lost backlogs, and dropped messages by reason.
 
 import { html } from "./vendor/preact.js";
-import { count, time } from "./words.js";
+import { count, time } from "./format.js";
 
 export const cause = ({ kind, code, reason }) => kind === reason ? kind : `${kind}: ${code || ""} ${reason}`;
 

@@ -1,7 +1,7 @@
-// The nodes of a cluster. A broker that is alone has none.
+// The nodes of a cluster. A single broker has none.
 
 import { html } from "./vendor/preact.js";
-import { some } from "./words.js";
+import { plural } from "./format.js";
 
 const KEEPING_UP = new Set(["leader", "current"]);
 
@@ -20,11 +20,11 @@ export function Nodes({ node: own, nodes, servers }) {
           <tr key=${one.node}>
             <th scope="row">${one.node}${one.node === own && html` <span class="soft">this one</span>`}</th>
             <td class=${{ owner: "here", away: "loss" }[one.role] ?? ""}>${one.role === "away" ? "offline" : one.role}</td>
-            <td>${one.behind > 0 && some(one.behind, "record")}</td>
+            <td>${one.behind > 0 && plural(one.behind, "record")}</td>
             <td class=${problems(one) ? "loss" : "soft"}>${problems(one) || (one.role === "standby" && "can take over")}</td>
           </tr>`)}</tbody>
       </table>
       <p class="soft">${servers.length === 0 ? html`<span class="loss">The NATS servers do not answer.</span>` : html`
-        Log on ${some(servers.length, "NATS server")}${late.length > 0 && html`, <span class="loss">not up to date: ${late.map((one) => one.name).join(", ")}</span>`}.`}</p>
+        Log on ${plural(servers.length, "NATS server")}${late.length > 0 && html`, <span class="loss">not up to date: ${late.map((one) => one.name).join(", ")}</span>`}.`}</p>
     </section>`;
 }

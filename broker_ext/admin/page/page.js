@@ -1,11 +1,11 @@
-// The page: what it shows comes with each event of /updates; a session is opened by #session/ID.
+// The dashboard. Its state comes from /updates, and #session/ID opens a session.
 
 import { html, render, useEffect, useRef, useState } from "./vendor/preact.js";
-import { hasToken, onTokenNeeded, setToken, watch } from "./broker.js";
+import { hasToken, onTokenNeeded, setToken, watch } from "./api.js";
 import { DeadLetters } from "./letters.js";
 import { Losses } from "./losses.js";
-import { Message } from "./message.js";
-import { Hour, Need } from "./need.js";
+import { Trace } from "./trace.js";
+import { Hour, Status } from "./status.js";
 import { Nodes } from "./nodes.js";
 import { Session } from "./session.js";
 import { Sessions } from "./sessions.js";
@@ -55,14 +55,14 @@ function TokenForm() {
 }
 
 function Page() {
-  const [told, setTold] = useState({});
-  const [isThere, setIsThere] = useState(true);
+  const [state, setState] = useState({});
+  const [isReachable, setIsReachable] = useState(true);
   const [kind, name] = useHash();
-  const isStandby = told.cluster && !told.history;
+  const isStandby = state.cluster && !state.history;
   useEffect(() => {
-    watch((news) => {
-      setIsThere(news !== null);
-      if (news) setTold((before) => ({ ...before, ...news }));
+    watch((update) => {
+      setIsReachable(update !== null);
+      if (update) setState((before) => ({ ...before, ...update }));
     });
   }, []);
   return html`
@@ -70,17 +70,17 @@ function Page() {
       <h1><img src="/page/icon.svg" alt="" /> amqtt-durable</h1>
       <${TokenForm} />
     </header>
-    <main class=${isThere ? "" : "stale"}>
-      <${Need} ...${told} isThere=${isThere} />
-      ${told.hour && told.history && html`<${Hour} ...${told.hour} size=${told.history.bytes} />`}
-      ${told.sessions && html`<${Sessions} first=${told.sessions} at_ms=${told.looked_ms.sessions} now=${told.at_ms} />`}
-      ${told.queues && html`<${Sinks} queues=${told.queues} at_ms=${told.looked_ms.queues} now=${told.at_ms} />`}
-      ${told.losses && html`<${Losses} ...${told.losses} />`}
-      ${told.cluster && html`<${Nodes} ...${told.cluster} />`}
-      ${told.at_ms && !isStandby && html`<${Message} asked=${kind === "message" ? name : ""} />`}
-      ${told.queues && html`<${DeadLetters} queues=${told.queues} now=${told.at_ms} />`}
+    <main class=${isReachable ? "" : "stale"}>
+      <${Status} ...${state} isReachable=${isReachable} />
+      ${state.hour && state.history && html`<${Hour} ...${state.hour} size=${state.history.bytes} />`}
+      ${state.sessions && html`<${Sessions} first=${state.sessions} at_ms=${state.looked_ms.sessions} now=${state.at_ms} />`}
+      ${state.queues && html`<${Sinks} queues=${state.queues} at_ms=${state.looked_ms.queues} now=${state.at_ms} />`}
+      ${state.losses && html`<${Losses} ...${state.losses} />`}
+      ${state.cluster && html`<${Nodes} ...${state.cluster} />`}
+      ${state.at_ms && !isStandby && html`<${Trace} asked=${kind === "message" ? name : ""} />`}
+      ${state.queues && html`<${DeadLetters} queues=${state.queues} now=${state.at_ms} />`}
     </main>
-    ${kind === "session" && html`<${Session} key=${name} id=${name} now=${told.at_ms ?? Date.now()} />`}`;
+    ${kind === "session" && html`<${Session} key=${name} id=${name} now=${state.at_ms ?? Date.now()} />`}`;
 }
 
 render(html`<${Page} />`, document.body);

@@ -2,12 +2,12 @@
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
-import { ask } from "./broker.js";
+import { ask } from "./api.js";
 import { cause } from "./losses.js";
-import { count, size, some, span, time, waiting } from "./words.js";
+import { count, size, plural, duration, time, waiting } from "./format.js";
 
 const SHOWN = 8;
-const LOOK_MS = 2000;
+const REFRESH_MS = 2000;
 
 const close = () => {
   history.pushState(null, "", location.pathname);
@@ -16,17 +16,17 @@ const close = () => {
 
 const About = ({ kind, about }) => html`${kind.replace("_", " ")} <span class="soft">${Object.entries(about).map(([name, value]) => `${name} ${value}`).join(", ")}</span>`;
 
-function Facts({ told, now }) {
+function Facts({ session, now }) {
   const facts = [
-    [told.connected ? "Connected" : "Offline", `${span(now - told.since_ms)}, MQTT ${{ 3: "3.1", 4: "3.1.1", 5: "5" }[told.version] ?? "?"}`],
-    told.user && ["User", told.user],
-    told.kind === "transient" && ["Kind", "Clean session: it ends with its connection."],
-    told.now && ["On reconnect", html`<span class=${told.now.session_present ? "" : "loss"}>${told.now.text}</span>`],
-    told.waits > 0 && ["Backlog", `${waiting(told.waits)}, the oldest for ${span(now - told.oldest_ms)}`],
-    told.holds > 0 && ["Size", size(told.holds)],
-    told.loses_ms > 0 && ["Loses messages", html`<span class="loss">in ${span(told.loses_ms - now)}</span>`],
-    told.near_limit && ["At risk", html`<span class="loss">near ${told.near_limit}</span>`],
-    told.expires_ms > 0 && ["Expires", `in ${span(told.expires_ms - now)}, if it stays offline`],
+    [session.connected ? "Connected" : "Offline", `${duration(now - session.since_ms)}, MQTT ${{ 3: "3.1", 4: "3.1.1", 5: "5" }[session.version] ?? "?"}`],
+    session.user && ["User", session.user],
+    session.kind === "transient" && ["Kind", "Clean session: it ends with its connection."],
+    session.now && ["On reconnect", html`<span class=${session.now.session_present ? "" : "loss"}>${session.now.text}</span>`],
+    session.waits > 0 && ["Backlog", `${waiting(session.waits)}, the oldest for ${duration(now - session.oldest_ms)}`],
+    session.holds > 0 && ["Size", size(session.holds)],
+    session.loses_ms > 0 && ["Loses messages", html`<span class="loss">in ${duration(session.loses_ms - now)}</span>`],
+    session.near_limit && ["At risk", html`<span class="loss">near ${session.near_limit}</span>`],
+    session.expires_ms > 0 && ["Expires", `in ${duration(session.expires_ms - now)}, if it stays offline`],
   ];
   return html`<dl>${facts.filter(Boolean).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 }
@@ -45,17 +45,17 @@ function List({ title, items = [] }) {
 export function Session({ id, now }) {
   const dialog = useRef();
   const title = useRef();
-  const [told, setTold] = useState(null);
+  const [session, setSession] = useState(null);
   const [failure, setFailure] = useState("");
-  const look = () => ask("session", { client_id: id }).then(setTold, (error) => setFailure(error.message));
+  const refresh = () => ask("session", { client_id: id }).then(setSession, (error) => setFailure(error.message));
   useEffect(() => {
     dialog.current.showModal();
     title.current.focus();
     let isOpen = true;
     const follow = async () => {
       const begun = performance.now();
-      await look();
-      const pause = Math.max(LOOK_MS, 20 * (performance.now() - begun)); // a twentieth of the broker's time at most
+      await refresh();
+      const pause = Math.max(REFRESH_MS, 20 * (performance.now() - begun)); // a twentieth of the broker's time at most
       setTimeout(() => isOpen && follow(), pause);
     };
     follow();
@@ -66,15 +66,15 @@ export function Session({ id, now }) {
       <article>
         <form method="dialog" class="head"><h2 tabindex="-1" ref=${title}>${id}</h2><button class="plain" aria-label="Close">×</button></form>
         ${failure && html`<p>${failure}</p>`}
-        ${told && html`
-          <${Facts} told=${told} now=${now} />
-          <${List} title="Losses" items=${told.losses?.map((one) => html`<time>${time(one.at_ms)}</time> ${cause(one)}${one.messages > 0 && `, ${some(one.messages, "message")}`}`)} />
-          <${List} title="Events" items=${told.events.toReversed().map((one) => html`<time>${time(one.at_ms)}</time> <${About} ...${one} />`)} />
-          <${List} title="Queued" items=${told.topics?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${count(one.waits)}</span><//>`)} />
-          <${List} title="In flight" items=${told.under_way?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${one.state}, ${some(one.attempts, "attempt")}</span><//>`)} />
-          <${List} title="Subscriptions" items=${told.subscriptions?.map((one) => html`<code>${one.filter}</code> <span class="soft">QoS ${one.qos}</span> ${one.denied_ms > 0 && html`<span class="loss">denied for ${span(now - one.denied_ms)}</span>`}`)} />
+        ${session && html`
+          <${Facts} session=${session} now=${now} />
+          <${List} title="Losses" items=${session.losses?.map((one) => html`<time>${time(one.at_ms)}</time> ${cause(one)}${one.messages > 0 && `, ${plural(one.messages, "message")}`}`)} />
+          <${List} title="Events" items=${session.events.toReversed().map((one) => html`<time>${time(one.at_ms)}</time> <${About} ...${one} />`)} />
+          <${List} title="Queued" items=${session.topics?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${count(one.waits)}</span><//>`)} />
+          <${List} title="In flight" items=${session.under_way?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${one.state}, ${plural(one.attempts, "attempt")}</span><//>`)} />
+          <${List} title="Subscriptions" items=${session.subscriptions?.map((one) => html`<code>${one.filter}</code> <span class="soft">QoS ${one.qos}</span> ${one.denied_ms > 0 && html`<span class="loss">denied for ${duration(now - one.denied_ms)}</span>`}`)} />
           <menu>
-            ${told.connected && html`<${Action} run=${() => ask("kick", { client_id: id }).then(look)}>Disconnect<//>`}
+            ${session.connected && html`<${Action} run=${() => ask("kick", { client_id: id }).then(refresh)}>Disconnect<//>`}
             <${Action} run=${() => ask("forget", { client_id: id }).then(() => dialog.current.close())} sure="Delete session and backlog">Delete<//>
           </menu>`}
       </article>

@@ -2,15 +2,15 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { Age } from "./age.js";
-import { ask } from "./broker.js";
-import { size, span, waiting } from "./words.js";
+import { ask } from "./api.js";
+import { size, duration, waiting } from "./format.js";
 
-/** What a client would be told if it came now, in two words. */
+/** What the client would get if it reconnected now. */
 function Outlook({ outlook, left_ms, near }) {
   if (!outlook) return "";
   if (!outlook.session_present) return html`<span class="loss" title=${outlook.text}>is reset</span>`;
-  const words = { 200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap" }[outlook.code];
-  return html`<span class=${left_ms > 0 || near ? "loss" : "soft"} title=${outlook.text}>${words}${left_ms > 0 && ` for ${span(left_ms)}`}${near && `, near ${near}`}</span>`;
+  const verdict = { 200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap" }[outlook.code];
+  return html`<span class=${left_ms > 0 || near ? "loss" : "soft"} title=${outlook.text}>${verdict}${left_ms > 0 && ` for ${duration(left_ms)}`}${near && `, near ${near}`}</span>`;
 }
 
 const MOMENT_MS = 5000;
@@ -20,14 +20,14 @@ const CALM_MAX = 8;
 const isUrgent = (one) => one.near_limit || one.loses_ms > 0 || one.now?.session_present === false;
 
 function Row({ one, now }) {
-  // what a connected client is being sent does not wait
+  // messages that were just sent to an online client are no backlog
   const waits = one.waits > 0 && (!one.connected || now - one.oldest_ms > MOMENT_MS);
   return html`
     <tr>
       <th scope="row"><a href="#session/${encodeURIComponent(one.client_id)}">${one.client_id}</a></th>
-      <td class=${one.connected ? "here" : ""}>${one.connected ? "connected" : `offline ${span(now - one.since_ms)}`}</td>
+      <td class=${one.connected ? "here" : ""}>${one.connected ? "connected" : `offline ${duration(now - one.since_ms)}`}</td>
       <td class="number" data-name="waits">${waits ? waiting(one.waits) : ""}</td>
-      <td class="number" data-name="oldest">${waits ? span(now - one.oldest_ms) : ""}</td>
+      <td class="number" data-name="oldest">${waits ? duration(now - one.oldest_ms) : ""}</td>
       <td class="number" data-name="holds">${one.holds ? size(one.holds) : ""}</td>
       <td data-name="now"><${Outlook} outlook=${one.now} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} /></td>
     </tr>`;

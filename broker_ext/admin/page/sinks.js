@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { Age } from "./age.js";
-import { count, span } from "./words.js";
+import { count, duration } from "./format.js";
 
 export function Sinks({ queues, at_ms, now }) {
   const shown = queues.filter((one) => one.destination || one.backlog);
@@ -17,7 +17,7 @@ export function Sinks({ queues, at_ms, now }) {
             <th scope="row">${one.queue}</th>
             <td class="soft">${one.destination}</td>
             <td class="number" data-name="waits">${count(one.backlog)}</td>
-            <td class=${one.trouble ? "loss" : "here"}>${one.trouble ? `failing for ${span(now - one.trouble_since_ms)}: ${one.trouble}` : one.destination && "ok"}</td>
+            <td class=${one.trouble ? "loss" : "here"}>${one.trouble ? `failing for ${duration(now - one.trouble_since_ms)}: ${one.trouble}` : one.destination && "ok"}</td>
           </tr>`)}</tbody>
       </table>
     </section>`;

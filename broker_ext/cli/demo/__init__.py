@@ -69,8 +69,12 @@ def run(
     seed: int | None = None,
     as_json: bool = False,
 ) -> int:
-    """Play the demo, print the facts, return the exit code. store: None = without our plugin.
-    is_cluster: another node takes over. seed: repeats the moment of the kill."""
+    """Run the demo, print its results, and return the exit code.
+
+    store: The storage backend, or None for amqtt without our plugin.
+    is_cluster: Whether the kill is followed by a failover instead of a restart.
+    seed: The same seed repeats the moment of the kill.
+    """
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _on_signal)
     out = Console(highlight=False, soft_wrap=True, quiet=as_json)
@@ -117,7 +121,10 @@ def _ms_since(moment_s: float) -> int:
 
 
 class Play:
-    """The broker, the fleet and the gateway of one run. rate: readings a second of the fleet."""
+    """The broker, the fleet and the gateway of one run.
+
+    rate: How many readings the whole fleet publishes in a second.
+    """
 
     def __init__(
         self, broker: BrokerProcess | DemoCluster, sensors: int, rate: int, out: Console, seed: int
@@ -133,9 +140,11 @@ class Play:
         self._began_s = time.monotonic()
 
     def play(self, seconds: float, receiver: WebhookReceiver | None, data: Path) -> Run:
-        """Publish for so long, with all that happens meanwhile. Raises DemoFailed, CannotOperate.
+        """Publish for ``seconds``, and kill the broker meanwhile.
 
-        receiver: of the broker's webhook, None = it has none. data: its data directory.
+        receiver: The receiver of the broker's webhook, or None if the broker has no webhook.
+        data: The data directory of the broker.
+        Raises DemoFailed, CannotOperate.
         """
         clients = (self.gateway, *self.sensors)
         with self.broker:
@@ -174,8 +183,8 @@ class Play:
         started_s = time.monotonic()
         broker.start()
         self.timings.restart_ms = _ms_since(started_s)
-        away_s = time.monotonic() - killed_s
-        self._say(f"a broker answers again after {away_s:.1f} s; the sensors send what it missed")
+        down_s = time.monotonic() - killed_s
+        self._say(f"a broker answers again after {down_s:.1f} s; the sensors send what it missed")
         self._connect(*sensors)
         self._settle(self._in_flight)
         self._publish(part_s)

@@ -28,8 +28,10 @@ class DemoFailed(Exception):
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on, below those of outgoing connections: a client that dials one of
-    these while nobody listens on it can connect to itself, and keep the broker out."""
+    """Return unused ports below the ephemeral range.
+
+    A client that dials an unused ephemeral port can connect to itself, and so keep the broker out.
+    """
     found: list[int] = []
     for port in random.SystemRandom().sample(range(20_000, 32_000), k=100):
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -39,10 +41,12 @@ def free_ports(count: int) -> list[int]:
 
 
 class BrokerProcess:
-    """One broker on one directory and port, through as many processes as it takes.
+    """One broker on one directory and port, across restarts.
 
-    folder: where broker.yaml and broker.log go. plugins: the `plugins` section, as a user of amqtt
-    writes it. As a context manager it leaves no process behind.
+    As a context manager it leaves no process behind.
+
+    folder: The directory of broker.yaml and broker.log.
+    plugins: The `plugins` section, as a user of amqtt writes it.
     """
 
     def __init__(self, folder: Path, plugins: dict[str, Any]) -> None:
@@ -92,8 +96,11 @@ class BrokerProcess:
             time.sleep(0.01)
 
     def _answers(self) -> bool:
-        """An accepted connection proves nothing: the listening socket of a process that is being
-        killed may be the last one that closes."""
+        """Return whether the broker answers a CONNECT.
+
+        An accepted connection proves nothing: the listening socket of a process that is being
+            killed may be the last one that closes.
+        """
         try:
             with socket.create_connection((HOST, self.port), timeout=1) as probe:
                 probe.sendall(CONNECT)

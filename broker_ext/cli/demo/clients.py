@@ -22,9 +22,9 @@ INFLIGHT_MAX: Final = 100
 
 
 class DemoClient:
-    """A paho client. present: the Session Present of each CONNACK.
+    """A paho client. Its callbacks run in paho's thread, so they only append and count.
 
-    The callbacks run in paho's thread, so they only append and count.
+    present: The Session Present flag of each CONNACK.
     """
 
     def __init__(self, name: str) -> None:
@@ -67,7 +67,10 @@ class DemoClient:
 
 
 class Sensor(DemoClient):
-    """Publishes readings at QoS 1 and QoS 2 in turns. published: how many, by topic."""
+    """Publishes readings at QoS 1 and QoS 2 in turns.
+
+    published: The number of readings, by topic.
+    """
 
     def __init__(self, number: int) -> None:
         super().__init__(f"demo-sensor-{number}")
@@ -122,9 +125,14 @@ class Alarm(DemoClient):
 
 
 class Gateway(DemoClient):
-    """Subscribes to all readings, unless its session has the subscription. got: in the order of
-    arrival. different: without repetitions. redelivered: repetitions of QoS 1 with DUP set.
-    altered: payloads that are no reading. wrong_qos: readings with another QoS than published."""
+    """Subscribes to all readings, unless its session has the subscription.
+
+    got: The readings in the order of arrival.
+    different: The readings without duplicates.
+    redelivered: The number of QoS 1 duplicates with DUP set.
+    altered: The number of payloads that are not a reading.
+    wrong_qos: The number of readings that came with another QoS than they were published with.
+    """
 
     def __init__(self, name: str = "demo-gateway") -> None:
         super().__init__(name)

@@ -31,7 +31,8 @@ cluster {{ name: durable, listen: "{host}:{route}", routes: [{routes}] }}
 class NatsServers:
     """Three servers that form a cluster. As a context manager it leaves no process behind.
 
-    ports: two for each. is_apart: a signal to the group of this process does not reach them.
+    ports: Each server needs two ports.
+    is_apart: Whether the servers get process groups of their own, which our signals do not reach.
     """
 
     def __init__(self, folder: Path, ports: Sequence[int], *, is_apart: bool = True) -> None:

@@ -16,7 +16,10 @@ from broker_ext.cli.demo.receiver import WebhookFacts
 
 
 class Reading(NamedTuple):
-    """number: 1, 2, 3, ... for each topic."""
+    """One message of a sensor.
+
+    number: Readings count from 1 for each topic.
+    """
 
     topic: str
     number: int
@@ -24,8 +27,11 @@ class Reading(NamedTuple):
 
 @dataclass(slots=True)
 class Facts:
-    """Counts of readings at one QoS. repeated: delivered again; QoS 1 is "at least once" and allows
-    it. out_of_order: delivered for the first time after a later one of the same topic."""
+    """The counts of readings at one QoS.
+
+    repeated: Readings that were delivered again, which QoS 1 allows.
+    out_of_order: Readings that first arrived after a later one of the same topic.
+    """
 
     published: int = 0
     delivered: int = 0
@@ -35,9 +41,13 @@ class Facts:
 
 
 class Run(NamedTuple):
-    """What was counted in one run. unacknowledged: readings whose sensor saw no PUBACK or PUBCOMP.
-    found: sessions that were there when their clients came back. returns: how often one did.
-    webhook: None = the run had none."""
+    """The counts of one run.
+
+    unacknowledged: Readings whose sensor saw no PUBACK or PUBCOMP.
+    found: How often a returning client found its session.
+    returns: How often a client returned.
+    webhook: The counts of the webhook, or None if the run had none.
+    """
 
     by_qos: dict[int, Facts]
     unacknowledged: int
@@ -62,8 +72,8 @@ class Run(NamedTuple):
 def judge(published: Mapping[str, int], got: Iterable[Reading]) -> dict[int, Facts]:
     """Count what became of the readings, by QoS.
 
-    published: how many readings each topic got; its name ends with its QoS. got: what the gateway
-    received, in the order of arrival.
+    published: The number of readings of each topic. A topic's name ends with its QoS.
+    got: The readings that the gateway received, in the order of arrival.
     """
     by_qos = {1: Facts(), 2: Facts()}
     arrived: dict[str, list[int]] = defaultdict(list)

@@ -24,7 +24,10 @@ RETRY_AFTER_S: Final = 1
 
 
 class WebhookRequest(NamedTuple):
-    """A request, and how it was answered. at_s: by the monotonic clock."""
+    """A request, and the status of its response.
+
+    at_s: When the request arrived, by the monotonic clock.
+    """
 
     alert: bytes
     status: HTTPStatus
@@ -33,8 +36,10 @@ class WebhookRequest(NamedTuple):
 
 
 class WebhookReceiver:
-    """An endpoint that is down until ``start``. It throttles its first request, and rejects the
-    alert UNKNOWN the first time that it reads it."""
+    """An endpoint that is down until ``start``.
+
+    It throttles its first request, and rejects the alert UNKNOWN the first time that it reads it.
+    """
 
     def __init__(self) -> None:
         self.requests: list[WebhookRequest] = []
@@ -105,11 +110,13 @@ def _answered(requests: Sequence[WebhookRequest], status: HTTPStatus) -> list[We
 
 @dataclass(frozen=True, slots=True)
 class WebhookFacts:
-    """Counts of alerts. The names are the keys of `--json`.
+    """The counts of alerts. The names are the keys of `--json`.
 
-    waited: the backlog while the receiver was down. too_early: requests before a Retry-After was
-    over. reissued: 1 if the dead letter arrived in the end. poison_requests: requests for it.
-    back_ms: from the receiver's return to the last other alert, None = some never came.
+    waited: The backlog while the receiver was down.
+    too_early: Requests that came before a Retry-After was over.
+    reissued: This is 1 if the dead letter arrived in the end.
+    poison_requests: Requests with the alert that became the dead letter.
+    back_ms: The time from the receiver's return to the last other alert, or None if one never came.
     """
 
     published: int
@@ -150,7 +157,10 @@ def judge_alerts(
     dead_letters: int,
     returned_s: float,
 ) -> WebhookFacts:
-    """Count what became of the alerts. returned_s: when the receiver began to listen."""
+    """Count what became of the alerts.
+
+    returned_s: When the receiver began to listen.
+    """
     accepted = _answered(requests, HTTPStatus.OK)
     delivered = Counter(one.alert for one in accepted)
     lost = set(published) - delivered.keys()

@@ -11,8 +11,12 @@ from broker_ext.cli.demo.facts import Facts, Run
 
 @dataclass(slots=True)
 class Timings:
-    """Measured during a run. backlog: readings queued when the gateway came back. drain_ms: until
-    it had them, None = never. resent_max: QoS 1 readings in flight at the kill."""
+    """The measurements of one run.
+
+    backlog: The readings that were queued when the gateway came back.
+    drain_ms: The time until the gateway had those readings, or None if it never had all.
+    resent_max: The QoS 1 readings that were in flight at the kill.
+    """
 
     backlog: int = 0
     drain_ms: int | None = None
@@ -52,7 +56,11 @@ def report(run: Run, sensors: list[Sensor], gateway: Gateway, timings: Timings) 
 
 
 def _counts(facts: Facts, in_flight: int, sent_again: int, redelivered: int) -> dict[str, int]:
-    """QoS 1 allows repetitions by the sensor (sent_again) and by the broker (redelivered)."""
+    """Return the JSON object for one QoS.
+
+    sent_again: Duplicates that a sensor caused, which QoS 1 allows.
+    redelivered: Duplicates that the broker caused, which QoS 1 allows.
+    """
     return {
         "published": facts.published,
         "acknowledged": facts.published - in_flight,

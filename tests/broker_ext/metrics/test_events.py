@@ -123,7 +123,7 @@ def test_the_newest_of_all_are_kept_in_order() -> None:
         kept.add("connected", b"%d" % number)
     found = kept.after()
     assert [found[0].client_id, found[-1].client_id] == ["10", str(EVENTS_MAX + 9)]
-    assert len(kept._of) == len(found) == EVENTS_MAX
+    assert len(kept._by_source) == len(found) == EVENTS_MAX
     assert all(after.number == before.number + 1 for before, after in pairwise(found))
     assert kept.after(found[-2].number) == found[-1:]
 

@@ -1,8 +1,8 @@
-// Where is my message?
+// Traces a message: what became of it for each subscriber.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask } from "./broker.js";
-import { count, size, time } from "./words.js";
+import { ask } from "./api.js";
+import { count, size, time } from "./format.js";
 
 const LOSSES = new Set(["lost", "dead letter"]);
 const label = (outcome) => ({ waits: "queued", "under way": "in flight" })[outcome] ?? outcome;
@@ -27,11 +27,11 @@ function Trail({ message, counts, subscribers, more }) {
     ${more && html`<p class="soft">There are more.</p>`}`;
 }
 
-export function Message({ asked }) {
+export function Trace({ asked }) {
   const field = useRef();
   const [trail, setTrail] = useState(null);
   const [failure, setFailure] = useState("");
-  const look = async (what, at) => {
+  const trace = async (what, at) => {
     setTrail(null);
     setFailure("");
     const given = /^\d+$/.test(what) ? { offset: Number(what) } : { topic: what };
@@ -44,13 +44,13 @@ export function Message({ asked }) {
   useEffect(() => {
     if (!asked) return;
     field.current.value = asked; // once: every update renders this again, also while somebody types
-    look(asked);
+    trace(asked);
     document.getElementById("message").scrollIntoView();
   }, [asked]);
   const submit = (event) => {
     event.preventDefault();
     const { what, at } = event.target.elements;
-    if (what.value) look(what.value, at.value);
+    if (what.value) trace(what.value, at.value);
   };
   return html`
     <section aria-labelledby="message">

@@ -1,11 +1,11 @@
-// Numbers, sizes and times as a person reads them.
+// Formats numbers, sizes and times.
 
 const UNITS = ["B", "kB", "MB", "GB", "TB"];
 
 export const count = (number) => number.toLocaleString("en");
-export const some = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
+export const plural = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
 
-/** Messages that wait; the broker counts up to 10,000. */
+/** Format a backlog. The broker counts up to 10,000. */
 export const waiting = (number) => `${count(number)}${number >= 10000 ? "+" : ""}`;
 
 export function size(bytes) {
@@ -18,8 +18,8 @@ export function rate(number) {
   return number < 10 ? String(Math.round(number * 10) / 10) : count(Math.round(number));
 }
 
-/** How long milliseconds are, in one unit. */
-export function span(ms) {
+/** Format milliseconds in the largest unit that fits. */
+export function duration(ms) {
   const seconds = Math.max(ms, 0) / 1000;
   for (const [unit, length] of [["d", 86400], ["h", 3600], ["min", 60]]) {
     if (seconds >= 1.9 * length) return `${Math.round(seconds / length)} ${unit}`;

@@ -1,11 +1,11 @@
-// Asking the broker, and listening to it.
+// The client of the admin API and of the stream of updates.
 
 const KEY = "amqtt-durable token";
 const SILENT_MS = 15000; // the broker sends an update every few seconds
 let askForToken = async () => "";
 
-/** Have `ask` use this when the broker wants the token: it shows a form and gives what was typed. It
-    gets true if the last token was wrong. */
+/** Register the function that prompts for the token.
+    show: Returns what the user typed. Its argument is true if the last token was wrong. */
 export const onTokenNeeded = (show) => { askForToken = show; };
 export const hasToken = () => Boolean(sessionStorage.getItem(KEY));
 export const setToken = (token) => token ? sessionStorage.setItem(KEY, token) : sessionStorage.removeItem(KEY);
@@ -17,8 +17,8 @@ function headers() {
 
 async function request(path, options) {
   for (;;) {
-    const answer = await fetch(path, { ...options, headers: headers() });
-    if (answer.status !== 401) return answer;
+    const response = await fetch(path, { ...options, headers: headers() });
+    if (response.status !== 401) return response;
     const wasWrong = hasToken();
     setToken("");
     const token = await askForToken(wasWrong);
@@ -27,31 +27,31 @@ async function request(path, options) {
   }
 }
 
-/** Carry out an operation. Throws an Error with the broker's own words. */
+/** Carry out an operation. Throws an Error with the broker's message. */
 export async function ask(name, given = {}) {
-  const answer = await request(`/api/${name}`, { method: "POST", body: JSON.stringify(given) });
-  const told = await answer.json();
-  if (told.error) throw new Error(told.error.message);
-  return told.result;
+  const response = await request(`/api/${name}`, { method: "POST", body: JSON.stringify(given) });
+  const body = await response.json();
+  if (body.error) throw new Error(body.error.message);
+  return body.result;
 }
 
-/** Call `tell` with what changes, for as long as the page is open; with null when the broker is gone. */
-export async function watch(tell) {
+/** Call `onUpdate` with what changes, for as long as the page is open; with null when the broker is gone. */
+export async function watch(onUpdate) {
   let silence;
   for (;;) {
     try {
-      const answer = await request("/updates");
-      if (!answer.ok) throw new Error(answer.statusText);
-      const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+      const response = await request("/updates");
+      if (!response.ok) throw new Error(response.statusText);
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
       for (let rest = "", part; !(part = await reader.read()).done;) {
         clearTimeout(silence);
-        silence = setTimeout(() => tell(null), SILENT_MS);
+        silence = setTimeout(() => onUpdate(null), SILENT_MS);
         const events = (rest + part.value).split("\n\n");
         rest = events.pop();
-        for (const event of events) tell(JSON.parse(event.slice("data: ".length)));
+        for (const event of events) onUpdate(JSON.parse(event.slice("data: ".length)));
       }
     } catch { /* it is tried again */ }
-    tell(null);
+    onUpdate(null);
     await new Promise((done) => setTimeout(done, 2000));
   }
 }
