@@ -40,7 +40,8 @@ def open_store(
     data_dir: a directory of its own; not used by "memory".
     durability: "fsync" = on disk when it is reported, "os" = with the operating system.
     map_bytes_max: "lmdb" only: the largest file; None = 64 GiB, or what the disk has.
-    keyring: messages on disk are encrypted (storage.encryption.database); seal_topics: topics too.
+    keyring: messages on disk are encrypted (storage.encryption.database).
+    seal_topics: topics and filters are encrypted, too.
     A store of an earlier release is upgraded when it is opened (storage.upgrade).
     Backends are imported when they are asked for, so that one does not need the others' packages.
     """

@@ -32,7 +32,7 @@ from storage.commit.committer import Committer
 from storage.outbox.schedule import JITTER, Schedule
 
 LEASE_MS: Final = 60_000
-"""How long a worker holds a message, unless it extends the lease."""
+"""How long a message is leased to a worker, unless the worker extends the lease."""
 
 log = logging.getLogger("amqtt_durable.outbox")
 
@@ -77,10 +77,12 @@ class Producer:
 class Worker:
     """Claims messages of one queue, and reports what became of them.
 
-    A report comes too late if the lease has ended. It changes nothing then, and is logged; the
-    return value says so, and the worker goes on with its next message.
-    lease_ms: how long it may hold a message. retry_delays_ms: time from a failed attempt to the
-    next one; schedule: the same, with a jitter of your own.
+    A report comes too late if the lease has ended. Such a report changes nothing, and is logged.
+    The return value says so, and the worker continues with its next message.
+
+    lease_ms: how long a message is leased to the worker.
+    retry_delays_ms: the times from a failed attempt to the next one.
+    schedule: the same, with a jitter of your own.
     refused: how many reports came too late.
     """
 
@@ -123,16 +125,16 @@ class Worker:
             self._committer.submit(op, lambda _: None)
 
     async def extend(self, message: Message) -> bool:
-        """Restart the lease. False = the message is not held any more."""
+        """Restart the lease. Return False if the lease has ended already."""
         now_ms = self._clock.now_ms()
         return await self._report(Extend(message.credential, now_ms, now_ms + self.lease_ms))
 
     async def done(self, message: Message) -> bool:
-        """Report a delivery. False = the message is not held any more."""
+        """Report a delivery. Return False if the lease has ended."""
         return await self._report(Settle(message.credential, self._clock.now_ms()))
 
     async def release(self, message: Message) -> bool:
-        """Give a message back unsent. False = it is not held any more."""
+        """Give a message back unsent. Return False if the lease has ended."""
         return await self._report(Release(message.credential, self._clock.now_ms()))
 
     async def failed(
@@ -143,9 +145,12 @@ class Worker:
         retry_at_ms: int | None = 0,
         erase: bool = False,
     ) -> State | None:
-        """Report a failed attempt. Returns the state of the message now; None = it is not held any
-        more. retry_at_ms: when to try again, 0 = after the next delay. erase: if it becomes a dead
-        letter, keep no body."""
+        """Report a failed attempt. Return the new state of the message, or None if the lease has
+        ended.
+
+        retry_at_ms: when to try again; 0 means after the next delay.
+        erase: keep no body if the message becomes a dead letter.
+        """
         now_ms = self._clock.now_ms()
         due_ms = self.schedule.due_ms(message.attempts, now_ms, retry_at_ms=retry_at_ms)
         outcome = await self._write(

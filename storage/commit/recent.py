@@ -25,7 +25,10 @@ _TOPIC: Final = attrgetter("topic")
 
 
 class _CachedRange:
-    """Messages of some batches. size: their bytes."""
+    """The messages of consecutive batches.
+
+    size: the bytes of these messages.
+    """
 
     __slots__ = ("_indexed", "_joined", "_of_topic", "_text", "entries", "first", "size")
 
@@ -46,14 +49,14 @@ class _CachedRange:
         )
 
     def wanted(
-        self, after: int, sieve: Prefilter, accepts: Callable[[bytes], object]
+        self, after: int, prefilter: Prefilter, accepts: Callable[[bytes], object]
     ) -> Iterable[Entry]:
         """Return the messages behind an offset whose topics ``accepts`` takes, in order."""
         entries = self.entries
         if self._joined < len(entries):
             self._text += text_of(set(map(_TOPIC, entries[self._joined :])))
             self._joined = len(entries)
-        topics = sieve.sift(self._text)
+        topics = prefilter.sift(self._text)
         if topics is None:
             begin = max(after + 1 - self.first, 0)
             return (entry for entry in islice(entries, begin, None) if accepts(entry.topic))
@@ -76,7 +79,7 @@ class Recent:
         self.size = 0
 
     def add(self, entries: list[Entry], size: int) -> None:
-        """Add a batch. size: its bytes."""
+        """Add the messages of a batch, which take ``size`` bytes."""
         self.size += size
         last = self._ranges[-1] if self._ranges else None
         if last is not None and last.has_capacity(entries, size):
@@ -99,7 +102,10 @@ class Recent:
         filters: Collection[bytes],
         ranges_max: int,
     ) -> Iterator[Entry] | None:
-        """See Committer.since. following: messages of the open batch."""
+        """See ``Committer.since``.
+
+        following: the messages of the open batch.
+        """
         ranges: list[_CachedRange] = []
         if not following or following[0].offset > offset + 1:
             for cached in reversed(self._ranges):
@@ -118,10 +124,10 @@ class Recent:
         ranges: list[_CachedRange],
         following: list[Entry],
         accepts: Callable[[bytes], object],
-        sieve: Prefilter,
+        prefilter: Prefilter,
     ) -> Iterator[Entry]:
         for cached in reversed(ranges):
-            yield from cached.wanted(offset, sieve, accepts)
+            yield from cached.wanted(offset, prefilter, accepts)
         begin = max(offset + 1 - following[0].offset, 0) if following else 0
         if rest := following[begin:]:
-            yield from _CachedRange(rest, 0).wanted(offset, sieve, accepts)
+            yield from _CachedRange(rest, 0).wanted(offset, prefilter, accepts)

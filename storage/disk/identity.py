@@ -59,8 +59,9 @@ log = logging.getLogger("amqtt_durable.store")
 class Sidecar:
     """The identity and the place of a database, and a head that it had.
 
-    machine: "" = not known. live_head: the name of its record while the database is open with
-    durability "os", else "".
+    machine: the id of the machine; "" means that it is not known.
+    live_head: the name of the record in shared memory while the database is open with durability
+        "os", else "".
     """
 
     db_id: str
@@ -112,8 +113,12 @@ class Sidecar:
 class Witness:
     """Keeps the sidecar of a database current, from one opening to its close.
 
-    Making one reads the sidecar, before the database is touched. is_synced: whether commits are.
-    Raises StoreUnusable, OSError.
+    The constructor reads the sidecar, before the database is touched. It raises StoreUnusable,
+    OSError.
+
+    database: the file of the database.
+    sidecar: the file of the sidecar.
+    is_synced: each commit is synced to the disk.
     """
 
     def __init__(self, database: Path, sidecar: Path, *, is_synced: bool) -> None:

@@ -9,7 +9,7 @@ commit, so it does not share the tree of many others, which may be deep (storage
 
 The map. LMDB maps the file into memory with a fixed size. When the map is full, the store doubles
 it and applies the batch again. The map cannot move during a read, so reads have a lock. At the
-maximum the store is full, except for batches that make room: they may use RESERVE_BYTES more.
+maximum the store is full, except for batches that free space: they may use RESERVE_BYTES more.
 If address space is short (`ulimit -v`, 32 bits), the map grows by less, and then the store is full.
 """
 
@@ -44,9 +44,9 @@ T = TypeVar("T")
 MAP_BYTES: Final = 64 << 20
 """The first size of the map. It takes address space, not disk."""
 MAP_BYTES_MAX: Final = 64 << 30
-"""The largest map by default, if the disk has so much room."""
+"""The largest map by default, if the disk has so much free space."""
 RESERVE_BYTES: Final = 4 << 20
-"""Space for batches that make room: a Prune of 64 blocks copies the pages that it changes."""
+"""Space for batches that free space: a Prune of 64 blocks copies the pages that it changes."""
 
 SPARE_ADDRESS_BYTES: Final = 64 << 20
 """Address space that the map leaves to the rest of the process."""
@@ -281,7 +281,7 @@ class LmdbDatabase:
     def _grow(self, *, frees: bool) -> bool:
         """Double the map, or grow it as far as it can. Returns False if it cannot."""
         size = self._env.info()["map_size"]
-        if size >= self._max and not self._is_max_given:  # the disk may have more room now
+        if size >= self._max and not self._is_max_given:  # the disk may have more free space now
             self._max = max(self._max, self._bytes_that_fit())
         most = self._max + (RESERVE_BYTES if frees else 0)
         more = min(size, most - size)

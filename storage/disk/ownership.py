@@ -41,7 +41,7 @@ def own(paths: Iterable[Path]) -> None:
 
 
 def open_regular(path: Path) -> int:
-    """Open a file to read it, which a stranger may have made. Returns its descriptor.
+    """Open a file to read it, which another user may have made. Returns its descriptor.
 
     Raises OSError, also if it is a link, a device or a FIFO.
     """

@@ -18,9 +18,9 @@ A failed sync. Linux marks the pages clean, so they reach the disk only if they 
 failed commit is repeated whole. But SQLite would continue a failed checkpoint behind the pages that
 an earlier, partial one copied without a sync. So the next one starts over (``WalIndex``).
 
-A full disk. SQLite needs room to delete: in the log, and for its copy in the database. So with less
-than MARGIN_BYTES free, the store takes only batches that make room. With a little more, the writer
-copies the log after every LOW_LOG_BYTES. Free pages go back to the disk.
+A full disk. SQLite needs space to delete: in the log, and for its copy in the database. So with
+less than MARGIN_BYTES free, the store takes only batches that free space. With a little more, the
+writer copies the log after every LOW_LOG_BYTES. Free pages go back to the disk.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ READERS_MS: Final = 50
 """How long a checkpoint waits for readers. Behind a slower one, such as a backup, the WAL grows."""
 
 MARGIN_BYTES: Final = 8 << 20
-"""Free space for batches that make room, or a quarter of a small disk: enough for a Prune of 16
+"""Free space for batches that free space, or a quarter of a small disk: enough for a Prune of 16
 blocks of 256 KiB, and for the copy of LOW_LOG_BYTES."""
 LOG_BYTES_MAX: Final = 64 << 20
 """The longest log in a burst, about."""
@@ -85,7 +85,7 @@ log = logging.getLogger("amqtt_durable.store")
 VACUUM_PAGES: Final = 512
 """Free pages that one batch gives back: 2 MiB."""
 LOW_VACUUM_PAGES: Final = 64
-"""The same between two checkpoints, if the disk has little room."""
+"""The same between two checkpoints, if the disk is nearly full."""
 
 _NAMES: Final = trees("meta")
 """The table of each space."""
@@ -143,7 +143,7 @@ class _SqliteTxn:
         self._scans: WeakSet[sqlite3.Cursor] = WeakSet()
 
     def run(self, work: Callable[[WriteTxn], T]) -> T:
-        """Run ``work`` and close its scans. One that a traceback keeps alive would hold the
+        """Run ``work`` and close its scans. One that a traceback keeps alive would keep the
         connection at this snapshot, even after the transaction has ended."""
         try:
             return work(self)
@@ -197,7 +197,9 @@ class SqliteDatabase:
     ) -> None:
         """Set up the connection. Make the tables, or check that they are there.
 
-        writes: False = the connection only reads. erases: deleted rows are overwritten.
+        writes: False means that the connection only reads.
+        erases: deleted rows are overwritten.
+
         Raises MetaDamaged, StoreUnusable, StoreUnavailable.
         """
         require_version(self._directory)
@@ -305,7 +307,7 @@ class SqliteDatabase:
         return self._wal
 
     def _free_space(self) -> tuple[bool, bool]:
-        """Return whether the disk has little room, and whether only batches that make room may
+        """Return whether the disk is nearly full, and whether only batches that free space may
         write."""
         try:
             disk = os.statvfs(self._directory)
@@ -350,9 +352,11 @@ class SqliteDatabase:
             raise StoreUnavailable.of(error) from error
 
     def _give_back(self, *, is_low: bool, is_full: bool) -> None:
-        """Give free pages back to the disk. If they are few and the disk has room, they stay,
-        because commits soon use them. Pages go through the log: so with little room, a few at a
-        time."""
+        """Give free pages back to the disk.
+
+        A few free pages stay unless the disk is full, because commits soon use them. Pages go
+        through the log, so on a nearly full disk they go a few at a time.
+        """
         execute = self._connection.execute
         step = LOW_VACUUM_PAGES if is_low else VACUUM_PAGES
         self._is_shrinking = False

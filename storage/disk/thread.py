@@ -40,7 +40,7 @@ class StoreThread(ABC):
         self._queue = SimpleQueue()
         self._urgent: deque[Callable[[], None]] = deque()
         self._rest = Lock()
-        """The loop gets it when it may go on."""
+        """The resting loop acquires this lock when it may continue."""
         self._is_telling = False
 
     def post(
@@ -63,7 +63,8 @@ class StoreThread(ABC):
             self._is_telling = False
 
     def go_on(self) -> None:
-        """Let the loop go on. Called by a job, before it waits for the disk or the network."""
+        """End the rest of the loop. A job calls this before it waits for the disk or the
+        network."""
         if self._rest.locked():
             self._rest.release()
 

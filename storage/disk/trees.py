@@ -23,5 +23,8 @@ ENDS: Final = [
 
 
 def trees(shared: str) -> list[str]:
-    """Return the tree of each space. shared: name of the one that they share."""
+    """Return the name of each space's tree.
+
+    shared: the name of the tree that the spaces with small rows share.
+    """
     return [space.name.lower() if space in _OWN else shared for space in Space]

@@ -43,9 +43,11 @@ _VERSION: Final = 1
 
 
 class Xaes:
-    """The cipher of one key. number: what its id is stored as.
+    """The cipher of one key.
 
-    May be used in any thread: a nonce is taken by one call, which two threads cannot be in.
+    Any thread may use the cipher: a nonce is taken by one call, which two threads cannot be in.
+
+    number: what stands for the key's id in an encrypted value.
     """
 
     def __init__(self, key: Key, number: int) -> None:
@@ -71,7 +73,10 @@ class Xaes:
         self._nonces = count()
 
     def encrypt(self, value: bytes, bound: bytes) -> bytes:
-        """Seal a value. bound: associated data."""
+        """Encrypt a value.
+
+        bound: the associated data.
+        """
         nonce = next(self._nonces).to_bytes(12, "big")
         head = HEAD.pack(_MARK, _VERSION, self.number, self._derivation, nonce)
         return head + self._derived(self._derivation).encrypt(nonce, value, bound)

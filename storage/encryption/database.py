@@ -1,30 +1,30 @@
 """Encrypted rows: encryption between the engine and the file.
 
-An encrypted database is a storage.rows.kv.Database that wraps another one. It seals the rows that
-hold messages (storage.rows.kv.MESSAGE_SPACES) when they are written, and opens them when they are
-read. Engine and backends do not know of it. A block of history is one row, so a commit costs one
-encryption, however many messages are in it. Live deliveries come from memory.
+An encrypted database is a storage.rows.kv.Database that wraps another one. It encrypts the rows
+with messages (storage.rows.kv.MESSAGE_SPACES) when they are written, and decrypts them when they
+are read. Engine and backends do not know of it. A block of history is one row, so a commit costs
+one encryption, however many messages are in it. Live deliveries come from memory.
 
 With ``seal_topics`` the rows of storage.rows.kv.TOPIC_SPACES are encrypted, too, and the topic in
 their keys is replaced by its BLAKE2b hash under the *topic key*, 32 random bytes of this database.
 Turning that on converts these rows in one transaction, and cannot be undone.
 
 The associated data are an id of the database, space and key of the row. So a row that was moved to
-another place or database does not open. An older value of the same row does.
+another place or database cannot be decrypted. An older value of the same row can.
 
 META has a row for each key that something may be encrypted with:
 
     b"key/" + id   16s  id that encrypted rows are bound to: that of the database when it got its
-                        first key. The id of a new copy (storage.log) changes after that
+                        first key. The id of a new replica (storage.log) changes after that
                    ...  encrypted: u8 1 = there may be rows that are not encrypted; the topic key,
                         if any
                    u32  CRC-32
 
 Rule 1. A database with such rows is opened only with all these keys, and they must be right.
-Rule 2. A row that does not open is damaged: a consumer that needs it is answered 410. The log
+Rule 2. A row that cannot be decrypted is damaged: a consumer that needs it is answered 410. The log
         ``amqtt_durable.security`` names it once.
 Rule 3. Rows that are not encrypted are read only while a key row says that there are some: until
-        the first ``rekey`` after sealing was turned on. After that, one of them is as in Rule 2.
+        the first ``rekey`` after encryption was turned on. After that, one of them is as in Rule 2.
 """
 
 from __future__ import annotations
@@ -61,11 +61,13 @@ _TOPIC_KEY_BYTES: Final = 32
 
 
 class DatabaseKeys:
-    """The keys of one database. When they change, new DatabaseKeys take their place.
+    """The keys of one database. When the keys change, a new DatabaseKeys replaces this one.
 
-    bound_id: of the database, that rows are bound to. ciphers: number -> key, of every key that
-    something may be encrypted with. has_plain: some messages may not be encrypted.
-    topic_key: b"" = topics are not encrypted.
+    bound_id: the id of the database that rows are bound to.
+    ciphers: key number -> cipher, for every key that a row may be encrypted with.
+    current: the cipher for new rows.
+    has_plain: some messages may not be encrypted.
+    topic_key: the key that hashes topics; b"" means that topics are not encrypted.
     """
 
     def __init__(
@@ -89,7 +91,7 @@ class DatabaseKeys:
 
     @property
     def key_ids(self) -> list[str]:
-        """Of every key that something may be encrypted with; the current one first."""
+        """The ids of all keys that rows may be encrypted with, the current one first."""
         others = sorted(c.id for c in self._ciphers.values() if c is not self.current)
         return [self.current.id, *others]
 
@@ -103,18 +105,18 @@ class DatabaseKeys:
             for key in [key for key, _ in txn.scan(space)]:
                 value = txn.get(space, key) or b""
                 if space in MESSAGE_SPACES:
-                    value = self.open(space, key, value)
+                    value = self.decrypt(space, key, value)
                 txn.delete(space, key)
                 blinded = key[:at] + self.blind(key[at:])
                 txn.put(space, blinded, self.encrypt(space, blinded, value))
         self.write_key(txn)
 
     def encrypt(self, space: Space, key: bytes, value: bytes) -> bytes:
-        """Seal a value for the row of this key."""
+        """Encrypt a value for the row with this key."""
         return self.current.encrypt(value, _bound(self._bound_id, space, key))
 
-    def try_open(self, space: Space, key: bytes, raw: bytes) -> bytes | None:
-        """Open a value; None if it does not open (Rules 2 and 3)."""
+    def try_decrypt(self, space: Space, key: bytes, raw: bytes) -> bytes | None:
+        """Decrypt a value; None if that fails (Rules 2 and 3)."""
         if self.has_plain and not is_encrypted(raw):
             return raw
         if (cipher := self._ciphers.get(number_in(raw))) is not None:
@@ -123,9 +125,9 @@ class DatabaseKeys:
         self._log(space, key)
         return None
 
-    def open(self, space: Space, key: bytes, raw: bytes) -> bytes:
-        """Open a value. Zeros stand for one that does not open: every reader finds them damaged."""
-        value = self.try_open(space, key, raw)
+    def decrypt(self, space: Space, key: bytes, raw: bytes) -> bytes:
+        """Decrypt a value. If that fails, return zeros, which every reader finds damaged."""
+        value = self.try_decrypt(space, key, raw)
         return bytes(max(0, len(raw) - OVERHEAD_BYTES)) if value is None else value
 
     def is_outdated(self, raw: bytes) -> bool:
@@ -144,7 +146,10 @@ class DatabaseKeys:
         )
 
     def write_key(self, txn: WriteTxn) -> None:
-        """Put the row of the current key. txn: of the database that is wrapped."""
+        """Put the row of the current key.
+
+        txn: a transaction of the wrapped database.
+        """
         key = _KEY_ROW + self.current.id.encode("ascii")
         row = self._bound_id + self.encrypt(
             Space.META, key, bytes((self.has_plain,)) + self.topic_key
@@ -194,11 +199,15 @@ def unlock(
     is_readonly: bool = False,
     seal_topics: bool = False,
 ) -> DatabaseKeys | None:
-    """Find the keys of a database; None = it is not encrypted, and no keys were given.
+    """Find the keys of a database. Return None if it is not encrypted, and no keys were given.
 
     If the current key is new to the database, new rows are encrypted with it from now on.
-    is_readonly: the database stays as it is. is_new: there is nothing in it yet. path: of the data
-    directory, for errors. seal_topics: seal them from now on.
+
+    path: the data directory, for errors.
+    is_new: the database has no rows yet.
+    is_readonly: the database must stay as it is.
+    seal_topics: encrypt topics and filters from now on.
+
     Raises SealKeyMissing, SealKeyWrong, MetaDamaged; then nothing was changed.
     """
     rows = database.read(key_rows)
@@ -281,7 +290,7 @@ class EncryptedTxn:
         value = self._txn.get(space, key)
         if value is None or space not in self._database_keys.spaces:
             return value
-        return self._database_keys.open(space, key, value)
+        return self._database_keys.decrypt(space, key, value)
 
     def put(self, space: Space, key: bytes, value: bytes) -> None:
         if space in self._database_keys.spaces:
@@ -298,7 +307,7 @@ class EncryptedTxn:
         database_keys = self._database_keys
         if space not in database_keys.spaces:
             return rows
-        return ((key, database_keys.open(space, key, value)) for key, value in rows)
+        return ((key, database_keys.decrypt(space, key, value)) for key, value in rows)
 
     def is_in_order(self) -> bool:
         return self._txn.is_in_order()

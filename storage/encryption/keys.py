@@ -1,9 +1,9 @@
-"""The keys that databases are encrypted with, and the files that hold them.
+"""The keys that databases are encrypted with, and their files.
 
 A key has 32 secret bytes and an id, which is no secret and is stored in the database. Keys are read
 from a file or from an environment variable, a line each:
 
-    # the first one seals, the others only open what they encrypted
+    # the first one encrypts, the others only decrypt what they encrypted
     2026-11 qkqLS2cmR3A0cBWJCcAXMmzOxnCmjqPGKMlRzQcqYOY=
     2025-03 9mTI9FpX2OdTTvFzUj0rUBnfO9HPnLKSxJkVPEEyc4A=
     # amqtt-durable key file version 1
@@ -128,21 +128,21 @@ def _parse(text: str, source: str) -> Keyring:
         raise KeysUnusable(source, reason)
     keys: list[Key] = []
     for number, line in enumerate(text.replace("\ufeff", "").splitlines(), start=1):
-        words = line.partition("#")[0].split()
-        if not words:
+        fields = line.partition("#")[0].split()
+        if not fields:
             continue
-        if len(words) != 2 or not _ID.fullmatch(words[0]):
+        if len(fields) != 2 or not _ID.fullmatch(fields[0]):
             reason = f"line {number} is not a key id and the base64 of its key"
             raise KeysUnusable(source, reason)
-        secret = _decode(words[1])
+        secret = _decode(fields[1])
         if secret is None:
             reason = f"the key of line {number} is not the base64 of {KEY_BYTES} bytes"
             raise KeysUnusable(source, reason)
         if any(secrets.compare_digest(key.secret, secret) for key in keys):
             raise KeysUnusable(source, f"the key of line {number} is there twice")
-        if any(key.id == words[0] for key in keys):
+        if any(key.id == fields[0] for key in keys):
             raise KeysUnusable(source, f"the key id of line {number} is there twice")
-        keys.append(Key(words[0], secret))
+        keys.append(Key(fields[0], secret))
     if not 0 < len(keys) <= KEYS_MAX:
         raise KeysUnusable(source, f"it has {len(keys)} keys; there must be 1 to {KEYS_MAX}")
     return Keyring(keys)

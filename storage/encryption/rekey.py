@@ -1,13 +1,12 @@
-"""Sealing everything that is stored with the current key, a step at a time.
+"""Re-encrypts everything that is stored with the current key, a step at a time.
 
 A step is one transaction in the writer's thread. It looks at up to STEP_BYTES of rows, in the order
-of spaces and keys, and writes those anew that are not encrypted as they would be encrypted now. So
-it goes on beside traffic. Rows that are written meanwhile are encrypted with the current key
-already, so one pass is enough. The last step forgets the other keys: the database opens without
-them.
+of spaces and keys, and rewrites those that are not encrypted with the current key. So traffic
+continues between the steps. Rows that are written meanwhile have the current key already, so one
+pass is enough. The last step forgets the other keys: the database opens without them.
 
-After a crash the next pass begins anew, and has to write only what is left. A row that does not
-open stays as it is, which is damaged with any key, and is counted.
+After a crash the next pass starts over, and has to write only what is left. A row that cannot be
+decrypted is damaged with any key: it is counted, and stays as it is.
 """
 
 from __future__ import annotations
@@ -24,9 +23,16 @@ STEP_ROWS: Final = 500
 
 
 class RekeyStep(NamedTuple):
-    """The result of one step. looked_at, written, unreadable: rows. key_ids: the keys that are
-    needed now, the current one first. is_done: it was the last step.
-    space: the kind of rows that it was at. through: about how far through these, 0 to 1."""
+    """The result of one step.
+
+    looked_at: how many rows the step has read.
+    written: how many rows it has re-encrypted.
+    unreadable: how many rows it could not decrypt.
+    key_ids: the keys that are needed now, the current one first.
+    is_done: this was the last step.
+    space: the kind of rows that the step has reached.
+    through: about how far the pass is through that space, from 0 to 1.
+    """
 
     looked_at: int
     written: int
@@ -38,7 +44,10 @@ class RekeyStep(NamedTuple):
 
 
 def reencrypt(database: Database, database_keys: DatabaseKeys) -> tuple[RekeyStep, DatabaseKeys]:
-    """Do one step. Returns the keys from now on, too. database: the one that is wrapped."""
+    """Take one step. Return its result, and the keys that are valid from now on.
+
+    database: the wrapped database.
+    """
     order = sorted(database_keys.spaces)
     space, last = database_keys.rekeyed or (order[0], b"")
 
@@ -54,7 +63,7 @@ def reencrypt(database: Database, database_keys: DatabaseKeys) -> tuple[RekeySte
             if database_keys.is_outdated(raw):
                 old.append((key, raw))
         for key, raw in old:
-            value = database_keys.try_open(space, key, raw)
+            value = database_keys.try_decrypt(space, key, raw)
             if value is None:
                 unreadable += 1
             else:

@@ -3,8 +3,8 @@
 A backup is a directory with the database file and ``manifest.json``, which describes the backup and
 has the SHA-256 of the file. The directory gets its name when all of it is on disk.
 
-The broker goes on while a backup is made. It cannot use freed space again until the copy is done,
-so its files grow by as much as it writes.
+The broker keeps serving while a backup is made. It cannot use freed space again until the copy is
+done, so its files grow by as much as it writes.
 
 A restored database gets a new generation, in the file itself. A new sidecar would not be enough: if
 somebody puts the old one back, the restored database looks like the one that it was made of.
@@ -62,8 +62,12 @@ class Summary(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The description of a backup. bytes, sha256: of its file. violations: how many ``check`` found
-    in it, -1 = it was not checked."""
+    """The description of a backup.
+
+    bytes: the size of the database file.
+    sha256: the digest of that file.
+    violations: how many faults ``check`` found in the backup; -1 means that it was not checked.
+    """
 
     kind: str
     format: int

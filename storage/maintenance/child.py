@@ -15,10 +15,13 @@ T = TypeVar("T")
 
 
 def run_in_child(data: Path, work: Callable[[], T]) -> T:
-    """Call ``work`` in a process of its own. data: the directory that it reads.
+    """Call ``work`` in a process of its own.
 
-    LMDB trusts the pages of its file: a damaged one can end the process that reads it. Then
-    StoreCorrupt is raised. The function, its result and its errors must be picklable.
+    LMDB trusts the pages of its file, so a damaged page can end the process that reads it. Then
+    this function raises StoreCorrupt.
+
+    data: the directory that ``work`` reads.
+    work: the function. It, its result and its errors must be picklable.
     """
     with ProcessPoolExecutor(1, get_context("fork")) as pool:
         try:

@@ -251,10 +251,13 @@ def copy_rows(old: ReadTxn, new: Database) -> int:
 def put_in_place(
     incoming: Path, kind: Kind, identity: Identity, head: int, *, keep_in: Path | None
 ) -> Path | None:
-    """Make a database that is closed and whole the one of its directory, whose lock is held.
+    """Make a closed and complete database the one of its directory. The caller has the lock.
 
-    identity, head: of the new one, for its sidecar. keep_in: a new directory for the files that it
-    replaces, None = there are none. Returns where they are. Raises OSError.
+    identity: the identity of the new database, for its sidecar.
+    head: its last offset, for the sidecar.
+    keep_in: a new directory for the files that are replaced; None means that there are none.
+
+    Returns where the replaced files are. Raises OSError.
     """
     directory = incoming.parent
     file, sidecar = database_file(directory, kind), sidecar_file(directory, kind)

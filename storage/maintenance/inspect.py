@@ -33,13 +33,16 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Inspection:
-    """The findings. violations: a sentence for each.
+    """The findings of a check.
 
-    log: identity and ends of the history, None = they are damaged. rows: kind -> their number and
-    bytes. mints: why the next opening will mint a generation, "" = it will not. key_ids: of the
-    keys that the database is encrypted with. unseen: encrypted rows whose keys were not given.
-    applied: of a copy (storage.log), the number of its last record; 0 = it is none. content: digest
-    of all that it has, which is the same in each copy that has the same last record.
+    violations: a sentence for each fault.
+    log: the identity and the ends of the history; None means that they are damaged.
+    rows: kind of row -> how many there are, and their bytes.
+    mints: why the next opening will mint a generation; "" means that it will not.
+    key_ids: the keys that the database is encrypted with.
+    unseen: how many rows are encrypted with keys that were not given.
+    applied: the number of a replica's last log record (storage.log); 0 means that it is no replica.
+    content: a digest of all rows, which is the same in all replicas with the same last record.
     """
 
     kind: Kind
@@ -117,10 +120,10 @@ def _count(txn: ReadTxn) -> tuple[dict[str, tuple[int, int]], int]:
 
 
 def _content(txn: ReadTxn) -> str:
-    """Return a digest of all rows except those about the copy itself, such as its keys."""
+    """Return a digest of all rows except those about the replica itself, such as its keys."""
     digest = blake2b(digest_size=8)
     for space in Space:
-        if space in TOPIC_SPACES:  # each copy may blind their keys, and so order them, differently
+        if space in TOPIC_SPACES:  # each replica may blind and so order their keys differently
             hashes = (blake2b(key[: TOPIC_SPACES[space]] + raw) for key, raw in txn.scan(space))
             digest.update(b"%x" % sum(int.from_bytes(one.digest(), "big") for one in hashes))
             continue

@@ -39,9 +39,11 @@ def migrate(
 ) -> tuple[int, Path | None]:
     """Move a database to the other kind, in a new generation.
 
-    to_data: a directory for the new one; None = it takes the place of the old one, whose files go
-        to ``keep_in``. keyring: as for ``back_up``.
-    Returns the number of rows, and where the old files are, None = where they were.
+    to_data: a directory for the new database. With None it takes the place of the old one.
+    keep_in: where the files of the old database go if it is replaced.
+    keyring: as for ``back_up``.
+
+    Returns the number of rows, and where the old files are (None: where they were).
     Raises StoreLocked if a broker serves one of the directories, StoreUnusable, StoreCorrupt,
     StoreUnavailable, OSError. The old database is untouched then, and after a crash.
     """

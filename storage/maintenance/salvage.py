@@ -18,11 +18,13 @@ PAGE_BYTES: Final = 4 << 20
 
 
 class Salvage:
-    """A damaged database; None = one that cannot be opened.
+    """Reads what is left of a damaged database. None stands for one that cannot be opened.
 
     Each read has a transaction of its own, since LMDB ends one that met a damaged page.
-    unread: spaces with rows that could not be read. mixed: spaces whose keys are out of order. The
-    disk wrote a page to the place of another one there, so any row may be missing.
+
+    unread: the spaces with rows that could not be read.
+    mixed: the spaces whose keys are out of order. The disk wrote a page to the place of another one
+        there, so any row may be missing.
     """
 
     def __init__(self, database: Database | None) -> None:

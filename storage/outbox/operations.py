@@ -82,7 +82,7 @@ def _fail(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> Messag
 
 def _rows(tables: Tables, space: Space, keys: Iterable[bytes]) -> Iterator[MessageRow]:
     """Return the messages that an index names in the last eight bytes of its keys. A damaged
-    message leaves the index, so that it does not hold up the others; ``check`` reports it."""
+    message leaves the index, so that it does not block the others; ``check`` reports it."""
     for key in keys:
         try:
             row = row_of(tables.txn, int.from_bytes(key[-8:], "big"))
@@ -225,7 +225,7 @@ def _body_to_send(txn: ReadTxn, row: MessageRow, now_ms: int) -> Entry | Failure
 
 
 def _leased(txn: ReadTxn, credential: Credential, now_ms: int) -> MessageRow:
-    """Return the message of a credential. Raises ClaimNotHeld unless the credential holds."""
+    """Return the message of a credential. Raises ClaimNotHeld unless its lease is valid."""
     row = row_of(txn, credential.message_id)
     if row is None:
         found = "gone"

@@ -44,8 +44,11 @@ COUNTS_PREFIX: Final = b"q"
 class MessageRow(NamedTuple):
     """A message as the operations change it. Most fields are those of ``Message``.
 
-    queue: its number. has_body: 0 or 1. body_bytes: size of the body that it had when it was new.
-    key, supersede: hashes; NO_KEY = none.
+    queue: the number of the queue.
+    has_body: 1 if the body is stored, else 0.
+    body_bytes: the size that the body had when the message was new.
+    key: the hash of the idempotency key, or NO_KEY.
+    supersede: the hash of the supersede key, or NO_KEY.
     """
 
     id: int
@@ -85,7 +88,7 @@ class MessageRow(NamedTuple):
 
     @property
     def dead_bytes(self) -> int:
-        """Its share of Backlog.dead_bytes."""
+        """What the message adds to ``Backlog.dead_bytes``."""
         return self.body_bytes if self.state is State.DEAD and self.has_body else 0
 
     def message(self, queue: bytes, body: Entry | None, said: bytes = b"") -> Message:
@@ -117,7 +120,11 @@ def indexes(row: MessageRow) -> Rows:
 
 @dataclass(slots=True)
 class Queue:
-    """The counts of a queue. counts: of its messages in each State. dead_bytes: of Backlog."""
+    """The counts of a queue.
+
+    counts: how many messages are in each State.
+    dead_bytes: as in ``Backlog``.
+    """
 
     name: bytes
     number: int
@@ -125,7 +132,7 @@ class Queue:
     dead_bytes: int = 0
 
     def count(self, row: MessageRow, change: int) -> None:
-        """Count a message of the queue. change: +1 or -1."""
+        """Add a message to the counts (``change`` is 1), or take it out (-1)."""
         self.counts[row.state] += change
         self.dead_bytes += change * row.dead_bytes
 

@@ -9,14 +9,15 @@ from typing import Final
 from storage.api.outbox import RETRY_DELAYS_MS
 
 JITTER: Final = 0.1
-"""Delays differ by this share, so that messages that failed together do not return together."""
+"""Delays differ by this fraction, so that messages that failed together do not return together."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
     """When a failed message is tried again.
 
-    delays_ms: after the first attempt, the second, ...; the last one repeats. jitter: 0..1.
+    delays_ms: the delays after the first attempt, the second and so on. The last delay repeats.
+    jitter: the fraction by which delays differ, from 0 to 1.
     """
 
     delays_ms: tuple[int, ...] = RETRY_DELAYS_MS
@@ -36,8 +37,12 @@ class Schedule:
         chance: float | None = None,
         retry_at_ms: int | None = None,
     ) -> int:
-        """Return the time of the next attempt. attempts: those that failed before this one.
-        chance: 0..1, None = random. retry_at_ms: the receiver's own wish."""
+        """Return the time of the next attempt.
+
+        attempts: how many attempts failed before this one.
+        chance: a number from 0 to 1 for the jitter; None means a random one.
+        retry_at_ms: the time that the destination has asked for, if any.
+        """
         if chance is None:
             chance = random.random()  # noqa: S311 - no secret
         delay_ms = self.delays_ms[min(attempts, len(self.delays_ms) - 1)]

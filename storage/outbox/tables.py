@@ -52,7 +52,10 @@ def read_queue(txn: ReadTxn, number: int) -> Queue:
 
 
 class Tables:
-    """The outbox while the operations of one batch change it. ends: have the next numbers."""
+    """The outbox while the operations of one batch change it.
+
+    ends: the counters from which new ids are taken.
+    """
 
     __slots__ = ("_changed", "_queues", "ends", "txn")
 
@@ -87,7 +90,10 @@ class Tables:
         return found
 
     def put(self, row: MessageRow, before: MessageRow | None) -> None:
-        """Write a message. before: the row that it replaces, None = the message is new."""
+        """Write a message.
+
+        before: the row that ``row`` replaces; None means that the message is new.
+        """
         replace_rows(self.txn, {} if before is None else indexes(before), indexes(row))
         self.txn.put(Space.OUTBOX, U64.pack(row.id), row.pack())
         if before is not None:

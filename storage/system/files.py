@@ -78,10 +78,13 @@ def rename(source: Path, target: Path) -> None:
 def write_file(
     file: Path, content: str | bytes, *, create: Callable[[Path], int] | None = None
 ) -> None:
-    """Create or replace a file atomically. Text is written as UTF-8. One writer at a time.
+    """Create or replace a file atomically. Only one process may write the file at a time.
 
     A new file gets mode 0600. A replaced one keeps its owner and mode, so that root can edit what
-    the broker has to read. create: opens the temporary file, and decides owner and mode instead.
+    the broker has to read.
+
+    content: text is written as UTF-8.
+    create: opens the temporary file, and decides its owner and mode instead.
     """
     temporary = file.with_name(f"{file.name}.new")
     temporary.unlink(missing_ok=True)

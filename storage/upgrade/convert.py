@@ -37,7 +37,7 @@ GROWTH: Final = 1.5
 INDEX_BYTES: Final = 128
 SPARE_BYTES: Final = 32 << 20
 """The estimate of disk space: GROWTH times the used pages of the old file, a row of the index for
-each message, and room for the write-ahead log."""
+each message, and space for the write-ahead log."""
 
 _COUNTED: Final = (
     Space.CONSUMER,
@@ -81,8 +81,16 @@ def convert(
     seal_topics: bool = False,
     step: Step,
 ) -> None:
-    """Build and verify a database in ``file``. old: unlocked. With a keyring, every message is
-    encrypted with its current key. Raises Damaged, StoreFull, StoreUnavailable."""
+    """Build a database in ``file``, and verify it.
+
+    old: the source, which must be unlocked.
+    identity: the identity of the new database.
+    keyring: if there is one, every message is encrypted with its current key.
+    seal_topics: encrypt topics, even if the source does not.
+    step: is told the progress.
+
+    Raises Damaged, StoreFull, StoreUnavailable.
+    """
     _require_space(old, file.parent)
     with closing(open_database(file, old.trees.kind, create=True)) as database:
         database.write(identity.write)
@@ -124,7 +132,7 @@ def _copy_sessions(old: OldStore, builder: Builder) -> None:
         owner = consumer.id
         claims = list(old.claims(owner))
         builder.consumer(consumer, old.subscriptions(owner), claims, {}, old.inbound(owner))
-    # as rows, so that a large payload that many sessions hold stays stored once
+    # as rows, so that a large payload that is in flight to many sessions stays stored once
     for owner, number, copy in old.copies():
         builder.row(Space.HELD, U64_U64.pack(owner, number), encode_message(copy, copy.offset))
     for key, lender in old.lent():

@@ -350,10 +350,3 @@ def rename_fields(recorded):
     for session in recorded["sessions"]:
         session["copies"] = session.pop("held")
         session["consumer"]["next_copy"] = session["consumer"].pop("next_held")
-    if recorded["format"] == FORMAT:
-        names = {
-            "judged": "watermark",
-            "next_account": "next_filter",
-            "journal_room": "journal_capacity",
-        }
-        recorded["ends"] = {names.get(name, name): one for name, one in recorded["ends"].items()}

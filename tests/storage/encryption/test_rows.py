@@ -357,15 +357,15 @@ def test_a_value_opens_only_in_its_space_under_its_key_in_its_database(files: Fi
     finally:
         database.close()
     encrypted = here.encrypt(Space.WILL, b"k" * 16, b"value")
-    assert here.try_open(Space.WILL, b"k" * 16, encrypted) == b"value"
-    assert here.try_open(Space.HELD, b"k" * 16, encrypted) is None
-    assert here.try_open(Space.WILL, b"K" * 16, encrypted) is None
-    assert other.try_open(Space.WILL, b"k" * 16, encrypted) is None
+    assert here.try_decrypt(Space.WILL, b"k" * 16, encrypted) == b"value"
+    assert here.try_decrypt(Space.HELD, b"k" * 16, encrypted) is None
+    assert here.try_decrypt(Space.WILL, b"K" * 16, encrypted) is None
+    assert other.try_decrypt(Space.WILL, b"k" * 16, encrypted) is None
     for at in range(len(encrypted)):
         flipped = bytearray(encrypted)
         flipped[at] ^= 1
-        assert here.try_open(Space.WILL, b"k" * 16, bytes(flipped)) is None
-        assert here.try_open(Space.WILL, b"k" * 16, encrypted[:at]) is None
+        assert here.try_decrypt(Space.WILL, b"k" * 16, bytes(flipped)) is None
+        assert here.try_decrypt(Space.WILL, b"k" * 16, encrypted[:at]) is None
 
 
 async def test_what_is_deleted_is_overwritten_in_sqlite(files: Files) -> None:
