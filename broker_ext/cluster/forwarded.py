@@ -18,13 +18,13 @@ async def serve_tunnel(
     listeners: HostListeners, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     """Serve the clients of one standby. Each gets a socket pair, so a listener treats it like any
-    other client. If the standby goes, their wills wait as after a crash of the broker."""
+    other client. If the standby is lost, the wills of its clients wait as after a crash."""
     handshakes = Tasks()
 
     async def take(origin: Origin, client: socket.socket, made: list[Connection]) -> None:
         try:
             await listeners.take(origin.listener, client, (origin.host, origin.port), made.append)
-        except (OSError, asyncio.CancelledError):  # it is refused, or it or its standby has left
+        except (OSError, asyncio.CancelledError):  # refused, or client or standby have left
             client.close()
 
     def accept(origin: Origin) -> tuple[socket.socket, Callable[[], None]]:

@@ -2,7 +2,7 @@
 
 Rule 1. Forwarded clients are disconnected as soon as another owner is heard.
 Rule 2. Missing heartbeats alone end nothing: the tunnel has pings of its own.
-Rule 3. Without a tunnel a new client waits for HOLD_S, which covers a failover, and is then closed.
+Rule 3. Without a tunnel a new client waits as long as a failover takes, and is then closed.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from broker_ext.listeners.acceptor import Acceptor, bind
 from storage.log.heartbeats import Heartbeat
 from storage.system.tasks import Tasks
 
-HOLD_S: Final = 2.0
-LOOK_S: Final = 0.05
-AGAIN_S: Final = 0.25
+FAILOVER_WAIT_S: Final = 2.0
+POLL_S: Final = 0.05
+RETRY_S: Final = 0.25
 LEAVE_S: Final = 1.0
 NO_OWNER: Final = "no connection to an owner"
 
@@ -31,8 +31,11 @@ log = logging.getLogger("amqtt_durable.cluster")
 
 
 class Forwarder:
-    """owner: returns its last heartbeat, None = none is heard. trouble: why clients cannot be
-    forwarded, "" = they can."""
+    """Keeps a tunnel to the owner, and forwards the clients of this node through it.
+
+    owner: returns the owner's last heartbeat, or None if no owner is heard.
+    trouble: why clients cannot be forwarded; "" means that they can.
+    """
 
     def __init__(self, owner: Callable[[], Heartbeat | None]) -> None:
         self.trouble = NO_OWNER
@@ -44,13 +47,13 @@ class Forwarder:
         self._following.spawn(self._follow())
 
     async def listen(self, listener: str, host: str | None, port: int) -> None:
-        """Forward the clients that connect there. Raises OSError."""
+        """Forward the clients that connect to this address. Raises OSError."""
         sockets = await bind(host, port)
         self._acceptors.append(Acceptor(sockets, partial(self._forward, listener)))
 
     async def _forward(self, listener: str, client: socket.socket) -> None:
-        """Raises OSError."""
-        async with asyncio.timeout(HOLD_S):
+        """Pass one client to the tunnel. Raises OSError."""
+        async with asyncio.timeout(FAILOVER_WAIT_S):
             await self._is_up.wait()
         if self._tunnel is None or not self._tunnel.is_open:
             raise ConnectionError(self.trouble)
@@ -65,7 +68,7 @@ class Forwarder:
                 mark = owner.mark
                 await self._forwarding.cancel()
                 self._forwarding.spawn(self._keep_tunnel(owner))
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def _keep_tunnel(self, owner: Heartbeat) -> None:
         while True:
@@ -86,17 +89,17 @@ class Forwarder:
                 finally:
                     self._is_up.clear()
                     self._tunnel, self.trouble = None, NO_OWNER
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
     async def leave(self) -> None:
         """Close, but let the owner know before the clients do: one that reconnected first would
         take its own session over, which publishes its will."""
         if self._tunnel is not None:
             self._tunnel.close()
-        for _ in range(int(LEAVE_S / LOOK_S)):
+        for _ in range(int(LEAVE_S / POLL_S)):
             if self._tunnel is None:
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         await self.close()
 
     async def close(self) -> None:

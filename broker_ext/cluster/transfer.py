@@ -1,4 +1,4 @@
-"""Brings a snapshot (storage.log.snapshot) from the owner to another node.
+"""Transfers a snapshot (storage.log.snapshot) from the owner to another node.
 
 The owner sends an empty line each second while it prepares the snapshot, then an ``_Offer`` as a
 line of JSON, then the file.
@@ -40,7 +40,7 @@ class _Offer(msgspec.Struct):
     refusal: str = ""
 
 
-async def _soon(step: Awaitable[T]) -> T:
+async def _with_timeout(step: Awaitable[T]) -> T:
     async with asyncio.timeout(SILENT_S):
         return await step
 
@@ -53,7 +53,7 @@ class SnapshotSender:
         self._turn = asyncio.Lock()
 
     async def send(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Raises OSError."""
+        """Take a snapshot, and send it to the node that has called. Raises OSError."""
 
         async def keep_alive() -> None:
             while not writer.is_closing():
@@ -77,19 +77,21 @@ class SnapshotSender:
             await _write(writer, msgspec.json.encode(_Offer(refusal=str(error))) + b"\n")
         finally:
             await preparing.cancel()
-        await _soon(reader.read(1))  # the caller closes when it has everything
+        await _with_timeout(reader.read(1))  # the caller closes when it has everything
 
 
 async def _write(writer: asyncio.StreamWriter, data: bytes) -> None:
     if writer.is_closing():
         raise ConnectionError("the other node has left")
     writer.write(data)
-    await _soon(writer.drain())
+    await _with_timeout(writer.drain())
 
 
 async def fetch(disk: DurableStore, owner: Heartbeat) -> None:
-    """Replace a replica with the owner's snapshot, and leave it closed. Raises StoreUnavailable,
-    and then has replaced nothing."""
+    """Replace a replica with the owner's snapshot, and leave the replica closed.
+
+    Raises StoreUnavailable; nothing is replaced then.
+    """
     data = disk.directory
     kind = kind_in(data)
     try:
@@ -110,7 +112,7 @@ async def fetch(disk: DurableStore, owner: Heartbeat) -> None:
 
 
 async def _read_offer(reader: asyncio.StreamReader) -> _Offer:
-    while (line := await _soon(reader.readuntil())) == b"\n":
+    while (line := await _with_timeout(reader.readuntil())) == b"\n":
         pass
     offer = msgspec.json.decode(line, type=_Offer)
     if offer.refusal:
@@ -121,5 +123,5 @@ async def _read_offer(reader: asyncio.StreamReader) -> _Offer:
 async def _receive(reader: asyncio.StreamReader, file: Path, size: int) -> None:
     with os.fdopen(open_own(file), "wb") as writing:
         for begin in range(0, size, CHUNK_BYTES):
-            chunk = await _soon(reader.readexactly(min(CHUNK_BYTES, size - begin)))
+            chunk = await _with_timeout(reader.readexactly(min(CHUNK_BYTES, size - begin)))
             await asyncio.to_thread(writing.write, chunk)

@@ -118,7 +118,7 @@ class _Stream:
             self._end_if_drained()
 
     def _flush(self) -> bool:
-        """Returns whether everything is written."""
+        """Write to the socket, and return whether everything is written."""
         try:
             size = self._socket.send(self._unwritten)
         except BlockingIOError:
@@ -133,7 +133,7 @@ class _Stream:
         return not self._unwritten
 
     def end(self) -> None:
-        """The other end has closed. Closing at once could reset the last bytes away."""
+        """Drain the socket, since the other end has closed. A close could lose the last bytes."""
         self._state = _StreamState.DRAINING
         self._linger = self._loop.call_later(LINGER_S, self._close)
         self.resume()
@@ -145,7 +145,7 @@ class _Stream:
                 self._socket.shutdown(socket.SHUT_WR)
 
     def lose(self) -> None:
-        """The tunnel has ended."""
+        """Close the socket, since the tunnel has ended."""
         if self._state is _StreamState.OPEN:
             self._lost()
         self._close()
@@ -161,7 +161,10 @@ class _Stream:
 
 
 class Tunnel:
-    """One end of it. accept: at the owner's end."""
+    """One end of a tunnel.
+
+    accept: makes the socket for a new client. Only the owner's end has this function.
+    """
 
     def __init__(
         self,
@@ -193,7 +196,7 @@ class Tunnel:
         self._has_queued.set()
 
     def pauses(self, stream: _Stream) -> bool:
-        """Whether a stream has to wait (rule 2). If so, it is resumed later."""
+        """Whether a stream has to wait (rule 2). If so, the tunnel resumes the stream later."""
         if len(self._queued) < QUEUED_BYTES_MAX:
             return False
         self._paused.append(stream)
