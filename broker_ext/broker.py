@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.connections.connection_set import ConnectionSet
-from broker_ext.groups import Groups
 from broker_ext.history.losses import Losses
 from broker_ext.history.resume import EXPIRED
 from broker_ext.history.subscription import History
@@ -23,6 +22,7 @@ from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Rules
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.groups import Groups
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.reissued import ReissuedLetters
 from broker_ext.sessions.wills import Wills

@@ -38,7 +38,7 @@ RECEIVER_BYTES: Final = 80
 
 
 class Sharing(Protocol):
-    """The groups of shared subscriptions (``broker_ext.groups``), as the router and sessions see
+    """The groups of shared subscriptions (``broker_ext.sessions.groups``), as the router and sessions see
     them."""
 
     counts: dict[bytes, int]

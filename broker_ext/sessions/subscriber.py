@@ -36,7 +36,7 @@ class Source(Protocol):
 
 
 class Membership(Source, Protocol):
-    """A session as a member of groups (``broker_ext.groups.member``)."""
+    """A session as a member of groups (``broker_ext.sessions.groups.member``)."""
 
     def group_of(self, inflight: InFlightMessage) -> bytes | None: ...
     def forbidden(self, inflight: InFlightMessage, entry: Entry) -> None: ...

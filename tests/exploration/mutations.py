@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_ext.connections.connection import Connection
 from broker_ext.delivery.ledger import Ledger
 from broker_ext.delivery.window import Window
-from broker_ext.groups import Group, Groups
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.record import Record
 from broker_ext.history.retained import RetainedBacklog
@@ -30,6 +29,7 @@ from broker_ext.routing.rules import Newest
 from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.denials import Denials
+from broker_ext.sessions.groups import Group, Groups
 from broker_ext.sessions.sender import Sender
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber

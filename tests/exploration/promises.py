@@ -11,9 +11,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from broker_ext.groups import Group
 from broker_ext.routing.topics import filter_of
 from broker_ext.sessions.denials import _DropCounter
+from broker_ext.sessions.groups import Group
 from broker_ext.sessions.sender import STALL_S
 from broker_ext.wire import (
     Connack,

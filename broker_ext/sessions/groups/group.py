@@ -15,8 +15,6 @@ from typing import ClassVar, Final, Protocol
 
 from broker_ext.config.settings import Settings
 from broker_ext.delivery.ledger import COPY, PAST, SETTLED, Changes, InFlightMessage
-from broker_ext.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
-from broker_ext.groups.turns import Turns, Unassigned
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.losses import Losses
 from broker_ext.history.reader import Reader
@@ -24,6 +22,8 @@ from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.routing.router import Router
+from broker_ext.sessions.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
+from broker_ext.sessions.groups.turns import Turns, Unassigned
 from storage.api import GROUP, SENT, UNRECORDED, Cause, Entry, Snapshot, Subscription, Unsubscribe
 from storage.api.errors import ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import DeadLetter, Failure

@@ -13,8 +13,8 @@ import pytest
 from broker_ext.admin.overview import groups
 from broker_ext.admin.sessions import sessions
 from broker_ext.config.filters import FilterRule
-from broker_ext.groups import Groups
 from broker_ext.routing.topics import filter_of
+from broker_ext.sessions.groups import Groups
 from broker_ext.wire import Disconnect, Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback
 from broker_ext.wire.properties import Property
 from storage.api import GROUP, RECEIVED, UNRECORDED, Acquire, Acquired, Claim, Snapshot
@@ -301,7 +301,7 @@ async def test_where_no_packet_id_is_free_the_group_waits(
 ) -> None:
     (client,) = await members(broker, 1)
     session = broker.session(b"member-0")
-    monkeypatch.setattr("broker_ext.groups.member.PACKET_IDS", 3)
+    monkeypatch.setattr("broker_ext.sessions.groups.member.PACKET_IDS", 3)
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", *numbered(6))
     assert session.subscriber.member is not None

@@ -20,8 +20,6 @@ from typing import Final
 from weakref import WeakSet
 
 from broker_ext.config.settings import Settings
-from broker_ext.groups.group import QOS, Group
-from broker_ext.groups.member import GroupDelivery, Member
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
@@ -30,6 +28,8 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
+from broker_ext.sessions.groups.group import QOS, Group
+from broker_ext.sessions.groups.member import GroupDelivery, Member
 from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.subscriber import Subscriber
 from storage.api import (

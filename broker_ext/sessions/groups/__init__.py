@@ -34,7 +34,7 @@ below 0.
 
 from __future__ import annotations
 
-from broker_ext.groups.group import Group
-from broker_ext.groups.groups import Groups
+from broker_ext.sessions.groups.group import Group
+from broker_ext.sessions.groups.groups import Groups
 
 __all__ = ["Group", "Groups"]

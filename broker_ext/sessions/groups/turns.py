@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
-from broker_ext.groups.member import GroupDelivery, Member, MemberOptions, TopicAssignee
+from broker_ext.sessions.groups.member import GroupDelivery, Member, MemberOptions, TopicAssignee
 from broker_ext.sessions.sender import publish_bytes
 from storage.api import Entry
 
