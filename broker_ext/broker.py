@@ -98,10 +98,11 @@ class Broker:
             allows_name=settings.allows_name,
             queues_qos0=settings.queue_qos0,
         )
-        self.groups = router.groups = Groups(router, settings, losses)
+        self.groups = Groups(router, settings, losses)
         self.history = History(router, settings.history_filters, log_state)
         self.wills = Wills(router, settings, self.events)
-        self.registry = Registry(BrokerParts(router, settings, self.history, losses), self.wills)
+        parts = BrokerParts(router, self.groups, settings, self.history, losses)
+        self.registry = Registry(parts, self.wills)
         self.connection_set = ConnectionSet(self.registry, self.events)
         self.sinks = Sinks(router, settings, losses, log_state)
         self.reissued = ReissuedLetters(self.committer, self.groups, self.registry.owners)

@@ -37,10 +37,16 @@ OLD_PATHS = {"broker_ext.authentication", "storage.errors", "storage.queues", "s
 WITHOUT_ASYNCIO = ("wire", "delivery", "routing.topics", "history.resume", "retention.backlog_scan")
 
 
-def imports(name: str) -> set[str]:
-    """What a module imports, types included; modules of ours by their whole names."""
+def is_for_types(node: ast.stmt) -> bool:
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+
+
+def imports(name: str, *, with_types: bool = True) -> set[str]:
+    """What a module imports; modules of ours by their whole names."""
+    tree = ast.parse(MODULES[name].read_text())
+    tree.body = [node for node in tree.body if with_types or not is_for_types(node)]
     names: set[str] = set()
-    for node in ast.walk(ast.parse(MODULES[name].read_text())):
+    for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -109,8 +115,9 @@ def test_a_class_name_stands_once_unless_it_is_public_or_mirrors_a_packet() -> N
     assert repeated == {}
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
-    waiting = {name: imports(name) & MODULES.keys() for name in MODULES}
+def test_no_modules_import_each_other_in_a_circle_at_run_time() -> None:
+    """Within a folder, types may. Between folders, ``test_imports_go_one_way`` counts them."""
+    waiting = {name: imports(name, with_types=False) & MODULES.keys() for name in MODULES}
     while free := {name for name, needs in waiting.items() if not needs & waiting.keys()}:
         for name in free:
             del waiting[name]

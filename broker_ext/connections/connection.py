@@ -91,7 +91,7 @@ class ConnectionState(Enum):
 # slots save memory for each client, and time for each message
 @dataclass(slots=True, weakref_slot=True, eq=False, repr=False)
 class Connection(asyncio.Protocol):
-    """One client. Implements ``sessions.peer.Peer`` and ``connections.link.Link``."""
+    """One client. Implements ``sessions.peer.Peer``."""
 
     connection_set: ConnectionSet
     transport: Transport

@@ -7,31 +7,23 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from broker_ext.access.rate_limits import FailedLogins
 from broker_ext.connections.timers import Wheel
-from broker_ext.connections.transport import Transport
 from broker_ext.connections.unauthenticated import UnauthenticatedConnections
 from broker_ext.metrics.events import Events
 from broker_ext.sessions.connect import Registry
-from broker_ext.sessions.peer import End
 from broker_ext.wire import Packet, Publish, TopicNames, packet_kinds
 from broker_ext.wire.kinds import PUBLISH
+
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
 
 log = logging.getLogger("amqtt_durable.connection")
 
 STOP_S: Final = 2.0
 """How long a stop waits for packets that were read and still wait for a plugin or the store."""
-
-
-class OpenConnection(Protocol):
-    """A connection, as the broker sees it."""
-
-    transport: Transport
-
-    def stop_reading(self) -> asyncio.Task[None] | None: ...
-    def finished(self, end: End) -> asyncio.Future[None]: ...
 
 
 @dataclass(slots=True)
@@ -74,7 +66,7 @@ class ConnectionSet:
         self.registry = registry
         self.events = events
         self.loop = asyncio.get_running_loop()
-        self.connections: set[OpenConnection] = set()
+        self.connections: set[Connection] = set()
         self.unauthenticated = UnauthenticatedConnections()
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
         self.names = TopicNames()

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from broker_ext.access.rate_limits import NotVerifiedError
 from broker_ext.connections.channel import Pause
 from broker_ext.connections.ends import FAILED, LOST
-from broker_ext.connections.link import Link
 from broker_ext.wire import Auth, Connect, Disconnect, MalformedPacket, ProtocolError, Reason
+
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
 
 log = logging.getLogger("amqtt_durable.connection")
 
@@ -27,74 +29,76 @@ _FAILED_LOGINS: Final = frozenset({Reason.BAD_USER_NAME_OR_PASSWORD, Reason.NOT_
 class Handshake:
     """Handles one CONNECT in a task. on_accepted: called when its session has started."""
 
-    __slots__ = ("_link", "task")
+    __slots__ = ("_connection", "task")
 
     def __init__(
-        self, link: Link, connect: Connect, on_accepted: Callable[[Connect], None]
+        self, connection: Connection, connect: Connect, on_accepted: Callable[[Connect], None]
     ) -> None:
-        self._link = link
-        self.task = link.connection_set.loop.create_task(self._run(connect, on_accepted))
+        self._connection = connection
+        self.task = connection.connection_set.loop.create_task(self._run(connect, on_accepted))
 
     async def _run(self, connect: Connect, on_accepted: Callable[[Connect], None]) -> None:
-        link = self._link
-        if link.ended is not None:
+        connection = self._connection
+        if connection.ended is not None:
             return
         try:
-            link.hooks.packet_received(connect)
-            await link.connection_set.registry.connect(link, connect)
-            if link.session is None:
-                link.finish(LOST)
-            elif link.ended is None:
+            connection.hooks.packet_received(connect)
+            await connection.connection_set.registry.connect(connection, connect)
+            if connection.session is None:
+                connection.finish(LOST)
+            elif connection.ended is None:
                 on_accepted(connect)
         except Exception:
             # an error in one CONNECT must not stop the broker; the client may try again
             log.exception("CONNECT of %r failed", connect.client_id)
-            if link.session is None:
-                link.refuse(Reason.SERVER_UNAVAILABLE)
+            if connection.session is None:
+                connection.refuse(Reason.SERVER_UNAVAILABLE)
             else:
-                link.finish(FAILED)
+                connection.finish(FAILED)
 
     def data_buffered(self) -> None:
         """Look at the bytes behind the CONNECT, which the decoder holds."""
-        link = self._link
-        if link.mqtt5 is not None and link.mqtt5.authentication.method is not None:
+        connection = self._connection
+        if connection.mqtt5 is not None and connection.mqtt5.authentication.method is not None:
             try:
-                self._read_answers(link.mqtt5.authentication.answer)
+                self._read_answers(connection.mqtt5.authentication.answer)
             except MalformedPacket as error:
-                link.malformed(error)
-        if link.decoder.pending_bytes > BUFFERED_BYTES_MAX:
-            link.channel.pause(Pause.CONNECT)
+                connection.malformed(error)
+        if connection.decoder.pending_bytes > BUFFERED_BYTES_MAX:
+            connection.channel.pause(Pause.CONNECT)
 
     def _read_answers(self, answer: Callable[[Auth], None]) -> None:
         """Handle AUTH and DISCONNECT: a client that named a method sends nothing else until its
         CONNACK [MQTT5-3.1.2-30]."""
-        link = self._link
-        while link.ended is None and (packet := link.decoder.next_buffered()) is not None:
+        connection = self._connection
+        while (
+            connection.ended is None and (packet := connection.decoder.next_buffered()) is not None
+        ):
             if type(packet) is Auth:
                 answer(packet)
             elif type(packet) is Disconnect:
-                link.finish(LOST)
+                connection.finish(LOST)
             else:
                 raise ProtocolError("a packet in the middle of an authentication", "MQTT5-3.1.2-30")
-        if link.decoder.error is not None:
-            link.malformed(link.decoder.error)
+        if connection.decoder.error is not None:
+            connection.malformed(connection.decoder.error)
 
     async def authenticate(self, connect: Connect) -> bytes | Reason:
         """Return the user of the CONNECT (b"" = anonymous), or why it is refused."""
-        link = self._link
-        failures = link.connection_set.failures
-        if failures.are_too_many(link.address) and not link.hooks.remembers(connect):
+        connection = self._connection
+        failures = connection.connection_set.failures
+        if failures.are_too_many(connection.address) and not connection.hooks.remembers(connect):
             return Reason.CONNECTION_RATE_EXCEEDED
         try:
             user = await self._ask_for_user(connect)
         except NotVerifiedError:
             return Reason.CONNECTION_RATE_EXCEEDED
         if user in _FAILED_LOGINS:
-            failures.count(link.address)
+            failures.count(connection.address)
         return user
 
     async def _ask_for_user(self, connect: Connect) -> bytes | Reason:
-        hooks, mqtt5 = self._link.hooks, self._link.mqtt5
+        hooks, mqtt5 = self._connection.hooks, self._connection.mqtt5
         if mqtt5 is not None and mqtt5.authentication.method is not None:
             user = await mqtt5.authentication.begin(connect)
             if not mqtt5.can_accept(connect):

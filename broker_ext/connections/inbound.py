@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from broker_ext.connections.authentication import Authentication
 from broker_ext.connections.channel import Pause
 from broker_ext.connections.ends import FAILED, NOT_REAUTHENTICATED, WITH_ERROR, WITH_WILL
 from broker_ext.connections.inbox import Inbox
-from broker_ext.connections.link import Link
 from broker_ext.connections.mqtt5 import valid_payload
 from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
 from broker_ext.connections.undecided import Undecided
@@ -44,6 +43,9 @@ from broker_ext.wire import (
     encode,
 )
 
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
+
 log = logging.getLogger("amqtt_durable.connection")
 
 DENIED_LOGGED_MAX: Final = 10
@@ -59,8 +61,8 @@ class Inbound:
 
     __slots__ = (
         "_committer",
+        "_connection",
         "_denied",
-        "_link",
         "_metrics",
         "_reauthenticating",
         "_session",
@@ -68,10 +70,10 @@ class Inbound:
         "inbox",
     )
 
-    def __init__(self, link: Link, session: Session) -> None:
-        registry = link.connection_set.registry
+    def __init__(self, connection: Connection, session: Session) -> None:
+        registry = connection.connection_set.registry
         self.inbox: Inbox | None = None
-        self._link = link
+        self._connection = connection
         self._session = session
         self._committer = registry.committer
         self._metrics = registry.metrics
@@ -81,19 +83,19 @@ class Inbound:
 
     def handle(self, packets: list[Packet]) -> None:
         """Handle packets, then the malformed one behind them, if there is one."""
-        link = self._link
+        connection = self._connection
         try:
-            if link.hooks.slow or self.inbox is not None:
+            if connection.hooks.slow or self.inbox is not None:
                 self._queue(packets)
             else:
                 self._handle_now(packets)
         except MalformedPacket as error:
-            link.malformed(error)
-        if link.decoder.error is not None and self.inbox is None:
-            link.malformed(link.decoder.error)
+            connection.malformed(error)
+        if connection.decoder.error is not None and self.inbox is None:
+            connection.malformed(connection.decoder.error)
 
     def _handle_now(self, packets: list[Packet]) -> None:
-        link, session = self._link, self._session
+        connection, session = self._connection, self._session
         waiting_bytes = None  # of the store, before the first PUBLISH
         may_have_capacity = False
         rest = iter(packets)
@@ -101,14 +103,16 @@ class Inbound:
             if type(packet) is Publish:
                 if waiting_bytes is None:
                     waiting_bytes = self._committer.waiting_bytes
-                self._publish(packet if link.mqtt5 is None else link.mqtt5.received(packet))
+                self._publish(
+                    packet if connection.mqtt5 is None else connection.mqtt5.received(packet)
+                )
             else:
                 may_have_capacity = True
                 if type(packet) is Puback and not packet.reason:
                     session.window.puback(packet.packet_id)
                 elif not self._control(packet):
                     self._queue([packet, *rest])
-            if link.ended is not None:
+            if connection.ended is not None:
                 return
         if may_have_capacity:
             session.send_more()
@@ -120,7 +124,7 @@ class Inbound:
         hangs (P11). waiting_bytes: of the store before."""
         committer, owes_acks = self._committer, self._session.window.sent > 0
         if committer.must_wait(owes_acks=owes_acks) and committer.waiting_bytes > waiting_bytes:
-            self._link.channel.pause_for_store(owes_acks=owes_acks)
+            self._connection.channel.pause_for_store(owes_acks=owes_acks)
 
     def close(self, end: End) -> End:
         """Give up the packets that still wait. Returns how the session ends: without its will if
@@ -142,13 +146,13 @@ class Inbound:
 
     def _publish(self, packet: Publish) -> None:
         """Hand a message to the session, or answer why it is not taken."""
-        link = self._link
+        connection = self._connection
         flags, topic, packet_id, payload, properties = packet
         if topic[0] == _DOLLAR:
             # applications must not use it [MQTT-4.7.2-1], but it is no reason to disconnect
             self._answer(packet, Reason.TOPIC_NAME_INVALID)
             return
-        if link.acl is not None and not link.acl.may_publish(topic):
+        if connection.acl is not None and not connection.acl.may_publish(topic):
             self._deny(packet)
             return
         expires_ms, forwarded = 0, b""
@@ -161,7 +165,7 @@ class Inbound:
                 expires_ms = self._committer.clock.now_ms() + interval_s * 1000
             forwarded = properties.forwarded()
         self._metrics.published += 1
-        link.published += 1
+        connection.published += 1
         self._session.publisher.receive(
             topic,
             payload,
@@ -173,23 +177,23 @@ class Inbound:
         )
 
     async def _publish_through_plugins(self, packet: Publish) -> None:
-        link = self._link
-        hooks = link.hooks
+        connection = self._connection
+        hooks = connection.hooks
         is_reserved = packet.topic[0] == _DOLLAR
         # such a plugin acts on the event, so it gets only what the client may publish
-        is_for_plugin = is_reserved and link.connection_set.is_for_plugin(packet.topic)
+        is_for_plugin = is_reserved and connection.connection_set.is_for_plugin(packet.topic)
         if not is_for_plugin:
             hooks.message_received(packet, permitted=None)
             if is_reserved:
                 self._answer(packet, Reason.TOPIC_NAME_INVALID)
                 return
         is_allowed = await hooks.may_publish(packet.topic)
-        if is_allowed is None and link.ended is None:
-            self._undecided = self._undecided or Undecided(link)
+        if is_allowed is None and connection.ended is None:
+            self._undecided = self._undecided or Undecided(connection)
             is_allowed = await self._undecided.ask_again(packet)
         elif self._undecided is not None:
             self._undecided.decided(packet.topic)
-        if link.ended is not None:
+        if connection.ended is not None:
             return
         if not is_allowed:
             self._deny(packet)
@@ -214,19 +218,23 @@ class Inbound:
     def _answer(self, packet: Publish, reason: Reason) -> None:
         """Answer a message that is not routed. MQTT 3.1.1 cannot say no, so there it is
         acknowledged [MQTT-3.3.5-2]."""
-        link, packet_id = self._link, packet.packet_id
+        connection, packet_id = self._connection, packet.packet_id
         received = self._session.publisher.inbound
         if packet.qos == 2 and packet_id in received:
             reason = Reason.SUCCESS  # a repetition of a message that was taken
-        elif reason and (link.mqtt5 is None or not packet.qos):
+        elif reason and (connection.mqtt5 is None or not packet.qos):
             self._metrics.drop(DropReason.PUBLISH_DENIED)
             reason = Reason.SUCCESS
         if packet.qos == 1:
-            link.acknowledge(encode(Puback(packet_id, reason), link.version), stored=False)
+            connection.acknowledge(
+                encode(Puback(packet_id, reason), connection.version), stored=False
+            )
         elif packet.qos == 2:
             if not reason:
                 received.add(packet_id)
-            link.acknowledge(encode(Pubrec(packet_id, reason), link.version), stored=False)
+            connection.acknowledge(
+                encode(Pubrec(packet_id, reason), connection.version), stored=False
+            )
 
     # ----------------------------------------------------------------------------- other packets
 
@@ -237,7 +245,9 @@ class Inbound:
         elif type(packet) is Disconnect:
             self._disconnect(packet)
         else:
-            return type(packet) is Subscribe and subscribe_now(self._link, self._session, packet)
+            return type(packet) is Subscribe and subscribe_now(
+                self._connection, self._session, packet
+            )
         return True
 
     def _handle_out_of_turn(self, packet: Packet) -> None:
@@ -256,24 +266,24 @@ class Inbound:
             case Pubcomp():
                 session.window.pubcomp(packet.packet_id)
             case Pingreq():
-                self._link.write(PINGRESP)
+                self._connection.write(PINGRESP)
             case Auth():
                 self._auth(packet)
 
     def _disconnect(self, packet: Disconnect) -> None:
-        link = self._link
-        if link.mqtt5 is not None:
-            link.mqtt5.leave(packet)
-            self._session.expiry_s = link.mqtt5.expiry_s
+        connection = self._connection
+        if connection.mqtt5 is not None:
+            connection.mqtt5.leave(packet)
+            self._session.expiry_s = connection.mqtt5.expiry_s
         if packet.reason >= _FIRST_ERROR:
-            link.finish(WITH_ERROR)
+            connection.finish(WITH_ERROR)
         else:
-            link.finish(WITH_WILL if packet.reason else DISCONNECTED)
+            connection.finish(WITH_WILL if packet.reason else DISCONNECTED)
 
     def _auth(self, packet: Auth) -> None:
         """Begin a re-authentication, or continue it."""
-        assert self._link.mqtt5 is not None
-        authentication = self._link.mqtt5.authentication
+        assert self._connection.mqtt5 is not None
+        authentication = self._connection.mqtt5.authentication
         if authentication.begins_again(packet):
             again = self._reauthenticate(authentication, packet)
             self._reauthenticating = asyncio.ensure_future(again)
@@ -282,68 +292,68 @@ class Inbound:
 
     async def _reauthenticate(self, authentication: Authentication, packet: Auth) -> None:
         """Other packets are handled meanwhile [MQTT5-4.12.1-1]."""
-        link, session = self._link, self._session
+        connection, session = self._connection, self._session
         told = await authentication.again(packet, session.client_id, session.user)
         if told is None:
-            link.finish(NOT_REAUTHENTICATED)
-        elif link.ended is None:
-            link.send(Auth(Reason.SUCCESS, told))
+            connection.finish(NOT_REAUTHENTICATED)
+        elif connection.ended is None:
+            connection.send(Auth(Reason.SUCCESS, told))
             session.recheck()
 
     # --------------------------------------------------------------------------------- the inbox
 
     def _queue(self, packets: list[Packet]) -> None:
-        link = self._link
+        connection = self._connection
         for packet in packets:
             if type(packet) in _NEVER_QUEUED and not (self.inbox and self.inbox.holds_back(packet)):
-                link.hooks.packet_received(packet)
+                connection.hooks.packet_received(packet)
                 self._handle_out_of_turn(packet)
                 continue
             if self.inbox is None:
-                self.inbox = Inbox(link.connection_set.loop.create_task(self._handle_inbox()))
+                self.inbox = Inbox(connection.connection_set.loop.create_task(self._handle_inbox()))
             self.inbox.add(packet)
-            if type(packet) is Publish and link.mqtt5 is not None:
+            if type(packet) is Publish and connection.mqtt5 is not None:
                 # count it now, since the PUBREL of an earlier message does not queue
-                link.mqtt5.count(packet)
+                connection.mqtt5.count(packet)
         self._session.send_more()
         if self.inbox is not None and self.inbox.is_full:
-            link.channel.pause(Pause.INBOX)
+            connection.channel.pause(Pause.INBOX)
 
     async def _handle_inbox(self) -> None:
-        link, inbox = self._link, self.inbox
+        connection, inbox = self._connection, self.inbox
         assert inbox is not None
         packets = inbox.packets
         try:
-            while packets and link.ended is None:
+            while packets and connection.ended is None:
                 await self._handle_in_turn(packets[0])
                 inbox.pop()
         except MalformedPacket as error:
             self.inbox = None  # what follows it counts for nothing
-            link.malformed(error)
+            connection.malformed(error)
         except Exception:
-            log.exception("client %r: a packet could not be handled", link.peername)
-            link.finish(FAILED)
+            log.exception("client %r: a packet could not be handled", connection.peername)
+            connection.finish(FAILED)
         finally:
             self.inbox = None
-        if link.decoder.error is not None:
-            link.malformed(link.decoder.error)
-        if link.ended is None:
+        if connection.decoder.error is not None:
+            connection.malformed(connection.decoder.error)
+        if connection.ended is None:
             self._session.send_more()
-            link.channel.resume(Pause.INBOX)
-            link.caught_up()
+            connection.channel.resume(Pause.INBOX)
+            connection.caught_up()
 
     async def _handle_in_turn(self, packet: Packet) -> None:
-        link = self._link
-        if type(packet) is Publish and link.mqtt5 is not None:
-            packet = link.mqtt5.received(packet)
-        link.hooks.packet_received(packet)
+        connection = self._connection
+        if type(packet) is Publish and connection.mqtt5 is not None:
+            packet = connection.mqtt5.received(packet)
+        connection.hooks.packet_received(packet)
         match packet:
             case Publish():
                 await self._publish_through_plugins(packet)
             case Subscribe():
-                await subscribe(link, self._session, packet)
+                await subscribe(connection, self._session, packet)
             case Unsubscribe():
-                await unsubscribe(link, self._session, packet)
+                await unsubscribe(connection, self._session, packet)
             case Pubrel():
                 self._session.publisher.pubrel(packet.packet_id)
             case Disconnect():

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from broker_ext.connections.link import Link
 from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED, gives_retained
 from broker_ext.routing.topics import plain_filter
@@ -24,6 +23,9 @@ from broker_ext.wire import (
 )
 from storage.topics.filters import is_shared, is_wild, pattern_of
 
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
+
 PATTERNS_MAX: Final = 128
 """Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for
 every topic that is new to the router (``topics.Filters``)."""
@@ -31,7 +33,7 @@ every topic that is new to the router (``topics.Filters``)."""
 NOT_SAVED: Final = End("unsubscribe not saved")
 
 
-def subscribe_now(connection: Link, session: Session, packet: Subscribe) -> bool:
+def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -> bool:
     """Subscribe at once, if no plugin is asked and nothing is saved. So the client receives every
     message that is published after its SUBSCRIBE. Returns False if the packet has to wait."""
     if len(packet.filters) > FILTERS_AT_ONCE:
@@ -46,7 +48,7 @@ def subscribe_now(connection: Link, session: Session, packet: Subscribe) -> bool
     return True
 
 
-async def subscribe(connection: Link, session: Session, packet: Subscribe) -> None:
+async def subscribe(connection: Connection, session: Session, packet: Subscribe) -> None:
     """Ask the topic plugins, save the subscriptions, and answer."""
     grants = _grants(connection, session, packet)
     for i, grant in enumerate(grants):
@@ -71,7 +73,7 @@ async def subscribe(connection: Link, session: Session, packet: Subscribe) -> No
     _subscribed(connection, session, packet, grants, codes, reason_string)
 
 
-def _grants(connection: Link, session: Session, packet: Subscribe) -> list[Grant]:
+def _grants(connection: Connection, session: Session, packet: Subscribe) -> list[Grant]:
     settings, acl = connection.connection_set.registry.settings, connection.acl
     identifier = (
         packet.properties.get(Property.SUBSCRIPTION_IDENTIFIER, 0) if packet.properties else 0
@@ -117,7 +119,7 @@ def _without_position(grant: Grant) -> Grant:
 
 
 def _subscribed(
-    connection: Link,
+    connection: Connection,
     session: Session,
     packet: Subscribe,
     grants: list[Grant],
@@ -133,7 +135,7 @@ def _subscribed(
     session.suback_sent()
 
 
-async def unsubscribe(connection: Link, session: Session, packet: Unsubscribe) -> None:
+async def unsubscribe(connection: Connection, session: Session, packet: Unsubscribe) -> None:
     """Save the change, and answer."""
     codes = await session.unsubscribe(list(packet.filters))
     if connection.version < 5 and max(codes) >= Reason.UNSPECIFIED_ERROR:

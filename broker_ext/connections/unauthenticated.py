@@ -10,17 +10,13 @@ nothing else limits how many there are.
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
 
 BYTES_MAX: Final = 64 << 20
 """200,000 ordinary CONNECTs at once, or 500 as large as ``max_connect_bytes`` allows."""
-
-
-class UnauthenticatedConnection(Protocol):
-    """A connection whose client is not accepted yet. ``give_way`` ends it, because unauthenticated
-    connections use too much memory."""
-
-    def give_way(self) -> None: ...
 
 
 class UnauthenticatedConnections:
@@ -29,10 +25,10 @@ class UnauthenticatedConnections:
     __slots__ = ("_bytes", "_received")
 
     def __init__(self) -> None:
-        self._received: dict[UnauthenticatedConnection, int] = {}  # the oldest is the first
+        self._received: dict[Connection, int] = {}  # the oldest is the first
         self._bytes = 0
 
-    def received(self, connection: UnauthenticatedConnection, size: int) -> None:
+    def received(self, connection: Connection, size: int) -> None:
         """Count bytes of a client. This may end any connection, also that of this client."""
         received = self._received
         received[connection] = received.get(connection, 0) + size
@@ -42,6 +38,6 @@ class UnauthenticatedConnections:
             self.forget(oldest)
             oldest.give_way()
 
-    def forget(self, connection: UnauthenticatedConnection) -> None:
+    def forget(self, connection: Connection) -> None:
         """Stop counting a client that is accepted, or has left."""
         self._bytes -= self._received.pop(connection, 0)

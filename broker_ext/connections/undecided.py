@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from broker_ext.connections.link import Link
 from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN, is_in_grace
 from broker_ext.wire import Publish
+
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
 
 log = logging.getLogger("amqtt_durable.connection")
 
@@ -25,10 +27,10 @@ TOPICS_MAX: Final = 16
 class Undecided:
     """The undecided topics of one publisher."""
 
-    __slots__ = ("_ended", "_link", "_since_ms")
+    __slots__ = ("_connection", "_ended", "_since_ms")
 
-    def __init__(self, link: Link) -> None:
-        self._link = link
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
         self._ended = asyncio.Event()
         self._since_ms: dict[bytes, int] = {}
 
@@ -38,7 +40,7 @@ class Undecided:
         The first repetition is at once, which reaches the other backend of a round robin. QoS 0
         gets no further one. A topic that stays undecided for ``denial_grace`` counts as denied.
         """
-        topic, hooks = packet.topic, self._link.hooks
+        topic, hooks = packet.topic, self._connection.hooks
         pause_ms = RECHECK_MS_MIN
         while (answer := await hooks.may_publish(topic)) is None:
             if not (packet.qos and self._may_wait(topic)):
@@ -58,8 +60,8 @@ class Undecided:
 
     def _may_wait(self, topic: bytes) -> bool:
         if not self._since_ms:
-            log.info("client %s: a PUBLISH waits for the access server", self._link.peername)
-        registry = self._link.connection_set.registry
+            log.info("client %s: a PUBLISH waits for the access server", self._connection.peername)
+        registry = self._connection.connection_set.registry
         now_ms, grace_s = registry.committer.clock.now_ms(), registry.settings.denial_grace_s
         return is_in_grace(self._since_ms, topic, now_ms, grace_s=grace_s, topics_max=TOPICS_MAX)
 

@@ -303,7 +303,6 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
 def recheck(connection_set: ConnectionSet, keeps: Callable[[SessionView], bool]) -> None:
     """Apply reloaded users and ACLs to all connections. keeps: whether one may stay."""
     for connection in list(connection_set.connections):
-        assert isinstance(connection, Connection)
         hooks = connection.hooks
         assert isinstance(hooks, AmqttHooks)
         if keeps(hooks.view):

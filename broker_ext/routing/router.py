@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Final
 
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.routing.audience import Audience, FilterSubscribers, Receiver
@@ -35,22 +35,6 @@ ROUTES_BYTES_MAX: Final = 8 << 20
 (P12)."""
 RECEIVER_BYTES: Final = 80
 """Memory of one receiver in a remembered audience."""
-
-
-class Sharing(Protocol):
-    """The groups of shared subscriptions (``broker_ext.sessions.groups``), as the router and sessions see
-    them."""
-
-    counts: dict[bytes, int]
-    """Group -> how many durable sessions are members with QoS >= 1."""
-
-    def count(self, name: bytes, change: int) -> None: ...
-    def attach(self, session: Any, subscription: Subscription) -> None: ...
-    def detach(self, session: Any, name: bytes) -> None: ...
-    def returned(self, session: Any) -> None: ...
-    def ended(self, consumer_id: int) -> None: ...
-    async def prepare(self, filters: Iterable[bytes]) -> None: ...
-    def recipient(self, client_id: bytes, message: Entry) -> tuple[Any, int]: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -81,8 +65,12 @@ class Router:
         queues_qos0: bool = True,
     ) -> None:
         self.committer = committer
-        self.groups: Sharing
-        """Set once, before anything is loaded."""
+        self.shared_counts: dict[bytes, int] = {}
+        """Shared subscription -> how many durable sessions have it with QoS >= 1."""
+        self.on_shared_unused: Callable[[bytes], None] = lambda _: None
+        """Called with a shared subscription that no durable session has any more."""
+        self.on_deleted: Callable[[int], None] = lambda _: None
+        """Called with the id of a consumer whose record was deleted."""
         self.retained = retained
         self.metrics = metrics
         self.rules = rules
@@ -108,23 +96,28 @@ class Router:
     def load(self, filters: Mapping[bytes, int]) -> None:
         """Count the durable filters of the store, at start."""
         for topic_filter, count in filters.items():
-            if is_shared(topic_filter):
-                self.groups.counts[topic_filter] = count
-            else:
-                self.count(topic_filter, count)
+            self.count(topic_filter, count)
 
     def count(self, topic_filter: bytes, change: int) -> None:
         """Count a durable consumer that has this filter with QoS >= 1. change: +1 or -1."""
         if is_shared(topic_filter):
-            self.groups.count(topic_filter, change)
+            self._count_shared(topic_filter, change)
             return
         place = self._place(topic_filter)
         place.durable = max(place.durable + change, 0)  # a damaged store may have counted too few
         self._changed(topic_filter, place)
 
+    def _count_shared(self, name: bytes, change: int) -> None:
+        count = self.shared_counts.get(name, 0) + change
+        if count > 0:
+            self.shared_counts[name] = count
+        else:  # below 0: a stored subscription that was not counted at the start
+            self.shared_counts.pop(name, None)
+            self.on_shared_unused(name)
+
     def deleted(self, consumer_id: int, filters: Iterable[bytes]) -> None:
         """Clean up after the record of a consumer was deleted. filters: those with QoS >= 1."""
-        self.groups.ended(consumer_id)
+        self.on_deleted(consumer_id)
         for topic_filter in filters:
             self.count(topic_filter, -1)
 
@@ -137,24 +130,18 @@ class Router:
         self._changed(topic_filter, place)
 
     def attach(self, receiver: Receiver, subscription: Subscription) -> None:
-        """Deliver matching messages to a connected receiver."""
-        if is_shared(subscription.filter):
-            self.groups.attach(receiver, subscription)
-            return
+        """Deliver matching messages to a connected receiver. The filter is not a shared one."""
         place = self._place(subscription.filter)
         if place.subscribers is None:
             place.subscribers = {}
         place.subscribers[receiver] = (subscription.qos, options_of(subscription))
         self._changed(subscription.filter, place)
 
-    def detach(self, session: Receiver, topic_filter: bytes) -> None:
+    def detach(self, receiver: Receiver, topic_filter: bytes) -> None:
         """Undo ``attach``, if it was called."""
-        if is_shared(topic_filter):
-            self.groups.detach(session, topic_filter)
-            return
         place = self._places.get(topic_filter)
         if place is not None and place.subscribers is not None:
-            place.subscribers.pop(session, None)
+            place.subscribers.pop(receiver, None)
             self._changed(topic_filter, place)
 
     def _place(self, topic_filter: bytes) -> FilterSubscribers:

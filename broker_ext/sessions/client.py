@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_ext.config.settings import Settings
 from broker_ext.history.losses import Losses
@@ -14,6 +14,9 @@ from broker_ext.history.subscription import History
 from broker_ext.routing.router import Router
 from broker_ext.sessions.peer import FENCED, ConnectRequest, End, reset_by
 from storage.api.errors import ResumeHistoryUnavailable
+
+if TYPE_CHECKING:
+    from broker_ext.sessions.groups import Groups
 
 log = logging.getLogger("amqtt_durable.session")
 
@@ -37,6 +40,7 @@ class BrokerParts(NamedTuple):
     """The parts of a broker that its sessions use."""
 
     router: Router
+    groups: Groups
     settings: Settings
     history: History
     losses: Losses

@@ -185,7 +185,7 @@ class Denials:
         self.filters |= dict.fromkeys(names)
         subscriber.retained.forget(names)
         for name in names:
-            client.router.detach(subscriber, name)
+            subscriber.detach(name)
         _DropCounter(subscriber).attach(names)
         self._note("denied", names)
         self._save(paused)
@@ -213,7 +213,7 @@ class Denials:
         self._save([*resumed, *ahead])
         if client.state is ONLINE:
             for subscription in resumed:
-                client.router.attach(subscriber, subscription)
+                subscriber.attach(subscription)
             subscriber.send_more()
 
     def forget(self, filters: Collection[bytes]) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from broker_ext.history.resume import Finding, reason_string_of
 from broker_ext.wire import NO_REASON_STRING, Connect, Reason, ReasonString
 from storage.api import Cause, Entry
+
+if TYPE_CHECKING:
+    from broker_ext.sessions.session import Session
 
 REFUSED: Final = 0x80
 """SUBACK return code: failure; UNSUBACK has it too in MQTT 5."""
@@ -78,7 +81,7 @@ class Peer(Protocol):
     """A connection, as sessions and ``sessions.connect`` see it. The methods are explained where
     they are (``broker_ext.connections``)."""
 
-    session: Any
+    session: Session | None
     ended: End | None
     congested: bool
     version: int

@@ -14,8 +14,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
-from broker_ext.routing.router import Sharing
 from broker_ext.sessions.client import ENDED
+from broker_ext.sessions.groups import Groups
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber
 from storage.api import GROUP
@@ -34,7 +34,7 @@ class ReissuedLetters:
     """Delivers reissued dead letters."""
 
     def __init__(
-        self, committer: Committer, groups: Sharing, owners: Mapping[bytes, Session]
+        self, committer: Committer, groups: Groups, owners: Mapping[bytes, Session]
     ) -> None:
         self.committer = committer
         self.groups = groups

@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.ledger import COPY, PAST, InFlightMessage
 from broker_ext.delivery.window import Window, qos0_bytes
@@ -35,6 +35,9 @@ from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
 from storage.api import RETAINED, RETAINED_COPY, Entry
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.api.outbox import DeadLetter, Failure
+
+if TYPE_CHECKING:
+    from broker_ext.sessions.authorizer import Authorizer
 
 log = logging.getLogger("amqtt_durable.session")
 
@@ -57,14 +60,6 @@ def _is_kept(inflight: InFlightMessage) -> bool:
     """Whether a QoS 0 delivery is still stored as unsent: a retained message, or one of a group's
     backlog. Both wait for the commit that calls them sent."""
     return not inflight.is_due and inflight.state & (RETAINED_COPY | COPY) != 0
-
-
-class Permission(Protocol):
-    """The ACL check of each delivery (``sessions.authorizer``)."""
-
-    @property
-    def is_asking(self) -> bool: ...
-    def permits(self, queue: deque[InFlightMessage], entry: Entry) -> bool: ...
 
 
 class Sender:
@@ -94,7 +89,7 @@ class Sender:
         self._client = client
         self._window = window
         self.packet_bytes_max = client.peer.packet_bytes_max
-        self.authorizer: Permission | None = None
+        self.authorizer: Authorizer | None = None
         self.shared: deque[InFlightMessage] | None = None
         self.deferred: deque[tuple[int, InFlightMessage]] | None = None
         self._overtaking: deque[InFlightMessage] | None = None

@@ -7,7 +7,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.ledger import Changes, InFlightMessage
 from broker_ext.delivery.window import PACKET_IDS, Window
@@ -23,25 +23,14 @@ from storage.api import RETAINED, SENT, Entry, Snapshot, Subscription
 from storage.api.errors import ResumeHistoryUnavailable, StoreError
 from storage.topics.filters import Filters, is_shared
 
+if TYPE_CHECKING:
+    from broker_ext.sessions.feed import Feed
+    from broker_ext.sessions.groups.member import Member
+
 log = logging.getLogger("amqtt_durable.session")
 
 AHEAD_MIN: Final = 1024
 """Deliveries that are claimed before the client has room, so that it seldom waits for a commit."""
-
-
-class Source(Protocol):
-    """Something that waits for room in the session's window."""
-
-    def use_quota(self) -> None: ...
-
-
-class Membership(Source, Protocol):
-    """A session as a member of groups (``broker_ext.sessions.groups.member``)."""
-
-    def group_of(self, inflight: InFlightMessage) -> bytes | None: ...
-    def forbidden(self, inflight: InFlightMessage, entry: Entry) -> None: ...
-    def hand_back(self, inflight: InFlightMessage) -> None: ...
-    def end(self, *, for_good: bool) -> None: ...
 
 
 class Subscriber:
@@ -78,8 +67,8 @@ class Subscriber:
         self.client_id = client.id
         self.consumer_id = consumer.id
         self.durable = self.keeps_qos0 = record is not None
-        self.member: Membership | None = None
-        self.feeds: Sequence[Source] = ()
+        self.member: Member | None = None
+        self.feeds: Sequence[Feed] = ()
         self.saving: Filters[bytes] | None = None
         self.subscriptions: Filters[Subscription] = Filters()
         for subscription in snapshot.subscriptions:
@@ -116,14 +105,28 @@ class Subscriber:
                 self.sender.pubrel(inflight.packet_id)
             elif inflight.dup:
                 client.metrics.redelivered += 1
-        router.groups.returned(self)
+        client.parts.groups.returned(self)
         for subscription in self.subscriptions.values():
             if not subscription.denied_ms:
-                router.attach(self, subscription)
+                self.attach(subscription)
         if router.last_logged(self.subscriptions) <= self.cursor.at:
             self.cursor.skip_to_end()
         self.send_more()
         self.cursor.pump()
+
+    def attach(self, subscription: Subscription) -> None:
+        """Begin to receive what matches a subscription, from its group or from the router."""
+        if is_shared(subscription.filter):
+            self.client.parts.groups.attach(self, subscription)
+        else:
+            self.client.router.attach(self, subscription)
+
+    def detach(self, topic_filter: bytes) -> None:
+        """Undo ``attach``, if it was called."""
+        if is_shared(topic_filter):
+            self.client.parts.groups.detach(self, topic_filter)
+        else:
+            self.client.router.detach(self, topic_filter)
 
     # ------------------------------------------------------------------- from the router
 

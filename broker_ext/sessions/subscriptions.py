@@ -13,7 +13,6 @@ from typing import Final
 
 from broker_ext.history.record import Record
 from broker_ext.metrics.counters import DropReason
-from broker_ext.routing.audience import Receiver
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import Denials
 from broker_ext.sessions.feed import FEEDS_MAX, STORED_SESSION, Ask, Feed, open_feed
@@ -99,7 +98,7 @@ class Subscriptions:
         if feed is not None or self._feeds:
             self._forget([grant.filter for grant in grants if not grant.code])
         due = self._retained_now
-        return self._grant(self._asked(grants, due), grants, due, feed or self._subscriber)
+        return self._grant(self._asked(grants, due), grants, due, feed)
 
     @property
     def _retained_now(self) -> RetainedDue:
@@ -148,7 +147,7 @@ class Subscriptions:
                     # an older subscription with QoS 0 may have got some of these messages, and it
                     # is not known which: so none of them is read for the new one
                     subscriber.cursor.qos0_after = committer.last
-                return self._grant(asked, grants, due, subscriber)
+                return self._grant(asked, grants, due)
             finally:
                 unprotect()
                 subscriber.saving = None
@@ -156,7 +155,7 @@ class Subscriptions:
     async def _save(self, op: Subscribe | Unsubscribe, gained: Iterable[bytes] = ()) -> bool:
         """Store a change. Returns whether that succeeded. gained: filters that are new."""
         try:
-            await self._client.router.groups.prepare(gained)
+            await self._client.parts.groups.prepare(gained)
             if self._client.state is ENDED:
                 return False
             await self._client.committer.apply(op)
@@ -181,7 +180,7 @@ class Subscriptions:
         asked: dict[bytes, Subscription],
         grants: list[Grant],
         due: RetainedDue,
-        receiver: Receiver,
+        feed: Feed | None = None,
     ) -> list[int]:
         """Put subscriptions into force, with their retained messages. Returns the reason codes."""
         reads_qos0 = self._subscriber.cursor.catches_up and not self._subscriber.saving
@@ -195,8 +194,12 @@ class Subscriptions:
                     subscription, due, is_new=is_new, reads_qos0=reads_qos0
                 )
             self._subscriber.subscriptions[name] = subscription
-            if self._client.state is not ENDED:
-                self._client.router.attach(receiver, subscription)
+            if self._client.state is ENDED:
+                continue
+            if feed is None:
+                self._subscriber.attach(subscription)
+            else:
+                self._client.router.attach(feed, subscription)
         return [grant.code or grant.qos for grant in grants]
 
     def _uncount(self, filters: Iterable[bytes]) -> None:
@@ -255,7 +258,7 @@ class Subscriptions:
     def _forget(self, filters: Sequence[bytes]) -> None:
         """Remove subscriptions that are saved as removed."""
         for topic_filter in filters:
-            self._client.router.detach(self._subscriber, topic_filter)
+            self._subscriber.detach(topic_filter)
             self._subscriber.subscriptions.drop(topic_filter)
             self._feeds[:] = [feed for feed in self._feeds if feed.drop(topic_filter)]
         self._subscriber.retained.forget(filters)
@@ -282,7 +285,7 @@ class Subscriptions:
         """Stop routing to the session."""
         self.denials.end()
         for topic_filter in self._subscriber.subscriptions:
-            self._client.router.detach(self._subscriber, topic_filter)
+            self._subscriber.detach(topic_filter)
         while self._feeds:
             self._feeds.pop().close()
 

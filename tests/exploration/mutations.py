@@ -267,7 +267,7 @@ def _table() -> Iterator[Mutation]:
             source(
                 Subscriptions,
                 "end",
-                "self._client.router.detach(self._subscriber, topic_filter)",
+                "self._subscriber.detach(topic_filter)",
                 "pass",
             ),
             source(Record, "close", "self.consumer_id = 0", "pass"),
@@ -520,12 +520,12 @@ def _of_groups() -> Iterator[Mutation]:
     yield Mutation(
         "group: its record stays when its last member has left",
         "members_that_unsubscribe",
-        source(Groups, "count", "group.end_if_unused()", "pass"),
+        source(Groups, "_unused", "group.end_if_unused()", "pass"),
     )
     yield Mutation(
         "group: SUBACK does not wait for its record",
         "two_who_make_one_group",
-        source(Subscriptions, "_save", "await self._client.router.groups.prepare(gained)", ""),
+        source(Subscriptions, "_save", "await self._client.parts.groups.prepare(gained)", ""),
     )
     yield Mutation(
         "group: what is with a session that ended stays with it",

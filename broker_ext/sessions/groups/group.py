@@ -11,46 +11,27 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from functools import partial
-from typing import ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, ClassVar, Final
 
-from broker_ext.config.settings import Settings
 from broker_ext.delivery.ledger import COPY, PAST, SETTLED, Changes, InFlightMessage
 from broker_ext.history.cursor import Cursor
-from broker_ext.history.losses import Losses
 from broker_ext.history.reader import Reader
 from broker_ext.history.record import FETCH_MAX
-from broker_ext.metrics.counters import DropReason, Metrics
+from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
-from broker_ext.routing.router import Router
 from broker_ext.sessions.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.sessions.groups.turns import Turns, Unassigned
 from storage.api import GROUP, SENT, UNRECORDED, Cause, Entry, Snapshot, Subscription, Unsubscribe
 from storage.api.errors import ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import DeadLetter, Failure
-from storage.commit.committer import Committer
+
+if TYPE_CHECKING:
+    from broker_ext.sessions.groups.groups import Groups
 
 log = logging.getLogger("amqtt_durable.shared")
 
 QOS: Final = 2
 """QoS of the group's own subscription. Each member has another one."""
-
-
-class AllGroups(Protocol):
-    """All groups of the broker, as one of them sees them."""
-
-    incarnation: bytes
-    counts: dict[bytes, int]
-    stopping: bool
-    committer: Committer
-    router: Router
-    metrics: Metrics
-    settings: Settings
-    losses: Losses
-
-    def keep_for(self, consumer_id: int, inflight: GroupDelivery) -> None: ...
-    def reassigned(self, inflight: GroupDelivery) -> None: ...
-    def forget(self, group: Group) -> None: ...
-    def reload(self, group: Group) -> None: ...
 
 
 class Group:
@@ -68,7 +49,7 @@ class Group:
     keeps_qos0: ClassVar[bool] = False
     catches_up: ClassVar[bool] = False
 
-    def __init__(self, groups: AllGroups, name: bytes, topic_filter: bytes) -> None:
+    def __init__(self, groups: Groups, name: bytes, topic_filter: bytes) -> None:
         self.groups = groups
         self.router = groups.router
         self.committer = groups.committer
@@ -498,13 +479,14 @@ class Group:
     def read(self, inflights: Iterable[InFlightMessage]) -> None:
         self.record.read(inflights)
 
-    def found(self, inflights: list[GroupDelivery]) -> None:
-        for member in dict.fromkeys(f.member for f in inflights):
+    def found(self, inflights: list[InFlightMessage]) -> None:
+        for member in dict.fromkeys(f.member for f in _own(inflights)):
             if member is not None:
                 member.sender.send()
         self.use_quota()
 
-    def drop(self, inflight: GroupDelivery) -> None:
+    def drop(self, inflight: InFlightMessage) -> None:
+        assert isinstance(inflight, GroupDelivery)
         member = inflight.member
         if member is not None:
             member.release(inflight)
@@ -513,8 +495,9 @@ class Group:
 
     # --------------------------------------------------------------------------- settling
 
-    def settle(self, inflight: GroupDelivery) -> None:
+    def settle(self, inflight: InFlightMessage) -> None:
         """End a delivery, whether a member has it or not."""
+        assert isinstance(inflight, GroupDelivery)
         if inflight.assignee is not None:
             self.turns.release_topic(inflight)
         if inflight.state & SETTLED:
@@ -538,10 +521,10 @@ class Group:
             self.metrics.drop(DropReason.SESSION_ENDED)
         self.settle(inflight)
 
-    def receive(self, inflight: GroupDelivery) -> bool:
+    def receive(self, inflight: InFlightMessage) -> bool:
         return self.record.receive(inflight)
 
-    def count_attempt(self, inflight: GroupDelivery) -> None:
+    def count_attempt(self, inflight: InFlightMessage) -> None:
         self.record.count_attempt(inflight)
 
 

@@ -74,11 +74,13 @@ class Groups:
         self.incarnation = os.urandom(INCARNATION_BYTES)
         """The owner of all groups' records is this run of the broker."""
         self.groups: dict[bytes, Group] = {}
-        self.counts: dict[bytes, int] = {}
+        self.counts = router.shared_counts
         """Group -> how many durable sessions are members with QoS >= 1."""
         self._kept: dict[int, dict[GroupDelivery, None]] = {}
         self._reloading: set[asyncio.Task[None]] = set()
         self._members: WeakSet[Member] = WeakSet()
+        router.on_shared_unused = self._unused
+        router.on_deleted = self.ended
 
     # ---------------------------------------------------------------------------- at start
 
@@ -201,13 +203,8 @@ class Groups:
         if self.groups.get(group.name) is group:
             del self.groups[group.name]
 
-    def count(self, name: bytes, change: int) -> None:
-        """Count a durable session that has this subscription with QoS >= 1. change: +1 or -1."""
-        count = self.counts.get(name, 0) + change
-        if count > 0:  # below 0: a stored subscription that was not counted at the start
-            self.counts[name] = count
-            return
-        self.counts.pop(name, None)
+    def _unused(self, name: bytes) -> None:
+        """End a group that has lost its last durable member, unless other members are online."""
         group = self.groups.get(name)
         if group is not None:
             group.end_if_unused()
@@ -284,7 +281,6 @@ class Groups:
         if member is None:
             member = session.member = Member(session)
             self._members.add(member)
-        assert isinstance(member, Member)
         return member
 
     def detach(self, session: Subscriber, name: bytes) -> None:

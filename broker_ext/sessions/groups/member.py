@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
-from broker_ext.delivery.ledger import ClaimRow, DeliveryOwner, InFlightMessage
+from broker_ext.delivery.ledger import ClaimRow, InFlightMessage
 from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.history.record import Record
 from broker_ext.metrics.counters import Metrics
@@ -20,31 +20,16 @@ from broker_ext.sessions.subscriber import Subscriber
 from storage.api import GROUP, RECEIVED, SENT, UNRECORDED, Entry
 from storage.commit.committer import Committer
 
+if TYPE_CHECKING:
+    from broker_ext.sessions.groups.group import Group
+    from broker_ext.sessions.groups.turns import Turns
+
 
 class MemberOptions(NamedTuple):
     """The subscription of a member."""
 
     qos: int
     options: Options
-
-
-class GroupOfMember(DeliveryOwner, Protocol):
-    """A group, as its members see it."""
-
-    name: bytes
-
-    def use_quota(self) -> None: ...
-    def forbid(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None: ...
-    def return_delivery(self, inflight: GroupDelivery, consumer_id: int) -> None: ...
-    def give_back(self, inflight: GroupDelivery, member: Member) -> None: ...
-    def give_up(self, inflight: GroupDelivery) -> None: ...
-    def leave(self, member: Member) -> None: ...
-
-
-class Line(Protocol):
-    """The members of a group that take turns (``groups.turns``)."""
-
-    def reopen(self, member: Member) -> None: ...
 
 
 @dataclass(slots=True)
@@ -79,7 +64,7 @@ class GroupDelivery(InFlightMessage):
 
     def __init__(
         self,
-        group: GroupOfMember,
+        group: Group,
         offset: int,
         entry: Entry | None,
         qos: int = 0,
@@ -113,8 +98,8 @@ class Member:
         self.sender = session.sender
         self.window = session.window
         self.consumer_id = session.consumer_id
-        self.groups: dict[GroupOfMember, None] = {}
-        self.full_in: list[Line] = []
+        self.groups: dict[Group, None] = {}
+        self.full_in: list[Turns] = []
         self.count = 0
         self.ready: deque[InFlightMessage] = deque()
         self.sender.shared = self.ready
