@@ -23,7 +23,7 @@ from broker_ext.routing.rules import Rules
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Groups
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.reissued import ReissuedLetters
 from broker_ext.sessions.wills import Wills
 from broker_ext.sinks.sinks import Sinks
@@ -45,7 +45,7 @@ DRAIN_S: Final = 3.0
 PART_S: Final = 2.0
 """Time that clients have to read their last answers and close, when the broker stops."""
 
-SHUTDOWN: Final = End("shutdown", publish_will=False, reason=Reason.SERVER_SHUTTING_DOWN)
+SHUTDOWN: Final = End(EndKind.SHUTDOWN, publish_will=False, reason=Reason.SERVER_SHUTTING_DOWN)
 
 
 class Broker:

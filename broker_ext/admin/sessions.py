@@ -22,7 +22,7 @@ from broker_ext.history.reader import began
 from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_blank, is_untold, verdict
 from broker_ext.metrics.events import text_of
 from broker_ext.sessions.connect import GaveUpError
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
 from storage.api import (
@@ -43,7 +43,7 @@ LISTED_MAX: Final = 100
 
 URGENT, STORED, TRANSIENT = "u", "s", "t"
 """What a page of ``sessions`` goes on with."""
-KICKED: Final = End("kicked", reason=Reason.ADMINISTRATIVE_ACTION)
+KICKED: Final = End(EndKind.KICKED, reason=Reason.ADMINISTRATIVE_ACTION)
 """An operator closed the connection; its will is published, as for every other close by the
 server [MQTT-3.1.2-8]."""
 

@@ -31,7 +31,7 @@ from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.connect import Registry
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.receipt import Receipt
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
@@ -438,7 +438,9 @@ class Connection(asyncio.Protocol):
             if has_code or reason == Reason.UNSUPPORTED_PROTOCOL_VERSION:
                 self.version = 5 if has_code else self.version
                 connack = self._refusing_connack(reason, reason_string.text)
-        self.finish(End("malformed packet", reason=reason, reason_string=reason_string), connack)
+        self.finish(
+            End(EndKind.MALFORMED_PACKET, reason=reason, reason_string=reason_string), connack
+        )
 
     def give_way(self) -> None:
         """End the connection, because ``UnauthenticatedConnections`` needs its memory."""
@@ -481,7 +483,7 @@ class Connection(asyncio.Protocol):
         seconds = (self.registry.committer.clock.now_ms() - self.since_ms) / 1000
         counts = {"published": self.published, "delivered": self.delivered}
         why = {"why": end.reason_string.text.decode()} if end.reason_string.text else {}
-        self._note("disconnected", reason=end.name, seconds=seconds, **counts, **why)
+        self._note("disconnected", reason=end.kind.value, seconds=seconds, **counts, **why)
         self.registry.leave(session, end)
         self.hooks.disconnected(session, end)
 

@@ -8,7 +8,7 @@ from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED, gives_retained
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.feed import BadAskError, ask_of
-from broker_ext.sessions.peer import End, Grant, refused
+from broker_ext.sessions.peer import End, EndKind, Grant, refused
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
 from broker_ext.wire import (
@@ -30,7 +30,7 @@ PATTERNS_MAX: Final = 128
 """Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for
 every topic that is new to the router (``topics.Filters``)."""
 
-NOT_SAVED: Final = End("unsubscribe not saved")
+NOT_SAVED: Final = End(EndKind.UNSUBSCRIBE_NOT_SAVED)
 
 
 def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -> bool:

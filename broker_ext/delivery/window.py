@@ -18,6 +18,7 @@ follows an acknowledgement without waiting for the disk.
 from __future__ import annotations
 
 from collections import deque
+from enum import Enum, auto
 from typing import Final
 
 from broker_ext.delivery.ledger import RECEIVING, SETTLED, InFlightMessage, Ledger
@@ -30,6 +31,22 @@ AHEAD_BYTES_MAX: Final = 1 << 20
 """Payloads and properties in memory of deliveries that are not sent yet."""
 MESSAGE_BYTES: Final = 256
 """Memory of a message with QoS 0, beside its payload and topic."""
+
+
+class PubrelDue(Enum):
+    """When the PUBREL for a PUBREC may be sent (P5)."""
+
+    NOW = auto()
+    """Nothing has to be stored first."""
+    AFTER_NEXT_COMMIT = auto()
+    """This PUBREC has changed the record, so the caller asks for a commit."""
+    AFTER_REQUESTED_COMMIT = auto()
+    """An earlier PUBREC has asked for the commit already."""
+
+
+# for each PUBREC: in Python 3.11 a global is several times faster than an enum's attribute
+NOW: Final = PubrelDue.NOW
+AFTER_NEXT_COMMIT: Final = PubrelDue.AFTER_NEXT_COMMIT
 
 
 def _wrong_type() -> MalformedPacket:
@@ -269,25 +286,26 @@ class Window:
             self.settle(packet_id)
         return True
 
-    def pubrec(self, packet_id: int) -> bool | None:
-        """Handle a PUBREC. Returns when PUBREL is due: after the next commit (True), after the
-        commit that an earlier PUBREC waits for (False), or at once (None). An unknown id is
-        answered, too, so that the client can finish [MQTT-4.3.3-1]."""
+    def pubrec(self, packet_id: int) -> PubrelDue:
+        """Handle a PUBREC, and return when its PUBREL is due.
+
+        An unknown packet id is answered, too, so that the client can finish [MQTT-4.3.3-1].
+        """
         inflight = self.inflights.get(packet_id)
         if inflight is None or not (inflight.sent or inflight.dup):
-            return None
+            return NOW
         if inflight.qos != 2:
             raise _wrong_type()
         if inflight.state & RECEIVED:
-            return False if inflight.state & RECEIVING else None
+            return PubrelDue.AFTER_REQUESTED_COMMIT if inflight.state & RECEIVING else NOW
         if inflight.owner is None:
             self.inflights[packet_id] = _RECEIVED
-            return None
+            return NOW
         inflight.state |= RECEIVED
         if not inflight.sent:
             self.note_sent(inflight)
         inflight.entry = None
-        return True if inflight.owner.receive(inflight) else None
+        return AFTER_NEXT_COMMIT if inflight.owner.receive(inflight) else NOW
 
     def refused(self, packet_id: int) -> bool:
         """Handle a PUBREC with a reason code of 0x80 or above, which ends the delivery. False: no

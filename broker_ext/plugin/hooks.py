@@ -23,12 +23,12 @@ from broker_ext.plugin.context import Context
 from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
 from broker_ext.plugin.topic_checks import UNRESTRICTED, run_now
 from broker_ext.plugin.views import HandlerView, SessionView
-from broker_ext.sessions.peer import REFUSED_RESUME, End
+from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Packet, Publish, Reason
 from storage.api import AUTHORIZED, Entry, Will
 
-REVOKED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
+REVOKED: Final = End(EndKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
 
 
 class AmqttHooks:
@@ -243,7 +243,7 @@ class AmqttHooks:
         if view.will_flag and end.publish_will and self._plugins.filter_topics:
             self.will_view = view.copy()
         view.ours = view.password = view.ssl_object = None
-        kept = session.expiry_s != 0 and end.name != REFUSED_RESUME.name
+        kept = session.expiry_s != 0 and end.kind is not EndKind.RESUME_REFUSED
         self._context.show_offline(view, kept=kept)
         self._plugins.fire(
             BrokerEvents.CLIENT_DISCONNECTED, client_id=view.client_id, client_session=view

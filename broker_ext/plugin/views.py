@@ -9,7 +9,7 @@ from amqtt.broker import RetainedApplicationMessage
 from amqtt.session import Session as AmqttSession
 
 from broker_ext.connections.connection import Connection
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
 from storage.api import Entry
@@ -143,7 +143,9 @@ class HandlerView:
 
     async def stop(self) -> None:
         if self._connection is not None:
-            self._connection.finish(End("stopped by amqtt", reason=Reason.ADMINISTRATIVE_ACTION))
+            self._connection.finish(
+                End(EndKind.STOPPED_BY_AMQTT, reason=Reason.ADMINISTRATIVE_ACTION)
+            )
 
 
 class RetainedView(RetainedApplicationMessage):

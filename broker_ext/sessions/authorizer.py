@@ -22,15 +22,15 @@ from typing import Final, NamedTuple
 from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import Denials, denied_of, is_in_grace
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import Reason
 from storage.api import Entry
 
 log = logging.getLogger("amqtt_durable.session")
 
-PLUGIN_FAILED: Final = End("topic plugin failed", reason=Reason.UNSPECIFIED_ERROR)
-FEED_DENIED: Final = End("access revoked", reason=Reason.NOT_AUTHORIZED)
+PLUGIN_FAILED: Final = End(EndKind.TOPIC_PLUGIN_FAILED, reason=Reason.UNSPECIFIED_ERROR)
+FEED_DENIED: Final = End(EndKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
 TOPICS_LOGGED_MAX: Final = 10
 """Denied topics that are logged for one connection, once each."""
 REPEATS: Final = 2

@@ -41,7 +41,7 @@ from broker_ext.history.resume import (
 )
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
-from broker_ext.sessions.peer import DISCONNECTED, ConnectRequest, End, Peer, reset_by
+from broker_ext.sessions.peer import DISCONNECTED, ConnectRequest, End, EndKind, Peer, reset_by
 from broker_ext.sessions.session import TRANSIENT, Session
 from broker_ext.sessions.wills import Wills
 from broker_ext.wire import NO_REASON_STRING, Connect, ConnectWill, Property, Reason, ReasonString
@@ -66,12 +66,12 @@ from storage.commit.committer import Committer
 
 log = logging.getLogger("amqtt_durable.registry")
 
-TAKEN_OVER: Final = End("taken over", reason=Reason.SESSION_TAKEN_OVER)
+TAKEN_OVER: Final = End(EndKind.TAKEN_OVER, reason=Reason.SESSION_TAKEN_OVER)
 FORGOTTEN: Final = End(
-    "forgotten", reason=Reason.ADMINISTRATIVE_ACTION, reason_string=DELETED, resets=True
+    EndKind.FORGOTTEN, reason=Reason.ADMINISTRATIVE_ACTION, reason_string=DELETED, resets=True
 )
 ASSIGNED: Final = End(
-    "assigned",
+    EndKind.ASSIGNED,
     reason=Reason.ADMINISTRATIVE_ACTION,
     reason_string=ReasonString(b"an operator has given the session to another user"),
 )

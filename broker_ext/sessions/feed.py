@@ -29,7 +29,7 @@ from broker_ext.history.resume import Finding, Verdict, reason_string_of
 from broker_ext.history.subscription import HistorySubscription
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ENDED
-from broker_ext.sessions.peer import End, Grant, refused
+from broker_ext.sessions.peer import End, EndKind, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import NO_REASON_STRING, Properties, Property, Reason, ReasonString
 from storage.api import Entry, Position, Subscription
@@ -202,7 +202,9 @@ class Feed:
             self._disconnect(Reason.UNSPECIFIED_ERROR, ReasonString(b"the store does not answer"))
 
     def _disconnect(self, reason: Reason, reason_string: ReasonString) -> None:
-        self.session.client.close(End("resume refused", reason=reason, reason_string=reason_string))
+        self.session.client.close(
+            End(EndKind.RESUME_REFUSED, reason=reason, reason_string=reason_string)
+        )
 
     def _done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:

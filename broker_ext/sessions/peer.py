@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from broker_ext.history.resume import Finding, reason_string_of
@@ -16,15 +17,42 @@ REFUSED: Final = 0x80
 """SUBACK return code: failure; UNSUBACK has it too in MQTT 5."""
 
 
+class EndKind(StrEnum):
+    """The causes of the end of a connection. The value is the ``reason`` of its event."""
+
+    ACCESS_REVOKED = "access revoked"
+    ANSWERS_NOT_READ = "answers not read"
+    ASSIGNED = "assigned"
+    AUTHENTICATION_REFUSED = "authentication refused"
+    CONNECTION_LOST = "connection lost"
+    DISCONNECT = "disconnect"
+    DISCONNECT_WITH_AN_ERROR = "disconnect with an error"
+    DISCONNECT_WITH_WILL = "disconnect with will"
+    FENCED = "fenced"
+    FORGOTTEN = "forgotten"
+    KEEP_ALIVE = "keep alive"
+    KICKED = "kicked"
+    MALFORMED_PACKET = "malformed packet"
+    MAXIMUM_PACKET_SIZE = "maximum packet size"
+    NODE_LOST = "node lost"
+    RESUME_REFUSED = "resume refused"
+    SHUTDOWN = "shutdown"
+    STOPPED_BY_AMQTT = "stopped by amqtt"
+    STORE_UNAVAILABLE = "store unavailable"
+    TAKEN_OVER = "taken over"
+    TOPIC_PLUGIN_FAILED = "topic plugin failed"
+    UNSUBSCRIBE_NOT_SAVED = "unsubscribe not saved"
+
+
 class End(NamedTuple):
     """Why a session's connection ends.
 
-    name: for logs. publish_will: the will is published [MQTT-3.1.2-8]. reason, reason_string: for
+    kind: the cause. publish_will: the will is published [MQTT-3.1.2-8]. reason, reason_string: for
     DISCONNECT to an MQTT 5 client, 0 = none is sent. resets: the session is deleted although its
     client did not ask for that, and CONNACK will say so. finding: why, None = an operator did it.
     """
 
-    name: str
+    kind: EndKind
     publish_will: bool = True
     reason: int = 0
     reason_string: ReasonString = NO_REASON_STRING
@@ -40,14 +68,14 @@ class End(NamedTuple):
         return Cause("forgotten", 0, "session-ended", now_ms)
 
 
-DISCONNECTED: Final = End("disconnect", publish_will=False)
+DISCONNECTED: Final = End(EndKind.DISCONNECT, publish_will=False)
 """The client sent DISCONNECT."""
-NODE_LOST: Final = End("node lost")
+NODE_LOST: Final = End(EndKind.NODE_LOST)
 """The cluster node that relayed the connection is gone. Its will waits, as after a crash."""
-FENCED: Final = End("fenced", publish_will=False, reason=Reason.SESSION_TAKEN_OVER)
-STORE: Final = End("store unavailable", reason=Reason.UNSPECIFIED_ERROR)
+FENCED: Final = End(EndKind.FENCED, publish_will=False, reason=Reason.SESSION_TAKEN_OVER)
+STORE: Final = End(EndKind.STORE_UNAVAILABLE, reason=Reason.UNSPECIFIED_ERROR)
 REFUSED_RESUME: Final = End(
-    "resume refused", reason=Reason.IMPLEMENTATION_SPECIFIC_ERROR, resets=True
+    EndKind.RESUME_REFUSED, reason=Reason.IMPLEMENTATION_SPECIFIC_ERROR, resets=True
 )
 
 

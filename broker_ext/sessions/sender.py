@@ -26,7 +26,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.ledger import COPY, PAST, InFlightMessage
-from broker_ext.delivery.window import Window, qos0_bytes
+from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Window, qos0_bytes
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
@@ -233,9 +233,9 @@ class Sender:
     def pubrec(self, packet_id: int) -> None:
         """Handle a PUBREC. Raises MalformedPacket if it does not fit its packet id."""
         due = self._window.pubrec(packet_id)
-        if due is None:
+        if due is NOW:
             self.pubrel(packet_id)
-        elif due:
+        elif due is AFTER_NEXT_COMMIT:
             self._client.committer.commit_with_next()
 
     def pubrel(self, packet_id: int) -> None:

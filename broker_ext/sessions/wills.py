@@ -44,7 +44,7 @@ from broker_ext.metrics.events import Events, text_of
 from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
 from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN
-from broker_ext.sessions.peer import NODE_LOST, End
+from broker_ext.sessions.peer import NODE_LOST, End, EndKind
 from broker_ext.sessions.session import Session
 from storage.api import OVERDUE, RETAINED, DelayWill, DropWill, Outcome, StoreWill, Will, WillHeader
 from storage.api.errors import StoreError, StoreUnavailable
@@ -204,7 +204,7 @@ class Wills:
             self._wait(PendingWill(due_ms, self._remember(will, due_ms)))
         elif end.publish_will:
             self._publish(will, session)
-        elif end.name != "shutdown":  # else it stays in the store, as after a crash
+        elif end.kind is not EndKind.SHUTDOWN:  # else it stays in the store, as after a crash
             self._delete(will)
 
     def _delete(self, will: WillHeader) -> None:

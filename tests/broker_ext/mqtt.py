@@ -140,7 +140,7 @@ class Guard:
         pass
 
     def disconnected(self, session: Session, end: End) -> None:
-        self.broker.ends.append((session.client_id, end.name))
+        self.broker.ends.append((session.client_id, end.kind.value))
 
     def closed(self) -> None:
         self.gone.set()

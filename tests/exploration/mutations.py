@@ -319,8 +319,8 @@ def _table() -> Iterator[Mutation]:
         source(
             Sender,
             "pubrec",
-            "elif due:",
-            "elif self.pubrel(packet_id) or due:",
+            "elif due is",
+            "elif self.pubrel(packet_id) or due is",
         ),
     )
     yield Mutation(

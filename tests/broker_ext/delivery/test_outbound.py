@@ -17,7 +17,7 @@ from hypothesis.stateful import (
 )
 
 from broker_ext.delivery.ledger import PAST, ROW_MAX, Changes, InFlightMessage, Ledger
-from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, Window
+from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, PubrelDue, Window
 from broker_ext.wire import MalformedPacket
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
@@ -302,7 +302,7 @@ def test_late_and_unknown_acknowledgements_do_nothing() -> None:
     assert not window.puback(1)  # again
     assert not window.puback(99)
     assert not window.pubcomp(1)
-    assert window.pubrec(1) is None
+    assert window.pubrec(1) is PubrelDue.NOW
     assert not window.refused(1)
     assert not window.pending
     assert list(window.inflights) == [2]
@@ -333,7 +333,7 @@ def test_an_acknowledgement_of_what_was_not_sent_yet_does_nothing() -> None:
 
 def test_qos_2_goes_from_pubrec_to_pubcomp_and_pubrel_waits_for_the_commit() -> None:
     window = sent(2)
-    assert window.pubrec(1) is True
+    assert window.pubrec(1) is PubrelDue.AFTER_NEXT_COMMIT
     changes = window.collect()
     assert changes.claims == [Claim(1, (Delivery(1, 1, 2, RECEIVED),))]
     assert released(changes) == [1]
@@ -345,13 +345,15 @@ def test_qos_2_goes_from_pubrec_to_pubcomp_and_pubrel_waits_for_the_commit() -> 
 
 def test_a_repeated_pubrec_is_not_answered_before_the_first_one_is_committed() -> None:
     window = sent(2)
-    assert window.pubrec(1) is True
-    assert window.pubrec(1) is False
+    assert window.pubrec(1) is PubrelDue.AFTER_NEXT_COMMIT
+    assert window.pubrec(1) is PubrelDue.AFTER_REQUESTED_COMMIT
     changes = window.collect()
-    assert window.pubrec(1) is False, "the write is under way, not committed"
+    assert window.pubrec(1) is PubrelDue.AFTER_REQUESTED_COMMIT, (
+        "the write is under way, not committed"
+    )
     assert released(changes) == [1]
     commit(window, changes)
-    assert window.pubrec(1) is None, "now it is answered at once"
+    assert window.pubrec(1) is PubrelDue.NOW, "now it is answered at once"
     assert not window.pending
 
 
@@ -370,7 +372,7 @@ def test_a_pubcomp_before_its_pubrel_was_sent_is_refused() -> None:
 
 def test_an_unknown_pubrec_is_answered_so_that_the_client_can_finish() -> None:
     window = Outbound(10, 10)
-    assert window.pubrec(5) is None
+    assert window.pubrec(5) is PubrelDue.NOW
     assert not window.pubcomp(5)
 
 
@@ -430,7 +432,7 @@ def test_an_acknowledgement_of_what_an_earlier_connection_sent_counts_before_it_
         assert window.puback(5)
         assert commit(window).claims == [Claim(1, (Delivery(2, 6, 1),))]
     else:
-        assert window.pubrec(5) is True
+        assert window.pubrec(5) is PubrelDue.AFTER_NEXT_COMMIT
         assert released(commit(window)) == [5]
     assert ids(send_all(window)) == [6]
     if qos == 2:
@@ -663,7 +665,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(which=st.integers(0, 20))
     def client_repeats_its_pubrec(self, which: int) -> None:
         packet_id = sorted(self.half)[which % len(self.half)]
-        if self.window.pubrec(packet_id) is None:
+        if self.window.pubrec(packet_id) is PubrelDue.NOW:
             self.got_pubrel.add(packet_id)
 
     @precondition(lambda self: self.got_pubrel)
