@@ -12,7 +12,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN, is_in_grace
+from broker_ext.sessions.backoff import Backoff, UndecidedTopics
 from broker_ext.wire import Publish
 
 if TYPE_CHECKING:
@@ -27,12 +27,12 @@ TOPICS_MAX: Final = 16
 class Undecided:
     """The undecided topics of one publisher."""
 
-    __slots__ = ("_connection", "_ended", "_since_ms")
+    __slots__ = ("_connection", "_ended", "_topics")
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._ended = asyncio.Event()
-        self._since_ms: dict[bytes, int] = {}
+        self._topics = UndecidedTopics(TOPICS_MAX)
 
     async def ask_again(self, packet: Publish) -> bool:
         """Return whether the client may publish it; False also if the connection ends first.
@@ -41,29 +41,29 @@ class Undecided:
         gets no further one. A topic that stays undecided for ``denial_grace`` counts as denied.
         """
         topic, hooks = packet.topic, self._connection.hooks
-        pause_ms = RECHECK_MS_MIN
+        backoff = Backoff()
         while (answer := await hooks.may_publish(topic)) is None:
             if not (packet.qos and self._may_wait(topic)):
                 return False
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause_ms / 1000):
+                async with asyncio.timeout(backoff.pause_ms / 1000):
                     await self._ended.wait()
             if self._ended.is_set():
                 return False
-            pause_ms = min(2 * pause_ms, RECHECK_MS_MAX)
+            backoff.lengthen()
         self.decided(topic)
         return answer
 
     def decided(self, topic: bytes) -> None:
         """Note an answer about a topic: the next outage has a new grace period."""
-        self._since_ms.pop(topic, None)
+        self._topics.decided(topic)
 
     def _may_wait(self, topic: bytes) -> bool:
-        if not self._since_ms:
+        if not self._topics:
             log.info("client %s: a PUBLISH waits for the access server", self._connection.peername)
         registry = self._connection.connection_set.registry
         now_ms, grace_s = registry.committer.clock.now_ms(), registry.settings.denial_grace_s
-        return is_in_grace(self._since_ms, topic, now_ms, grace_s=grace_s, topics_max=TOPICS_MAX)
+        return self._topics.may_wait(topic, now_ms, grace_s)
 
     def end(self) -> None:
         """Stop waiting: the connection has ended, and its client still has the message."""

@@ -20,8 +20,9 @@ from collections.abc import Awaitable, Coroutine
 from typing import Final, NamedTuple
 
 from broker_ext.delivery.ledger import PAST, InFlightMessage
+from broker_ext.sessions.backoff import UndecidedTopics
 from broker_ext.sessions.client import ENDED
-from broker_ext.sessions.denials import Denials, denied_of, is_in_grace
+from broker_ext.sessions.denials import Denials, denied_of
 from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import Reason
@@ -77,7 +78,7 @@ class Authorizer:
         "_repeats",
         "_subscriber",
         "_task",
-        "_undecided_ms",
+        "_undecided",
     )
 
     def __init__(self, subscriber: Subscriber, denials: Denials) -> None:
@@ -89,7 +90,7 @@ class Authorizer:
         self._task: asyncio.Task[None] | None = None
         self._logged: tuple[bytes, ...] = ()
         self._repeats = REPEATS
-        self._undecided_ms: dict[bytes, int] = {}  # topic -> since when
+        self._undecided = UndecidedTopics(UNDECIDED_MAX)
 
     @property
     def is_asking(self) -> bool:
@@ -150,7 +151,7 @@ class Authorizer:
             flowing = [s.filter for s in behind if not s.denied_ms]
             timeout_s = self._subscriber.client.parts.settings.takeover_timeout_s / 2
             denied = await denied_of(self._peer, flowing, timeout_s=timeout_s)
-            is_repeated = entry.topic in self._undecided_ms
+            is_repeated = entry.topic in self._undecided
             if not denied:
                 is_permitted = await self._ask_again(entry.topic)
                 if is_permitted is None and self._may_wait(entry.topic):
@@ -161,8 +162,8 @@ class Authorizer:
             if denied:
                 await self._denials.deny(denied, is_repeated=is_repeated)
                 return
-        if self._undecided_ms and is_permitted is not None:
-            self._undecided_ms.pop(entry.topic, None)
+        if is_permitted is not None:
+            self._undecided.decided(entry.topic)
         if not question.is_open:
             return
         if is_permitted:
@@ -186,9 +187,7 @@ class Authorizer:
     def _may_wait(self, topic: bytes) -> bool:
         client = self._subscriber.client
         now_ms, grace_s = client.committer.clock.now_ms(), client.parts.settings.denial_grace_s
-        return is_in_grace(
-            self._undecided_ms, topic, now_ms, grace_s=grace_s, topics_max=UNDECIDED_MAX
-        )
+        return self._undecided.may_wait(topic, now_ms, grace_s)
 
     def _skip(self, inflight: InFlightMessage, entry: Entry) -> None:
         if len(self._logged) < TOPICS_LOGGED_MAX and entry.topic not in self._logged:

@@ -29,6 +29,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import Options
 from broker_ext.routing.topics import plain_filter
+from broker_ext.sessions.backoff import Backoff
 from broker_ext.sessions.client import ENDED, ONLINE
 from broker_ext.sessions.peer import Peer
 from broker_ext.sessions.subscriber import Subscriber
@@ -39,9 +40,6 @@ log = logging.getLogger("amqtt_durable.session")
 
 ASKED_MAX: Final = 16
 """Subscriptions of one session that plugins are asked about at a time."""
-RECHECK_MS_MIN: Final = 1000
-RECHECK_MS_MAX: Final = 30_000
-"""The pause between two questions doubles: a whole fleet asks a server that is in trouble."""
 CONFIRM_MS: Final = 300_000
 """See Rule 5. Longer than the restart of an access server."""
 
@@ -67,19 +65,6 @@ async def denied_of(peer: Peer, filters: Sequence[bytes], *, timeout_s: float) -
             if len(answered) < len(pending):
                 break
     return denied
-
-
-def is_in_grace(
-    since_ms: dict[bytes, int], topic: bytes, now_ms: int, *, grace_s: float, topics_max: int
-) -> bool:
-    """Note an undecided topic. Returns whether its grace period still lasts.
-
-    since_ms: topic -> since when it is undecided. Beyond ``topics_max`` the oldest is forgotten.
-    """
-    first_ms = since_ms.setdefault(topic, now_ms)
-    if len(since_ms) > topics_max:
-        del since_ms[next(iter(since_ms))]
-    return now_ms < first_ms + grace_s * 1000
 
 
 def _has_backlog(subscription: Subscription) -> bool:
@@ -123,11 +108,11 @@ class Denials:
     """
 
     __slots__ = (
+        "_backoff",
         "_changing",
         "_client",
         "_connected_ms",
         "_due_ms",
-        "_pause_ms",
         "_subscriber",
         "_task",
         "filters",
@@ -138,7 +123,7 @@ class Denials:
         self._client = subscriber.client
         self._changing = changing
         self.filters = {s.filter: None for s in subscriber.subscriptions.values() if s.denied_ms}
-        self._pause_ms = RECHECK_MS_MIN
+        self._backoff = Backoff()
         self._due_ms = 0
         self._connected_ms = self._client.committer.clock.now_ms()
         self._task: asyncio.Task[None] | None = None
@@ -168,7 +153,7 @@ class Denials:
         async with self._changing:
             self._pause(filters)
         if not is_repeated:
-            self._pause_ms = RECHECK_MS_MIN
+            self._backoff = Backoff()
         self._schedule()
 
     def _pause(self, filters: Collection[bytes]) -> None:
@@ -307,7 +292,7 @@ class Denials:
     # ----------------------------------------------------------------------- asking again
 
     def _schedule(self) -> None:
-        self._due_ms = self._client.committer.clock.now_ms() + self._pause_ms
+        self._due_ms = self._client.committer.clock.now_ms() + self._backoff.pause_ms
         self._register()
 
     def _register(self) -> None:
@@ -320,7 +305,7 @@ class Denials:
 
     def recheck_if_due(self) -> None:
         if self._due_ms <= self._client.committer.clock.now_ms():
-            self._pause_ms = min(2 * self._pause_ms, RECHECK_MS_MAX)
+            self._backoff.lengthen()
             self.recheck()
 
     def recheck(self) -> None:

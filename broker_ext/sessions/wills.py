@@ -43,7 +43,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import Events, text_of
 from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
-from broker_ext.sessions.denials import RECHECK_MS_MAX, RECHECK_MS_MIN
+from broker_ext.sessions.backoff import Backoff
 from broker_ext.sessions.peer import NODE_LOST, End, EndKind
 from broker_ext.sessions.session import Session
 from storage.api import OVERDUE, RETAINED, DelayWill, DropWill, Outcome, StoreWill, Will, WillHeader
@@ -76,9 +76,15 @@ class PendingWill(NamedTuple):
 
 
 class _UndecidedWill(NamedTuple):
-    """When a will was first undecided, and the session to ask with."""
+    """A will that the topic plugins have left undecided.
+
+    since_ms: when the will was first undecided.
+    backoff: the pause before the next check.
+    session: the session to ask with. None = the plugins get only what is stored.
+    """
 
     since_ms: int
+    backoff: Backoff
     session: Session | None
 
 
@@ -309,15 +315,17 @@ class Wills:
     def _ask_later(self, will: WillHeader, session: Session | None, outage: int | None) -> bool:
         """Let an undecided will wait, with doubling pauses. False: it may not wait any more."""
         now_ms, undecided = self.committer.clock.now_ms(), self._undecided
-        first = _UndecidedWill(now_ms, session if len(undecided) < SESSIONS_KEPT_MAX else None)
-        waited_ms = now_ms - undecided.setdefault(will.incarnation, first).since_ms
+        kept = session if len(undecided) < SESSIONS_KEPT_MAX else None
+        first = undecided.setdefault(will.incarnation, _UndecidedWill(now_ms, Backoff(), kept))
+        waited_ms = now_ms - first.since_ms
         if waited_ms >= self.settings.denial_grace_s * 1000 or len(undecided) > UNDECIDED_MAX:
             log.warning("the will of %r is dropped: topic plugins did not decide", will.client_id)
             return False
         if not will.due_ms:  # or a restart would take it for an orphan
             will = self._remember(will, now_ms)
-        pause_ms = min(max(waited_ms, RECHECK_MS_MIN), RECHECK_MS_MAX)
-        self._wait(PendingWill(now_ms + pause_ms, will, outage=outage))
+        self._wait(PendingWill(now_ms + first.backoff.pause_ms, will, outage=outage))
+        if waited_ms:  # the shortest pause comes twice, because a will should be timely
+            first.backoff.lengthen()
         return True
 
     async def _has_capacity_to_write(self) -> None:

@@ -9,8 +9,8 @@ from aiohttp import test_utils, web
 from amqtt.contrib.http import ResponseMode
 from amqtt.plugins.base import BaseTopicPlugin
 
-from broker_ext.connections import undecided
 from broker_ext.metrics.counters import DropReason
+from broker_ext.sessions import backoff
 from broker_ext.sessions import wills as wills_module
 from broker_ext.wire import Puback, Pubrec
 from tests.broker_ext.mqtt import Guard, running, will
@@ -77,8 +77,8 @@ async def test_only_a_definite_no_drops_a_message(http, status, dropped):
 
 @pytest.fixture
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr(undecided, "RECHECK_MS_MIN", 1)
-    monkeypatch.setattr(undecided, "RECHECK_MS_MAX", 1)
+    monkeypatch.setattr(backoff, "RECHECK_MS_MIN", 1)
+    monkeypatch.setattr(backoff, "RECHECK_MS_MAX", 1)
 
 
 @pytest.mark.usefixtures("_short_pauses")

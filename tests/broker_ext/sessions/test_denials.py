@@ -8,7 +8,8 @@ import random
 import pytest
 
 from broker_ext.sessions import subscriber
-from broker_ext.sessions.denials import CONFIRM_MS, RECHECK_MS_MAX
+from broker_ext.sessions.backoff import RECHECK_MS_MAX
+from broker_ext.sessions.denials import CONFIRM_MS
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.broker_ext.mqtt import Guard, running
 from tests.broker_ext.sessions.test_feed import last

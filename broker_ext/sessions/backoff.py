@@ -1,0 +1,57 @@
+"""When the broker repeats an access check that was denied or undecided, and for how long.
+
+Paused subscriptions, undecided PUBLISH packets and undecided wills all follow these rules.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+RECHECK_MS_MIN: Final = 1000
+RECHECK_MS_MAX: Final = 30_000
+
+
+class Backoff:
+    """The pause between two checks. It doubles, because a whole fleet asks a failing server.
+
+    pause_ms: the current pause.
+    """
+
+    __slots__ = ("pause_ms",)
+
+    def __init__(self) -> None:
+        self.pause_ms = RECHECK_MS_MIN
+
+    def lengthen(self) -> None:
+        """Double the pause, up to RECHECK_MS_MAX."""
+        self.pause_ms = min(2 * self.pause_ms, RECHECK_MS_MAX)
+
+
+class UndecidedTopics:
+    """The topics of one connection that are undecided, each with the start of its grace period.
+
+    topics_max: beyond this number, the oldest topic is forgotten.
+    """
+
+    __slots__ = ("_since_ms", "_topics_max")
+
+    def __init__(self, topics_max: int) -> None:
+        self._since_ms: dict[bytes, int] = {}
+        self._topics_max = topics_max
+
+    def __len__(self) -> int:
+        return len(self._since_ms)
+
+    def __contains__(self, topic: bytes) -> bool:
+        return topic in self._since_ms
+
+    def may_wait(self, topic: bytes, now_ms: int, grace_s: float) -> bool:
+        """Note that a topic is undecided, and return whether its grace period still lasts."""
+        since_ms = self._since_ms.setdefault(topic, now_ms)
+        if len(self._since_ms) > self._topics_max:
+            del self._since_ms[next(iter(self._since_ms))]
+        return now_ms < since_ms + grace_s * 1000
+
+    def decided(self, topic: bytes) -> None:
+        """Note an answer about a topic. The next outage has a new grace period."""
+        self._since_ms.pop(topic, None)
