@@ -268,7 +268,7 @@ async def _stored(
         "near_limit": "" if near is None else near.limit,
         "now": await _outlook(broker, snapshot),
     }
-    position = consumer.cursor if owner is None else owner.cursor.at
+    position = consumer.cursor if owner is None else owner.subscriber.cursor.at
     compat.add_record_keys(told, consumer, broker.committer.head - position)
     if waiting.topics is not None:
         lost = [one for one in broker.losses.recent if one.client_id == consumer.client_id]

@@ -348,7 +348,7 @@ def _current(broker: Broker, traced: _Traced, backlog_owner: BacklogOwner) -> Ba
     owner = broker.registry.owners.get(backlog_owner.client_id)
     may_be_qos0 = traced.message is None or not traced.message.qos
     if may_be_qos0 and owner is not None and backlog_owner.client_id not in broker.losses.denied:
-        return backlog_owner._replace(after=owner.cursor.at)
+        return backlog_owner._replace(after=owner.subscriber.cursor.at)
     return backlog_owner
 
 

@@ -383,7 +383,7 @@ class Connection(asyncio.Protocol):
         self.congested = False
         self.channel.relieved()
         if self.session is not None and self.ended is None:
-            self.session.send_more()
+            self.session.subscriber.send_more()
 
     # ---------------------------------------------------------------------------------- timeouts
 

@@ -95,7 +95,7 @@ class Inbound:
             connection.malformed(connection.decoder.error)
 
     def _handle_now(self, packets: list[Packet]) -> None:
-        connection, session = self._connection, self._session
+        connection, subscriber = self._connection, self._session.subscriber
         waiting_bytes = None  # of the store, before the first PUBLISH
         may_have_capacity = False
         rest = iter(packets)
@@ -109,20 +109,20 @@ class Inbound:
             else:
                 may_have_capacity = True
                 if type(packet) is Puback and not packet.reason:
-                    session.window.puback(packet.packet_id)
+                    subscriber.window.puback(packet.packet_id)
                 elif not self._control(packet):
                     self._queue([packet, *rest])
             if connection.ended is not None:
                 return
         if may_have_capacity:
-            session.send_more()
+            subscriber.send_more()
         if waiting_bytes is not None:
             self._throttle(waiting_bytes)
 
     def _throttle(self, waiting_bytes: int) -> None:
         """Pause a client that has added to a crowded store. Other clients are served while a disk
         hangs (P11). waiting_bytes: of the store before."""
-        committer, owes_acks = self._committer, self._session.window.sent > 0
+        committer, owes_acks = self._committer, self._session.subscriber.window.sent > 0
         if committer.must_wait(owes_acks=owes_acks) and committer.waiting_bytes > waiting_bytes:
             self._connection.channel.pause_for_store(owes_acks=owes_acks)
 
@@ -251,20 +251,20 @@ class Inbound:
         return True
 
     def _handle_out_of_turn(self, packet: Packet) -> None:
-        session = self._session
+        subscriber = self._session.subscriber
         match packet:
             case Puback():
-                if session.window.puback(packet.packet_id) and packet.reason >= _FIRST_ERROR:
+                if subscriber.window.puback(packet.packet_id) and packet.reason >= _FIRST_ERROR:
                     self._metrics.drop(DropReason.REJECTED)
             case Pubrec() if packet.reason < _FIRST_ERROR:
-                session.pubrec(packet.packet_id)
+                subscriber.sender.pubrec(packet.packet_id)
             case Pubrec():
-                if session.window.refused(packet.packet_id):
+                if subscriber.window.refused(packet.packet_id):
                     self._metrics.drop(DropReason.REJECTED)
             case Pubrel():
-                session.publisher.pubrel(packet.packet_id)
+                self._session.publisher.pubrel(packet.packet_id)
             case Pubcomp():
-                session.window.pubcomp(packet.packet_id)
+                subscriber.window.pubcomp(packet.packet_id)
             case Pingreq():
                 self._connection.write(PINGRESP)
             case Auth():
@@ -298,7 +298,7 @@ class Inbound:
             connection.finish(NOT_REAUTHENTICATED)
         elif connection.ended is None:
             connection.send(Auth(Reason.SUCCESS, told))
-            session.recheck()
+            session.denials.recheck()
 
     # --------------------------------------------------------------------------------- the inbox
 
@@ -315,7 +315,7 @@ class Inbound:
             if type(packet) is Publish and connection.mqtt5 is not None:
                 # count it now, since the PUBREL of an earlier message does not queue
                 connection.mqtt5.count(packet)
-        self._session.send_more()
+        self._session.subscriber.send_more()
         if self.inbox is not None and self.inbox.is_full:
             connection.channel.pause(Pause.INBOX)
 
@@ -338,7 +338,7 @@ class Inbound:
         if connection.decoder.error is not None:
             connection.malformed(connection.decoder.error)
         if connection.ended is None:
-            self._session.send_more()
+            self._session.subscriber.send_more()
             connection.channel.resume(Pause.INBOX)
             connection.caught_up()
 

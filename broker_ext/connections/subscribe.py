@@ -41,9 +41,9 @@ def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -
     if packet.properties and packet.properties.get(Property.USER_PROPERTY):
         return False
     grants = _grants(connection, session, packet)
-    if not session.can_subscribe_now(grants):
+    if not session.subscriptions.can_subscribe_now(grants):
         return False
-    codes = session.subscribe_now(grants)
+    codes = session.subscriptions.subscribe_now(grants)
     _subscribed(connection, session, packet, grants, codes, NO_REASON_STRING)
     return True
 
@@ -66,10 +66,10 @@ async def subscribe(connection: Connection, session: Session, packet: Subscribe)
         reason_string = error.reason_string
     else:
         if ask is None:
-            codes = await session.subscribe(grants)
+            codes = await session.subscriptions.subscribe(grants)
         else:
             grants = [_without_position(grant) for grant in grants]
-            codes, reason_string = await session.read_history(grants, ask)
+            codes, reason_string = await session.subscriptions.read_history(grants, ask)
     _subscribed(connection, session, packet, grants, codes, reason_string)
 
 
@@ -78,7 +78,7 @@ def _grants(connection: Connection, session: Session, packet: Subscribe) -> list
     identifier = (
         packet.properties.get(Property.SUBSCRIPTION_IDENTIFIER, 0) if packet.properties else 0
     )
-    had = session.subscriptions
+    had = session.subscriber.subscriptions
     patterns = set(had.patterns)
     added: set[bytes] = set()
     grants: list[Grant] = []
@@ -132,12 +132,12 @@ def _subscribed(
     granted = [g for g, code in zip(grants, codes, strict=True) if code < Reason.UNSPECIFIED_ERROR]
     for grant in granted:
         connection.hooks.subscribed(grant.filter, grant.qos)
-    session.suback_sent()
+    session.subscriptions.suback_sent()
 
 
 async def unsubscribe(connection: Connection, session: Session, packet: Unsubscribe) -> None:
     """Save the change, and answer."""
-    codes = await session.unsubscribe(list(packet.filters))
+    codes = await session.subscriptions.unsubscribe(list(packet.filters))
     if connection.version < 5 and max(codes) >= Reason.UNSPECIFIED_ERROR:
         # UNSUBACK of 3.1.1 cannot say that it failed, so close: then the client tries again
         connection.finish(NOT_SAVED)

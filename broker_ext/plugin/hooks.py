@@ -228,10 +228,11 @@ class AmqttHooks:
         queued = self._context.show_session(view, HandlerView(self._connection))
         for message in queued:
             qos = message.qos or 0
-            session.deliver(Entry(0, message.topic.encode(), bytes(message.data), qos), qos)
+            entry = Entry(0, message.topic.encode(), bytes(message.data), qos)
+            session.subscriber.deliver(entry, qos)
         if queued and self._context.on_queue_taken is not None:
             self._context.on_queue_taken(view.client_id)
-        for topic_filter, qos, *_ in session.subscriptions.values():
+        for topic_filter, qos, *_ in session.subscriber.subscriptions.values():
             self._context.show_subscription(topic_filter.decode(), view, qos)
         self._plugins.fire(
             BrokerEvents.CLIENT_CONNECTED, client_id=view.client_id, client_session=view
@@ -309,7 +310,7 @@ def recheck(connection_set: ConnectionSet, keeps: Callable[[SessionView], bool])
             if hooks.is_authenticated:
                 hooks.load_rights()
             if connection.state is ConnectionState.CONNECTED and connection.session is not None:
-                connection.session.recheck()
+                connection.session.denials.recheck()
         elif connection.state is ConnectionState.CONNECTING:
             connection.refuse(Reason.NOT_AUTHORIZED)
         else:

@@ -119,8 +119,7 @@ class SessionView(AmqttSession):
     @property
     def inflight_out_count(self) -> int:
         """Number of deliveries in flight."""
-        window = getattr(self.ours, "window", None)
-        return len(window.inflights) if window is not None else 0
+        return len(self.ours.subscriber.window.inflights) if self.ours is not None else 0
 
     @property
     def inflight_in_count(self) -> int:

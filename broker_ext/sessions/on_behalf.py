@@ -54,7 +54,7 @@ async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
             return REFUSED
         if client_id not in registry.owners:
             return REFUSED
-    return (await registry.owners[client_id].subscribe([grant]))[0]
+    return (await registry.owners[client_id].subscriptions.subscribe([grant]))[0]
 
 
 async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant) -> int:

@@ -287,9 +287,9 @@ class Broker:
         """Whether a connected durable session has settled everything there is for it."""
         session = self.session(client_id)
         return (
-            session.cursor.live
-            and not session.window.inflights
-            and session.cursor.reading is None
+            session.subscriber.cursor.live
+            and not session.subscriber.window.inflights
+            and session.subscriber.cursor.reading is None
             and session.record is not None
             and session.record._reading is None
         )

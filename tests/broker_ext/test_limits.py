@@ -31,10 +31,10 @@ async def test_a_client_that_does_not_read_costs_a_cursor_and_catches_up() -> No
             await publisher.flushed()
             await publisher.next(Puback)
         session = broker.session(b"s")
-        window = session.window
+        window = session.subscriber.window
         assert session.peer.congested
-        assert not session.cursor.live
-        assert session.cursor.at < total
+        assert not session.subscriber.cursor.live
+        assert session.subscriber.cursor.at < total
         assert window.unsent_bytes < AHEAD_BYTES_MAX + 100_000
         kept = sum(len(f.entry.payload) for f in window.inflights.values() if f.entry is not None)
         assert kept < AHEAD_BYTES_MAX + 100_000
@@ -392,7 +392,7 @@ async def test_a_session_that_lags_for_ever_holds_only_what_it_has_not_settled(
         await client.publishes(6)
         await client.any()  # the seventh is in flight
         await broker.core.committer.drain()
-        assert not broker.session(b"c").cursor.live
+        assert not broker.session(b"c").subscriber.cursor.live
         broker.clock.advance(ms=10_000)
         broker.core._checkpoint()
         await broker.core.committer.drain()

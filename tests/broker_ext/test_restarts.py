@@ -200,7 +200,7 @@ async def test_whatever_clients_get_stored_survives_a_restart(disk, seed):
         for client_id, user in users.items():
             client = await broker.connect(client_id, user=user)
             assert client.connack.session_present
-            subscriptions = broker.session(client_id).subscriptions.values()
+            subscriptions = broker.session(client_id).subscriber.subscriptions.values()
             assert {one.filter: one.qos for one in subscriptions} == granted[client_id]
 
 

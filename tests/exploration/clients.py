@@ -218,7 +218,7 @@ class FakeGuard:
     def connected(self, session: Session) -> None:
         self.link.session = session
         if self.link.claims_max and session.durable:
-            session.window.limit = self.link.claims_max
+            session.subscriber.window.limit = self.link.claims_max
 
     def disconnected(self, session: Session, end: End) -> None: ...
 

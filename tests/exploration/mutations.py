@@ -371,7 +371,7 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "session: what it was given with QoS 0 is not noted at its end",
         "qos_0_for_an_offline_client",
-        source(Session, "_save", "self.cursor.qos0_through", "None"),
+        source(Session, "_save", "subscriber.cursor.qos0_through", "None"),
     )
     yield Mutation(
         "router: who catches up is handed QoS 0 that is logged, too",

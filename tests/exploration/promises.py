@@ -734,7 +734,7 @@ class Ledger:
         core = self.world.core
         counts = self.world.store.memory.counts()
         names = set(counts) | {f for b in self._beliefs.values() for f in b.filters()}
-        names |= {f for s in self.sessions for f in s.subscriptions}
+        names |= {f for s in self.sessions for f in s.subscriber.subscriptions}
         self._look_at_groups({name for name in names if is_shared(name)}, counts)
         for name in sorted(name for name in names if not is_shared(name)):
             place = core.router._places.get(name)
@@ -751,8 +751,10 @@ class Ledger:
 
     def _served(self, name: bytes) -> set[object]:
         """The connected sessions that have a subscription, and are not denied it."""
-        having = (s for s in self.sessions if not s.has_ended and name in s.subscriptions)
-        return {s.subscriber for s in having if not s.subscriptions[name].denied_ms}
+        having = (
+            s for s in self.sessions if not s.has_ended and name in s.subscriber.subscriptions
+        )
+        return {s.subscriber for s in having if not s.subscriber.subscriptions[name].denied_ms}
 
     def _look_at_groups(self, names: set[bytes], counts: dict[bytes, int]) -> None:
         """P15: each group has the members it should have, and a record as long as it is needed."""

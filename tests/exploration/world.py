@@ -200,7 +200,7 @@ class World:
         def end(_: World) -> None:
             self.forbidden -= set(names)
             for session in self.core.registry.owners.values():
-                session.recheck()
+                session.denials.recheck()
 
         self.event(
             f"{names} are denied",

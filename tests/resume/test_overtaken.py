@@ -252,8 +252,8 @@ async def test_after_a_refusal_nothing_of_the_session_is_written(backend: Backen
         assert session.has_ended
         written = len(broker.store.applied)
         session.record.checkpoint()
-        session.window.puback(1)
-        session.send_more()
+        session.subscriber.window.puback(1)
+        session.subscriber.send_more()
         await broker.core.committer.drain()
         assert len(broker.store.applied) == written
         assert await broker.snapshot(b"c") is None

@@ -251,7 +251,7 @@ async def test_what_is_still_asked_about_when_the_connection_ends_was_not_sent(
         await publisher.deliver(b"a", b"1", qos=2)
         await publisher.deliver(b"s", b"2", qos=2)
         await asked.wait()
-        await broker.turns(lambda: len(broker.session(b"c").window.inflights) == 2)
+        await broker.turns(lambda: len(broker.session(b"c").subscriber.window.inflights) == 2)
         await broker.core.committer.drain()
         await client.cut()
     other = await broker.subscriber(b"d", (b"$share/g/s", 2))

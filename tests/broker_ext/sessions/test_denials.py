@@ -202,7 +202,7 @@ async def test_after_the_grace_period_the_backlog_is_a_recorded_loss(durable_bro
     await site.wait(HOUR_MS - CONFIRM_MS)
     await site.prune_and_crash()  # which does not prolong the period
     client = await broker.connect(b"c")
-    await broker.turns(lambda: broker.session(b"c").window.parked)
+    await broker.turns(lambda: broker.session(b"c").subscriber.window.parked)
     assert broker.core.metrics.forbidden == 0
     await site.wait(CONFIRM_MS)
     assert await broker.unsettled(b"c") == []

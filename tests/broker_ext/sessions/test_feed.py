@@ -187,7 +187,7 @@ async def test_what_waits_for_a_slow_reader_is_a_position(kept: Broker) -> None:
     got = await client.publishes(2, ack=False)
     await client.quiet()
     session: Any = kept.core.registry.owners[b"r"]
-    assert not session.window.ready
+    assert not session.subscriber.window.ready
     for packet in got:
         client.send(Puback(packet.packet_id))
     got += await client.publishes(1_998)
@@ -228,7 +228,7 @@ async def test_a_position_of_another_generation_or_ahead_is_refused(kept: Broker
     assert pairs[b"generation"] == generation.encode()
     suback = await ask(client, after((generation, 1)), b"k/#")
     assert verdict(suback)[0] == b"resume: 409 position-ahead"
-    assert not kept.core.registry.owners[b"r"].subscriptions
+    assert not kept.core.registry.owners[b"r"].subscriber.subscriptions
 
 
 async def test_a_filter_that_is_not_always_logged_cannot_be_resumed(kept: Broker) -> None:

@@ -55,7 +55,7 @@ async def test_live_messages_keep_their_order(monkeypatch, window, clean, checks
         client = await broker.subscriber(b"c", b"t", clean=clean)
         sent = await publish_mixed(broker, 120)
         assert await client.payloads(120) == sent
-        session_window = broker.session(b"c").window
+        session_window = broker.session(b"c").subscriber.window
         assert (session_window.qos0_bytes, session_window.unsent_bytes) == (0, 0)
 
 

@@ -114,7 +114,7 @@ async def test_what_a_subscription_of_qos_0_had_is_not_read_for_one_that_is_more
         await gate.reached.wait()
         publisher.publish(b"t/1", b"had", 0)
         assert told(await device.publishes(1)) == at_most_once(b"had")
-        assert broker.session(b"dev").cursor.catches_up
+        assert broker.session(b"dev").subscriber.cursor.catches_up
         if leaves == "amid":
             await device.cut()
             await broker.turns(lambda: b"dev" not in broker.core.registry.owners)
@@ -181,7 +181,7 @@ async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broke
     session = broker.session(b"dev")
     await broker.turns(lambda: session.peer.congested)
     await publish(publisher, b"meanwhile")
-    assert session.cursor.catches_up
+    assert session.subscriber.cursor.catches_up
     await device.cut()
     await broker.turns(lambda: b"dev" not in broker.core.registry.owners)
     sent = broker.core.metrics.queued_qos0
@@ -203,13 +203,13 @@ async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -
     await broker.turns(lambda: session.peer.congested)
     for _ in range(100):
         await publisher.quiet()
-    assert session.cursor.catches_up
-    assert session.cursor.reading is None
+    assert session.subscriber.cursor.catches_up
+    assert session.subscriber.cursor.reading is None
     assert 0 < broker.core.metrics.queued_qos0 < len(LARGE)
     await publish(publisher, b"last")
     assert told(await device.publishes(len(LARGE) + 1)) == at_most_once(*LARGE, b"last")
     assert broker.core.metrics.dropped_qos0 == 0
-    assert not session.cursor.catches_up
+    assert not session.subscriber.cursor.catches_up
 
 
 @pytest.mark.promise("P18")

@@ -105,7 +105,7 @@ async def test_what_a_clean_session_leaves_unacknowledged_is_counted(broker, top
 
 async def test_the_backlog_of_a_filter_that_is_unsubscribed_counts_as_one_drop(broker):
     client = await broker.subscriber(b"c", b"t", b"idle")
-    broker.session(b"c").window.limit = 1
+    broker.session(b"c").subscriber.window.limit = 1
     await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2", b"3")
     await client.publishes(1, ack=False)
     await client.unsubscribe(b"t", b"idle")

@@ -301,7 +301,7 @@ async def test_a_filter_that_was_removed_and_added_again_starts_again(broker: Br
     await broker.turns(lambda: b"c" in broker.core.registry.owners)
     await broker.core.committer.drain()
     await publisher.deliver(b"a", b"3")
-    await broker.turns(lambda: len(broker.session(b"c").window.inflights) >= 2)
+    await broker.turns(lambda: len(broker.session(b"c").subscriber.window.inflights) >= 2)
     got = [p.payload for p in await client.until_ping() if type(p) is Publish]
     assert b"2" in got
     assert b"3" in got  # and b"1" may have been in flight already
@@ -470,7 +470,7 @@ async def test_a_retained_message_in_flight_comes_again_under_its_id(
     await client.subscribe((b"#", 2))
     before = await client.publishes(2, ack=False)
     publisher.publish(b"a", b"3", 1, retain=True)  # the copy in flight is held for this client
-    await broker.turns(lambda: len(broker.session(b"c").window.inflights) == 3)
+    await broker.turns(lambda: len(broker.session(b"c").subscriber.window.inflights) == 3)
     await broker.core.committer.drain()
     if how == "cut":
         await client.cut()

@@ -104,14 +104,14 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
         snapshot = await broker.snapshot(b"c")
         assert snapshot is not None
         assert snapshot.consumer.incarnation == owner.incarnation
-        assert dict.fromkeys(owner.subscriptions) == dict.fromkeys(
+        assert dict.fromkeys(owner.subscriber.subscriptions) == dict.fromkeys(
             s.filter for s in snapshot.subscriptions
         )
-        for topic_filter in owner.subscriptions:
+        for topic_filter in owner.subscriber.subscriptions:
             place = broker.core.router._places.get(topic_filter)
             assert place is not None
             assert place.durable == 1
-        assert len(broker.core.router._places) == len(owner.subscriptions)
+        assert len(broker.core.router._places) == len(owner.subscriber.subscriptions)
         await winners[-1].quiet()
 
 
@@ -290,13 +290,13 @@ async def test_a_late_write_of_an_older_incarnation_changes_nothing(
     if late == "save":
         record.receive_inbound(9)
     elif late == "settle":
-        session.window.puback(1)
+        session.subscriber.window.puback(1)
     elif late == "subscribe":
         from broker_ext.sessions.peer import Grant  # noqa: PLC0415
 
-        assert await session.subscribe([Grant(b"b", 1)]) == [0x80]
+        assert await session.subscriptions.subscribe([Grant(b"b", 1)]) == [0x80]
     elif late == "unsubscribe":
-        assert await session.unsubscribe([b"a"]) == [0x80]
+        assert await session.subscriptions.unsubscribe([b"a"]) == [0x80]
     else:
         record.submit(Detach(session.consumer_id, session.incarnation, 1))
     await broker.core.committer.drain()
