@@ -55,7 +55,6 @@ from storage.api import (
     Detach,
     Discard,
     Entry,
-    Erase,
     Expired,
     LostBacklog,
     Will,
@@ -131,7 +130,7 @@ class Registry:
                 return gone is not None
             session.peer.finish(end)
             self.losses.report_reset(client_id, end.reason_string)
-            await self.committer.apply(Erase(()))  # committed after the deletion
+            await self.committer.barrier(fails_if_full=True)  # the deletion is committed
             return True
 
     async def reset(self, client_id: bytes, finding: Finding) -> None:

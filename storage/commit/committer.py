@@ -83,7 +83,16 @@ class Pace(NamedTuple):
 class _Open:
     """A batch that is being filled."""
 
-    __slots__ = ("after", "appended_bytes", "done", "entries", "ops", "participants", "retry")
+    __slots__ = (
+        "after",
+        "appended_bytes",
+        "barriers",
+        "done",
+        "entries",
+        "ops",
+        "participants",
+        "retry",
+    )
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
@@ -91,6 +100,7 @@ class _Open:
         self.done: list[Done] = []
         self.retry: list[bool] = []
         self.after: list[Callable[[], None]] = []
+        self.barriers: list[asyncio.Future[None]] = []
         self.participants: dict[Participant, None] = {}
         self.appended_bytes = 0
 
@@ -100,7 +110,9 @@ class _Open:
         return not self.ops or (not self.entries and [type(op) for op in self.ops] == [Retain])
 
     def fail_impatient(self, error: StoreError) -> None:
-        """Remove the operations that are not tried again, and fail them."""
+        """Remove the operations that are not tried again, and fail them and the barriers."""
+        while self.barriers:
+            settle(self.barriers.pop(), error)
         gone = [done for done, retry in zip(self.done, self.retry, strict=True) if not retry]
         if not gone:
             return
@@ -122,6 +134,7 @@ class _Open:
         ):
             part.ops, part.done, part.retry = [op], [done], [retry]
         parts[-1].after = self.after
+        parts[-1].barriers = self.barriers
         parts[-1].appended_bytes = self.appended_bytes
         return parts
 
@@ -169,6 +182,8 @@ class Committer:
         self._committing: _Open | None = None
         self._parts: deque[_Open] = deque()
         """The rest of a batch that was taken apart. It goes before the open batch."""
+        self._deleting: set[asyncio.Future[list[Outcome]]] = set()
+        """Deletions that have gone before the waiting batches, on a full disk."""
         self._bytes = 0
         self._handle: asyncio.Handle | None = None
         self._is_due = False
@@ -264,10 +279,34 @@ class Committer:
             return await self.apply(op)
         future: asyncio.Future[list[Outcome]] = self._loop.create_future()
         self.store.submit(Batch([], [op], self.clock.now_ms()), partial(settle, future))
+        self._deleting.add(future)
+        future.add_done_callback(self._deleting.discard)
         (outcome,) = await future
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome
+
+    async def barrier(self, *, fails_if_full: bool = False) -> None:
+        """Wait until all earlier writes are committed, including those of participants.
+
+        The barrier itself writes nothing. Unlike ``drain``, it does not wait for later writes, or
+        for a store that fails. While the disk is full, it waits only for earlier calls of
+        ``delete``, because other writes cannot be committed before the caller has freed space.
+
+        fails_if_full: the caller needs the other writes, too, so a full disk is an error.
+        Raises StoreUnavailable if the store cannot write, or is closed.
+        """
+        if self._closed:
+            raise StoreUnavailable("the store is closed")
+        if self.full and not fails_if_full:
+            await asyncio.sleep(0)  # a caller that loops must not hold up the retry of the batch
+            if self._deleting:
+                await asyncio.wait(self._deleting)
+            return
+        committed: asyncio.Future[None] = self._loop.create_future()
+        self.open_batch.barriers.append(committed)
+        self.after(partial(settle, committed, None))
+        await committed
 
     def join(self, participant: Participant, *, lazy: bool) -> None:
         """Call ``participant.collect`` when the open batch is closed."""

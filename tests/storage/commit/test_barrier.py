@@ -1,0 +1,86 @@
+"""The barrier of the committer: what it waits for, and when it fails."""
+
+import asyncio
+
+import pytest
+
+from storage.api import Erase
+from storage.api.errors import StoreUnavailable
+from tests.storage.commit.test_committer import Poison, Saver, committer, retain, store
+
+__all__ = ["committer", "store"]
+
+
+async def is_waiting(task):
+    for _ in range(20):
+        await asyncio.sleep(0)
+    return not task.done()
+
+
+async def fill(committer, store):
+    failing = asyncio.Event()
+    committer.on_health = lambda _: failing.set()
+    store.fill()
+    committer.append(b"t", b"waits for space", 1)
+    await failing.wait()
+
+
+async def test_a_barrier_alone_writes_nothing(committer, store):
+    await committer.barrier()
+    assert not store.applied
+
+
+async def test_it_waits_for_the_batch_in_the_store_and_for_lazy_participants(committer, store):
+    gate = store.hang_submit()
+    committer.append(b"t", b"", 1)
+    first = asyncio.ensure_future(committer.barrier())
+    assert await is_waiting(first)
+    saver = Saver(committer)
+    committer.join(saver, lazy=True)
+    gate.release()
+    await committer.barrier()
+    assert first.done()
+    assert (committer.head, saver.saved) == (1, [None])
+
+
+async def test_it_waits_for_all_parts_of_a_batch_that_is_taken_apart(committer):
+    outcomes = []
+    committer.submit(Poison(), lambda _: None)
+    committer.submit(retain(), outcomes.append)
+    await committer.barrier()
+    assert outcomes == [None]
+
+
+async def test_it_fails_with_the_store(committer, store):
+    store.fail_submit(StoreUnavailable("broken"), times=1000)
+    committer.append(b"t", b"", 1)
+    for _ in ("in the failed batch", "behind it"):
+        with pytest.raises(StoreUnavailable):
+            await committer.barrier()
+
+
+async def test_on_a_full_disk_it_waits_for_deletions_only(committer, store):
+    await fill(committer, store)
+    gate = store.hang_submit()
+    deletion = asyncio.ensure_future(committer.delete(Erase((1,))))
+    barrier = asyncio.ensure_future(committer.barrier())
+    assert await is_waiting(barrier)
+    gate.release()
+    await barrier
+    assert deletion.done()
+    assert committer.head == 0
+
+
+async def test_a_full_disk_is_an_error_for_a_caller_that_needs_all_writes(committer, store):
+    await fill(committer, store)
+    with pytest.raises(StoreUnavailable):
+        await committer.barrier(fails_if_full=True)
+
+
+async def test_closing_fails_a_barrier_that_waits_and_each_later_one(committer):
+    waiting = asyncio.ensure_future(committer.barrier())
+    await asyncio.sleep(0)
+    committer.close()
+    for barrier in (waiting, committer.barrier()):
+        with pytest.raises(StoreUnavailable, match="closed"):
+            await barrier
