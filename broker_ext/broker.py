@@ -32,6 +32,7 @@ from storage.api import Cause, Expire, Headroom, Store
 from storage.api.errors import RecordDamaged, StoreError
 from storage.commit.committer import Committer
 from storage.system.clock import Clock
+from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable")
 
@@ -66,7 +67,7 @@ class Broker:
         self.hour = HourOfSamples()
         self.events = Events(clock)
         self.losses = Losses(self.metrics, self.events)
-        self._timers: list[asyncio.Task[None]] = []
+        self._timers = Tasks()
 
     async def start(self) -> None:
         """Open the store and make the parts that use it. Raises StoreUnusable."""
@@ -158,10 +159,7 @@ class Broker:
     async def stop(self) -> None:
         """End every session in good order, write everything, close the store."""
         self.registry.stopping = self.groups.stopping = True
-        for task in self._timers:
-            task.cancel()
-        await asyncio.gather(*self._timers, return_exceptions=True)
-        self._timers.clear()
+        await self._timers.cancel()
         await self.retention.close()
         # Store and acknowledge everything that was received. Packets that arrive now are not read,
         # so clients send them again.
@@ -214,7 +212,7 @@ class Broker:
                 except Exception:
                     log.exception("%s failed", call.__name__)
 
-        self._timers.append(asyncio.ensure_future(run()))
+        self._timers.spawn(run())
 
     def _look_for_silence(self) -> None:
         self.connection_set.check_deadlines(self.clock.monotonic())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Coroutine, Iterable
 from typing import Any, Final, Protocol
@@ -13,6 +12,7 @@ from broker_ext.connections.authentication import Exchange
 from broker_ext.plugin.requires import check
 from broker_ext.plugin.topic_checks import AclFactory, TopicChecks, run_now
 from broker_ext.plugin.views import SessionView
+from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable.seam")
 
@@ -47,7 +47,7 @@ class Plugins:
     def __init__(self, amqtt_broker: Any) -> None:
         """Raises SeamError if this is not the amqtt we know."""
         manager = self._manager = amqtt_broker.plugins_manager
-        self._tasks: set[asyncio.Future[Any]] = set()
+        self._tasks = Tasks()
         check("PluginManager", manager)
         self.all: list[Any] = manager.plugins
         self.authenticators: list[Authenticator] = list(manager._auth_plugins)
@@ -143,9 +143,7 @@ class Plugins:
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         """Run a coroutine that nobody waits for."""
-        task = asyncio.ensure_future(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(coroutine)
 
 
 async def _tell_reset(plugin: Any, **about: object) -> None:

@@ -43,7 +43,7 @@ class Context:
         self._broker = broker
         self._plugins = plugins
         self._offline: OrderedDict[str, SessionView] = OrderedDict()
-        self.on_queue_taken: Callable[[str], None] | None = None
+        self.on_queue_taken: Callable[[str], object] | None = None
         """Called with the id of a client whose session has taken what plugins queued for it."""
         self._serials = count(1)
         self._left: list[SessionView] = []

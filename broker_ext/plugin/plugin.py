@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Coroutine
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -64,6 +63,7 @@ from storage.commit.queues import LEASE_MS, Producer, Worker
 from storage.encryption.keys import Keyring, read_keys
 from storage.outbox.schedule import Schedule
 from storage.system.clock import Clock, SystemClock
+from storage.system.tasks import Tasks
 
 if TYPE_CHECKING:
     from broker_ext.cluster.node import ClusterNode
@@ -101,7 +101,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """Of the sinks. A standby holds them too, with the last good content of their files."""
         self._events = Events(SystemClock())
         """Replaced by the broker's as soon as there is one."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._reloading = asyncio.Lock()
         self._undo = ExitStack()
         """What a start has changed, and a stop takes back."""
@@ -297,7 +297,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         if plugins.filter_topics:
             broker.wills.permits = partial(permits_will, plugins)
         context = Context(self._amqtt_broker, broker, plugins)
-        context.on_queue_taken = lambda client_id: self._spawn(
+        context.on_queue_taken = lambda client_id: self._tasks.spawn(
             clear_queue(plugins.all, broker.committer, client_id)
         )
         self._listeners = Listeners(self._amqtt_broker, broker, plugins, context, access)
@@ -330,12 +330,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         changes nothing. The events ``reloaded`` and ``reload_failed`` have the outcome.
         """
         if self._access is not None:
-            self._spawn(self._reload(self._access))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.ensure_future(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(self._reload(self._access))
 
     async def _reload_files(self, access: AccessControl) -> None:
         async with self._reloading:  # else an older reading could finish last
@@ -372,8 +367,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         admin_listener, self.admin_listener = self.admin_listener, None
         self._is_listening = False
         self._access = None
-        with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.gather(*self._tasks, return_exceptions=True), FINISH_S)
+        await self._tasks.wait(FINISH_S)
+        await self._tasks.cancel()
         for one in (admin_listener, control):
             if one is not None:
                 await one.stop()

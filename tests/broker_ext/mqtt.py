@@ -184,10 +184,7 @@ class Broker:
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def _stop_timers(self) -> None:
-        for task in self.core._timers:
-            task.cancel()
-        await asyncio.gather(*self.core._timers, return_exceptions=True)
-        self.core._timers.clear()
+        await self.core._timers.cancel()
 
     async def stop(self) -> None:
         """In good order."""

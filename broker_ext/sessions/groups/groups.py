@@ -46,6 +46,7 @@ from storage.api import (
     Subscription,
 )
 from storage.api.errors import RecordDamaged, ResumeHistoryUnavailable, StoreError
+from storage.system.tasks import Tasks
 from storage.topics.filters import is_shared, matches
 
 log = logging.getLogger("amqtt_durable.shared")
@@ -77,7 +78,7 @@ class Groups:
         self.counts = router.shared_counts
         """Group -> how many durable sessions are members with QoS >= 1."""
         self._kept: dict[int, dict[GroupDelivery, None]] = {}
-        self._reloading: set[asyncio.Task[None]] = set()
+        self._reloading = Tasks()
         self._members: WeakSet[Member] = WeakSet()
         router.on_shared_unused = self._unused
         router.on_deleted = self.ended
@@ -157,9 +158,7 @@ class Groups:
     def reload(self, group: Group) -> None:
         """Build a group anew from its record, and end the connections of its members. A session
         does the same when one of its writes is refused."""
-        task = asyncio.ensure_future(self._reload(group))
-        self._reloading.add(task)
-        task.add_done_callback(self._reloading.discard)
+        self._reloading.spawn(self._reload(group))
 
     async def _reload(self, group: Group) -> None:
         was_durable = group.durable
