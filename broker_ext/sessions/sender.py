@@ -108,9 +108,9 @@ class Sender:
         """Send a message that is not stored, if nothing is ahead of it. False: it has to queue."""
         client, window = self._client, self._window
         if (
-            window.ready
+            self.authorizer is not None
+            or window.ready
             or window.qos0_bytes
-            or self.authorizer is not None
             or client.peer.congested
             or client.state is not ONLINE
             or (qos and (window.sent >= window.size or self.shared is not None))
@@ -165,12 +165,8 @@ class Sender:
         return not (queue and queue[0].dup)
 
     def _send(self, queue: deque[InFlightMessage], *, only_dup: bool = False) -> None:
-        window, authorizer, peer, metrics = (
-            self._window,
-            self.authorizer,
-            self._client.peer,
-            self._client.metrics,
-        )
+        window, authorizer = self._window, self.authorizer
+        peer, metrics = self._client.peer, self._client.metrics
         while queue and not peer.congested:
             inflight = queue[0]
             if inflight.state & PAST:  # acknowledged or withdrawn meanwhile
