@@ -20,24 +20,25 @@ _ALIAS: Final = bytes((Property.TOPIC_ALIAS,))
 
 
 class AliasesIn:
-    """The aliases that a client uses. most: the Topic Alias Maximum of the CONNACK.
+    """The aliases that a client uses.
 
-    topic_bytes_max: a longer topic is cut, but stays too long.
+    alias_maximum: the Topic Alias Maximum of the CONNACK.
+    topic_bytes_max: a longer topic is truncated to one byte more, so it is still refused.
     """
 
-    __slots__ = ("_kept_bytes", "_most", "_topics")
+    __slots__ = ("_alias_maximum", "_kept_bytes", "_topics")
 
-    def __init__(self, most: int, topic_bytes_max: int) -> None:
-        self._most = most
+    def __init__(self, alias_maximum: int, topic_bytes_max: int) -> None:
+        self._alias_maximum = alias_maximum
         self._kept_bytes = topic_bytes_max + 1
         self._topics: dict[int, bytes] = {}
 
     def topic(self, alias: int, topic: bytes) -> bytes:
-        """Return the topic of a PUBLISH with an alias. topic: as it was sent, empty = as before.
+        """Return the topic of a PUBLISH with an alias. Raises MalformedPacket.
 
-        Raises MalformedPacket.
+        topic: the topic as it was sent. Empty = the one that the alias already stands for.
         """
-        if not 0 < alias <= self._most:
+        if not 0 < alias <= self._alias_maximum:
             what = "a topic alias is above the maximum"
             raise MalformedPacket(what, "MQTT5-3.3.2-9", Reason.TOPIC_ALIAS_INVALID)
         if topic:
@@ -57,10 +58,10 @@ class Aliases:
     So even if a client receives more topics than there are aliases, most aliases stay useful.
     """
 
-    __slots__ = ("_most", "_sent", "_topics")
+    __slots__ = ("_alias_maximum", "_sent", "_topics")
 
-    def __init__(self, most: int) -> None:
-        self._most = min(most, ALIASES_MAX)
+    def __init__(self, alias_maximum: int) -> None:
+        self._alias_maximum = min(alias_maximum, ALIASES_MAX)
         self._topics: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
         self._sent = 0
 
@@ -74,14 +75,14 @@ class Aliases:
             topics[topic] = (alias, self._sent)
             topics.move_to_end(topic)
             return b"", _ALIAS + PACKET_ID[alias]
-        if len(topic) < TOPIC_BYTES_MIN or not self._most:
+        if len(topic) < TOPIC_BYTES_MIN or not self._alias_maximum:
             return topic, b""
-        if len(topics) < self._most:
+        if len(topics) < self._alias_maximum:
             alias = len(topics) + 1
         else:
             oldest = next(iter(topics))
             alias, sent = topics[oldest]
-            if self._sent - sent < 2 * self._most:
+            if self._sent - sent < 2 * self._alias_maximum:
                 return topic, b""
             del topics[oldest]
         topics[topic] = (alias, self._sent)

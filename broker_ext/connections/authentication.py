@@ -31,13 +31,20 @@ log = logging.getLogger("amqtt_durable.connection")
 
 
 class Challenge(NamedTuple):
-    """A question to the client. data: None = no Authentication Data."""
+    """A question to the client.
+
+    data: the Authentication Data. None = there is none.
+    """
 
     data: bytes | None = None
 
 
 class Accepted(NamedTuple):
-    """The end of an exchange. user: UTF-8, empty = anonymous. data: for the client."""
+    """The successful end of an exchange.
+
+    user: the user name in UTF-8. Empty = the client is anonymous.
+    data: the last Authentication Data for the client. None = there is none.
+    """
 
     user: bytes
     data: bytes | None = None
@@ -60,20 +67,23 @@ def method_of(properties: Properties | None) -> bytes | None:
 class Authentication:
     """The enhanced authentication of one connection, with its CONNECT and later.
 
-    provide: makes an exchange for a method and a client id, None = unknown method.
-    send: writes an AUTH packet. method: that of the CONNECT, None = none.
-    told: properties for the CONNACK.
+    provide: makes an exchange for a method and a client id, or returns None for an unknown method.
+    send: writes an AUTH packet.
+    method: the Authentication Method of the CONNECT. None = the client named none.
+    timeout_s: the time limit of one exchange.
+    connack_properties: what a successful exchange adds to the CONNACK.
+    in_progress: an exchange has begun and is not decided.
     """
 
     __slots__ = (
         "_answer",
-        "_over",
+        "_is_stopped",
         "_provide",
         "_send",
         "_timeout_s",
+        "connack_properties",
         "in_progress",
         "method",
-        "told",
     )
 
     def __init__(
@@ -85,13 +95,13 @@ class Authentication:
         timeout_s: float,
     ) -> None:
         self.method = method
-        self.told: Properties | None = None
+        self.connack_properties: Properties | None = None
         self.in_progress = False
         self._provide = provide
         self._send = send
         self._timeout_s = timeout_s
         self._answer: asyncio.Future[bytes | None] | None = None
-        self._over = False
+        self._is_stopped = False
 
     async def begin(self, connect: Connect) -> bytes | Reason:
         """Authenticate a CONNECT that names a method. Returns its user, or why it is refused."""
@@ -102,7 +112,7 @@ class Authentication:
         accepted = await self._converse(exchange, connect.properties)
         if accepted is None:
             return Reason.NOT_AUTHORIZED
-        self.told = self._properties(accepted.data)
+        self.connack_properties = self._properties(accepted.data)
         return accepted.user
 
     def begins_again(self, packet: Auth) -> bool:
@@ -115,8 +125,11 @@ class Authentication:
         )
 
     async def again(self, packet: Auth, client_id: bytes, user: bytes) -> Properties | None:
-        """Authenticate a connected client again. Returns properties for the client, None = refused.
-        A client that is another user than before is refused."""
+        """Re-authenticate a connected client.
+
+        Returns the properties of the last AUTH packet. None = the client is refused, which it also
+        is if it turns out to be another user than before.
+        """
         assert self.method is not None
         try:
             exchange = self._provide(self.method, client_id)
@@ -133,21 +146,23 @@ class Authentication:
 
     async def _converse(self, exchange: Exchange, first: Properties | None) -> Accepted | None:
         """Exchange packets until the method has decided, within the time that a CONNECT has.
-        Returns None if the method refuses or the client has left."""
+
+        Returns None if the method refuses or the client has left.
+        """
         data = first.get(Property.AUTHENTICATION_DATA) if first is not None else None
         self.in_progress = True
         try:
             async with asyncio.timeout(self._timeout_s):
                 while True:
                     outcome = await exchange.proceed(data)
-                    if self._over:
+                    if self._is_stopped:
                         return None
                     if not isinstance(outcome, Challenge):
                         return outcome
                     self._answer = asyncio.get_running_loop().create_future()
                     self._send(Auth(Reason.CONTINUE_AUTHENTICATION, self._properties(outcome.data)))
                     data = await self._answer
-                    if self._over:
+                    if self._is_stopped:
                         return None
         except TimeoutError:
             return None
@@ -156,8 +171,10 @@ class Authentication:
             self._answer = None
 
     def answer(self, packet: Auth) -> None:
-        """Take the client's answer. Raises MalformedPacket if the packet is none [MQTT5-4.12.0-3],
-        [MQTT5-4.12.0-5]."""
+        """Take the client's answer to a challenge.
+
+        Raises MalformedPacket if the packet is no such answer [MQTT5-4.12.0-3], [MQTT5-4.12.0-5].
+        """
         waiting = self._answer
         if (
             waiting is None
@@ -171,7 +188,7 @@ class Authentication:
 
     def stop(self) -> None:
         """End the exchange, because the connection has ended."""
-        self._over = True
+        self._is_stopped = True
         if self._answer is not None and not self._answer.done():
             self._answer.set_result(None)
 

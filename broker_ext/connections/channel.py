@@ -1,7 +1,7 @@
 """The socket of a connection: buffered writes, flow control in both directions, and closing.
 
 Rule 1. Acknowledgements leave in the order of the packets that they acknowledge [MQTT-4.6.0-2]. One
-        that waits for a commit holds back those behind it.
+        that waits for a commit delays those behind it.
 Rule 2. The socket is read only while there is no reason to pause (``Pause``), so the memory of a
         connection is bounded (P12).
 """
@@ -33,13 +33,13 @@ class Pause(Enum):
     CONNECT = auto()
     """The client has sent much behind a CONNECT that is not answered yet."""
     INBOX = auto()
-    """Too many of its packets wait to be handled."""
+    """Too many of the client's packets wait to be handled."""
     STORE = auto()
-    """It publishes faster than the store commits."""
+    """The client publishes faster than the store commits."""
     COMMIT = auto()
     """Too many acknowledgements wait for a commit."""
     UNREAD = auto()
-    """It does not read its answers."""
+    """The client does not read its answers."""
     SHUTDOWN = auto()
     """The broker stops."""
 
@@ -47,8 +47,9 @@ class Pause(Enum):
 class Channel:
     """One client's socket.
 
-    paused: the reasons not to read. on_sent: gets all bytes that go to the socket, in whole
-    packets. on_acknowledged: gets acknowledgements when they are written.
+    paused: the reasons for which the socket is not read.
+    on_sent: is called with all bytes that go to the socket, in whole packets.
+    on_acknowledged: is called with acknowledgements when they are written.
     """
 
     __slots__ = (
@@ -77,12 +78,12 @@ class Channel:
         self._committer = connection_set.registry.committer
         self._timer = timer
         self._transport: Transport | None = transport
-        """None once it is closed."""
+        """None once the channel is closed."""
         self._is_lost = False
         self._parts: list[bytes] = []
         self._parts_bytes = 0
         self._unread_bytes: int | None = None
-        """Written since the socket became congested; None = it is not."""
+        """Bytes written since the socket became congested. None = it is not congested."""
 
     # ----------------------------------------------------------------------------------- writing
 
@@ -102,8 +103,10 @@ class Channel:
             self.flush()  # so that the transport can say that it is congested
 
     def acknowledge(self, data: bytes, stored: bool) -> None:
-        """Send an acknowledgement after all earlier ones. stored: and after the commit of the open
-        batch (P1)."""
+        """Send an acknowledgement after all earlier ones.
+
+        stored: the acknowledgement also waits for the commit of the open batch (P1).
+        """
         waiting = self.uncommitted
         if stored:
             batch = self._committer.open_batch
@@ -155,7 +158,7 @@ class Channel:
         self._unread_bytes = 0
 
     def relieved(self) -> None:
-        """Note that the client has read it."""
+        """Note that the client reads again."""
         self._unread_bytes = None
         self.resume(Pause.UNREAD)
 
@@ -168,7 +171,10 @@ class Channel:
         self.paused += (reason,)
 
     def pause_for_store(self, *, owes_acks: bool) -> None:
-        """Stop reading until the store has room. owes_acks: deliveries are in flight."""
+        """Stop reading until the store has capacity.
+
+        owes_acks: the client has deliveries in flight.
+        """
         if Pause.STORE not in self.paused:
             self.pause(Pause.STORE)
             self._committer.when_has_capacity(lambda: self.resume(Pause.STORE), owes_acks=owes_acks)
@@ -187,9 +193,9 @@ class Channel:
     def close(self, *, half: bool = False) -> None:
         """Send what was written, and close.
 
-        half: end our side only, and discard what the client sends until it closes, too. If it sent
-        to a closed socket, TCP would reset the connection, and the client might never read its
-        last answers (RFC 1122, 4.2.2.13).
+        half: end our side only, and discard what the client sends until it closes, too. If the
+            client sent to a closed socket, TCP would reset the connection, and the client might
+            never read its last answers (RFC 1122, 4.2.2.13).
         """
         self.flush()
         transport, self._transport = self._transport, None

@@ -100,7 +100,8 @@ class Connection(asyncio.Protocol):
 
     _: KW_ONLY
     acl: ClientAcl | None = None
-    """Answers in place of the guard's ``may_`` methods, if no plugin has to be awaited."""
+    """The ACL that answers in place of the ``may_`` methods of ``hooks``, if no plugin has to be
+    awaited."""
     elsewhere: bytes = b""
     """Server Reference for an MQTT 5 client that has to use another address; b"" = none."""
 
@@ -109,10 +110,10 @@ class Connection(asyncio.Protocol):
 
     state: ConnectionState = ConnectionState.NEW
     ended: End | None = None
-    """Why it has ended, from CLOSING on."""
+    """Why the connection has ended, from CLOSING on."""
     congested: bool = False
     receipt: Receipt | None = None
-    """Of the session, until the client has read a CONNACK that reports a loss."""
+    """The session's ``Receipt``, until the client has read a CONNACK that reports a loss."""
 
     session: Session | None = None
     handshake: Handshake | None = None
@@ -124,7 +125,7 @@ class Connection(asyncio.Protocol):
     receive_maximum: int = ANY.receive_maximum
     packet_bytes_max: int = ANY.packet_bytes_max
     will_flags: int = 0
-    """``Entry.flags`` that the guard adds to the client's will."""
+    """``Entry.flags`` that the plugin hooks add to the client's will."""
     since_ms: int = 0
     published: int = 0
     delivered: int = 0
@@ -208,8 +209,10 @@ class Connection(asyncio.Protocol):
             self.handshake.data_buffered()
 
     def stop_reading(self) -> asyncio.Task[None] | None:
-        """Read nothing more, because the broker stops. Returns the task that handles messages that
-        were read, if there is one."""
+        """Read nothing more, because the broker stops.
+
+        Returns the task that still handles messages of the client. None = there is none.
+        """
         self.channel.pause(Pause.SHUTDOWN)
         inbox = self.inbound.inbox if self.inbound is not None else None
         return inbox.task if inbox is not None and inbox.outlives_socket else None
@@ -232,8 +235,8 @@ class Connection(asyncio.Protocol):
                 timeout_s=settings.connect_timeout_s,
             )
             mqtt5 = self.mqtt5 = Mqtt5(connect, settings, authentication)
-            self.receive_maximum = mqtt5.terms.receive_maximum
-            self.packet_bytes_max = mqtt5.terms.packet_bytes_max
+            self.receive_maximum = mqtt5.options.receive_maximum
+            self.packet_bytes_max = mqtt5.options.packet_bytes_max
             self.channel.on_acknowledged = mqtt5.in_flight.written
         self.handshake = Handshake(self, connect, self._open)
 
@@ -249,8 +252,11 @@ class Connection(asyncio.Protocol):
         return self.handshake.authenticate(connect)
 
     def expiry_s(self, connect: Connect) -> int | None:
-        """Return how long the session is kept after its connection, None = for ever. Before MQTT 5,
-        Clean Session means both: discard the old session, and do not keep the new one."""
+        """Return how long the session is kept after its connection. None = for ever.
+
+        Before MQTT 5, Clean Session means both: discard the old session, and do not keep the new
+        one.
+        """
         if self.mqtt5 is not None:
             return self.mqtt5.expiry_s
         return 0 if connect.clean_start else self.registry.settings.session_expiry_interval_s
@@ -258,8 +264,10 @@ class Connection(asyncio.Protocol):
     def accept(
         self, connect: Connect, *, session_present: bool, reason_string: ReasonString
     ) -> None:
-        """Send the CONNACK that accepts. reason_string: what became of the stored session, for MQTT
-        5."""
+        """Send the CONNACK that accepts the client.
+
+        reason_string: tells an MQTT 5 client what became of its stored session.
+        """
         session = self.session
         assert session is not None
         self._names = connect.client_id, session.user
@@ -273,7 +281,7 @@ class Connection(asyncio.Protocol):
         self.hooks.connected(session)
 
     def _open(self, connect: Connect) -> None:
-        """Go on after the CONNACK, with the packets that came behind the CONNECT."""
+        """Start to handle packets after the CONNACK, first those that came behind the CONNECT."""
         assert self.session is not None
         self.handshake = None
         inbound = self.inbound = Inbound(self, self.session)
@@ -310,7 +318,7 @@ class Connection(asyncio.Protocol):
             Connack(False, reason, reason_properties(ReasonString(text), pairs))
         )
 
-    # ------------------------------------------------------------------------------------ rights
+    # --------------------------------------------------------------------------------------- ACL
 
     def may_subscribe(self, topic_filter: bytes) -> bool | Awaitable[bool | None]:
         """Whether the client may have a subscription. Awaitable if a plugin has to be asked."""
@@ -348,7 +356,10 @@ class Connection(asyncio.Protocol):
         retain: bool,
         identifiers: bytes = b"",
     ) -> None:
-        """Send a PUBLISH. identifiers: encoded Subscription Identifiers."""
+        """Send a PUBLISH.
+
+        identifiers: the encoded Subscription Identifiers.
+        """
         topic = entry.topic
         payload = entry.payload
         if self.mqtt5 is not None:
@@ -367,7 +378,10 @@ class Connection(asyncio.Protocol):
         self.channel.write_message(parts, size)
 
     def acknowledge(self, data: bytes, *, stored: bool) -> None:
-        """Send an acknowledgement in its turn. stored: after the commit of the open batch (P1)."""
+        """Send an acknowledgement after all earlier ones.
+
+        stored: the acknowledgement also waits for the commit of the open batch (P1).
+        """
         self.channel.acknowledge(data, stored)
 
     @property
@@ -499,8 +513,11 @@ class Connection(asyncio.Protocol):
         self.timer.limit(LINGER_S)
 
     def eof_received(self) -> bool:
-        """End the connection: the client has closed its side. The transport alone would wait for
-        ever if that client does not read what is still to be sent."""
+        """End the connection, because the client has closed its side.
+
+        The transport alone would wait for ever if that client does not read what is still to be
+        sent.
+        """
         if self.ended is None and self._unhandled_bytes():
             self.channel.lost()
             self.transport.abort()  # leads to DRAINING
@@ -539,7 +556,10 @@ class Connection(asyncio.Protocol):
 
     async def drained(self) -> None:
         """Wait for the last packets of a client that has left, before its next connection takes
-        over. Half of the time of that CONNECT is left to it."""
+        over.
+
+        The wait takes at most half of the time that the new CONNECT has.
+        """
         loop = self.connection_set.loop
         until_s = loop.time() + self.registry.settings.takeover_timeout_s / 2
         while self.inbound and loop.time() < until_s:

@@ -56,9 +56,14 @@ class Traffic:
 class ConnectionSet:
     """The parts of a broker that its connections share.
 
-    connections: all that are open, also before their CONNECT. names: one object for each topic.
-    traffic: None = it is not counted. is_for_plugin: whether a plugin takes what clients publish
-    to a topic that begins with ``$``.
+    connections: all open connections, also those before their CONNECT.
+    unauthenticated: limits the memory of connections before their CONNACK.
+    failures: the failed logins of each address.
+    names: interns topic names, so that there is one object for each topic.
+    timers: the timeouts of all connections.
+    traffic: the counters for ``$SYS``. None = traffic is not counted.
+    is_for_plugin: tells whether a plugin takes what clients publish to a topic that begins with
+        ``$``.
     """
 
     def __init__(self, registry: Registry, events: Events) -> None:
@@ -75,7 +80,7 @@ class ConnectionSet:
         self.is_for_plugin: Callable[[bytes], bool] = lambda _: False
         self._flushes: list[Callable[[], None]] = []
         self._closes: list[Callable[[], None]] | None = None
-        """Those that are postponed; None = sockets are closed at once."""
+        """The closings that are postponed. None = sockets are closed at once."""
 
     def flush_soon(self, flush: Callable[[], None]) -> None:
         """Flush a connection after this turn of the loop. One callback serves all of them."""
@@ -95,10 +100,11 @@ class ConnectionSet:
             self._closes.append(close)
 
     @contextmanager
-    def postponed_closing(self, most_s: float) -> Iterator[None]:
-        """Keep the sockets of connections that end open, until the block ends or for ``most_s``."""
+    def postponed_closing(self, timeout_s: float) -> Iterator[None]:
+        """Keep the sockets of connections that end open, until the block ends or for
+        ``timeout_s``."""
         self._closes = []
-        timer = self.loop.call_later(most_s, self._close_postponed)
+        timer = self.loop.call_later(timeout_s, self._close_postponed)
         try:
             yield
         finally:

@@ -27,7 +27,10 @@ _FAILED_LOGINS: Final = frozenset({Reason.BAD_USER_NAME_OR_PASSWORD, Reason.NOT_
 
 
 class Handshake:
-    """Handles one CONNECT in a task. on_accepted: called when its session has started."""
+    """Handles one CONNECT in a task.
+
+    on_accepted: is called when the session has started.
+    """
 
     __slots__ = ("_connection", "task")
 
@@ -57,7 +60,7 @@ class Handshake:
                 connection.finish(FAILED)
 
     def data_buffered(self) -> None:
-        """Look at the bytes behind the CONNECT, which the decoder holds."""
+        """Look at the bytes behind the CONNECT, which the decoder has buffered."""
         connection = self._connection
         if connection.mqtt5 is not None and connection.mqtt5.authentication.method is not None:
             try:

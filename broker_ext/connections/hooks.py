@@ -11,7 +11,7 @@ from broker_ext.wire import Connect, Packet, Publish
 
 
 class ClientAcl(Protocol):
-    """The rights of one client, as far as they are known without waiting."""
+    """The permissions of one client, as far as they are known without waiting."""
 
     def may_publish(self, topic: bytes) -> bool: ...
     def may_subscribe(self, topic_filter: bytes) -> bool: ...

@@ -57,7 +57,10 @@ _FIRST_ERROR: Final = Reason.UNSPECIFIED_ERROR
 
 
 class Inbound:
-    """Handles what one client sends. inbox: None = no packet waits."""
+    """Handles what one client sends.
+
+    inbox: the packets that wait for a plugin or the store. None = no packet waits.
+    """
 
     __slots__ = (
         "_committer",
@@ -97,7 +100,7 @@ class Inbound:
     def _handle_now(self, packets: list[Packet]) -> None:
         connection, subscriber = self._connection, self._session.subscriber
         waiting_bytes = None  # of the store, before the first PUBLISH
-        may_have_capacity = False
+        may_have_quota = False
         rest = iter(packets)
         for packet in rest:
             if type(packet) is Publish:
@@ -107,28 +110,34 @@ class Inbound:
                     packet if connection.mqtt5 is None else connection.mqtt5.received(packet)
                 )
             else:
-                may_have_capacity = True
+                may_have_quota = True
                 if type(packet) is Puback and not packet.reason:
                     subscriber.window.puback(packet.packet_id)
                 elif not self._control(packet):
                     self._queue([packet, *rest])
             if connection.ended is not None:
                 return
-        if may_have_capacity:
+        if may_have_quota:
             subscriber.send_more()
         if waiting_bytes is not None:
             self._throttle(waiting_bytes)
 
     def _throttle(self, waiting_bytes: int) -> None:
-        """Pause a client that has added to a crowded store. Other clients are served while a disk
-        hangs (P11). waiting_bytes: of the store before."""
+        """Pause a client that has added to a crowded store.
+
+        Other clients are still served while a disk hangs (P11).
+        waiting_bytes: the committer's ``waiting_bytes`` before this client's packets.
+        """
         committer, owes_acks = self._committer, self._session.subscriber.window.sent > 0
         if committer.must_wait(owes_acks=owes_acks) and committer.waiting_bytes > waiting_bytes:
             self._connection.channel.pause_for_store(owes_acks=owes_acks)
 
     def close(self, end: End) -> End:
-        """Give up the packets that still wait. Returns how the session ends: without its will if
-        the client has sent DISCONNECT, whatever came between [MQTT-3.14.4-3]."""
+        """Give up the packets that still wait, and return how the session ends.
+
+        If the client has sent DISCONNECT, its will is not published, whatever came between
+        [MQTT-3.14.4-3].
+        """
         inbox = self.inbox
         if inbox is None:
             return end
@@ -216,8 +225,10 @@ class Inbound:
         self._answer(packet, Reason.NOT_AUTHORIZED)
 
     def _answer(self, packet: Publish, reason: Reason) -> None:
-        """Answer a message that is not routed. MQTT 3.1.1 cannot say no, so there it is
-        acknowledged [MQTT-3.3.5-2]."""
+        """Answer a message that is not routed.
+
+        MQTT 3.1.1 cannot refuse a message, so there it is acknowledged [MQTT-3.3.5-2].
+        """
         connection, packet_id = self._connection, packet.packet_id
         received = self._session.publisher.inbound
         if packet.qos == 2 and packet_id in received:
@@ -291,13 +302,13 @@ class Inbound:
             authentication.answer(packet)
 
     async def _reauthenticate(self, authentication: Authentication, packet: Auth) -> None:
-        """Other packets are handled meanwhile [MQTT5-4.12.1-1]."""
+        """Run a re-authentication. Other packets are handled meanwhile [MQTT5-4.12.1-1]."""
         connection, session = self._connection, self._session
-        told = await authentication.again(packet, session.client_id, session.user)
-        if told is None:
+        properties = await authentication.again(packet, session.client_id, session.user)
+        if properties is None:
             connection.finish(NOT_REAUTHENTICATED)
         elif connection.ended is None:
-            connection.send(Auth(Reason.SUCCESS, told))
+            connection.send(Auth(Reason.SUCCESS, properties))
             session.denials.recheck()
 
     # --------------------------------------------------------------------------------- the inbox
@@ -305,7 +316,7 @@ class Inbound:
     def _queue(self, packets: list[Packet]) -> None:
         connection = self._connection
         for packet in packets:
-            if type(packet) in _NEVER_QUEUED and not (self.inbox and self.inbox.holds_back(packet)):
+            if type(packet) in _NEVER_QUEUED and not (self.inbox and self.inbox.must_queue(packet)):
                 connection.hooks.packet_received(packet)
                 self._handle_out_of_turn(packet)
                 continue

@@ -15,10 +15,12 @@ ITEM_BYTES: Final = 128
 
 
 class Inbox:
-    """The queue of one connection. It exists only while it has packets.
+    """The queue of one connection. The inbox exists only while it has packets.
 
-    task: handles the packets. packets: the first one is being handled. bytes: of all that were
-    added. disconnect: the client's DISCONNECT, if that is among them.
+    task: handles the packets.
+    packets: the waiting packets, of which the first is being handled.
+    bytes: the size of all packets that were added.
+    disconnect: the client's DISCONNECT, if that is among the packets.
     """
 
     __slots__ = ("_qos2", "bytes", "disconnect", "packets", "task")
@@ -38,7 +40,7 @@ class Inbox:
 
     @property
     def outlives_socket(self) -> bool:
-        """Whether it has a packet that a client may send without waiting for an answer."""
+        """Whether the inbox has a packet that a client may send without waiting for an answer."""
         return self.disconnect is not None or any(type(one) is Publish for one in self.packets)
 
     def add(self, packet: Packet) -> None:
@@ -57,7 +59,7 @@ class Inbox:
         if type(packet) is Publish and packet.qos == 2:
             self._qos2[packet.packet_id] -= 1
 
-    def holds_back(self, packet: Packet) -> bool:
+    def must_queue(self, packet: Packet) -> bool:
         """Whether a PUBREL must wait for a resent PUBLISH, which would look new after it (P5)."""
         return type(packet) is Pubrel and bool(self._qos2.get(packet.packet_id))
 

@@ -56,9 +56,12 @@ _PUBCOMP: Final = 0x70
 class ConnectOptions:
     """The limits and wishes in the properties of a CONNECT.
 
-    receive_maximum: deliveries (QoS >= 1) in flight to the client. packet_bytes_max: 0 = no limit.
-    expiry_s: Session Expiry Interval. aliases_max: Topic Alias Maximum. problems: the client wants
-    Reason Strings and User Properties in refusals. responses: it wants Response Information.
+    receive_maximum: how many deliveries (QoS >= 1) may be in flight to the client.
+    packet_bytes_max: the Maximum Packet Size. 0 = there is no limit.
+    expiry_s: the Session Expiry Interval.
+    aliases_max: the Topic Alias Maximum.
+    problems: the client wants Reason Strings and User Properties in refusals.
+    responses: the client wants Response Information.
     """
 
     receive_maximum: int = RECEIVE_MAX_DEFAULT
@@ -70,7 +73,7 @@ class ConnectOptions:
 
     @staticmethod
     def of(connect: Connect) -> ConnectOptions:
-        """Return the terms of a CONNECT, which the decoder has checked."""
+        """Return the options of a CONNECT, which the decoder has checked."""
         if connect.properties is None:
             return ANY
         get = connect.properties.get
@@ -85,39 +88,40 @@ class ConnectOptions:
 
     def granted_expiry_s(self, settings: Settings) -> int | None:
         """Return how long the session is kept after its connection, None = for ever."""
-        most = settings.session_expiry_interval_s
+        maximum = settings.session_expiry_interval_s
         if self.expiry_s == FOR_EVER:
-            return most
-        return self.expiry_s if most is None else min(self.expiry_s, most)
+            return maximum
+        return self.expiry_s if maximum is None else min(self.expiry_s, maximum)
 
 
 ANY: Final = ConnectOptions()
-"""The terms of a CONNECT without properties."""
+"""The options of a CONNECT without properties."""
 
 
 def keep_alive_s(settings: Settings, asked_s: int) -> int:
     """Return the keep alive of an MQTT 5 connection [MQTT5-3.1.2-21], 0 = none."""
-    most = settings.max_keep_alive_s
-    return most if most and not 0 < asked_s <= most else asked_s
+    maximum = settings.max_keep_alive_s
+    return maximum if maximum and not 0 < asked_s <= maximum else asked_s
 
 
 def _connack_properties(
-    settings: Settings, terms: ConnectOptions, connect: Connect, *, assigned: bool
+    settings: Settings, options: ConnectOptions, connect: Connect, *, assigned: bool
 ) -> tuple[tuple[int, PropertyValue], ...]:
-    """Return the properties of a CONNACK that accepts: all values that differ from what the client
-    assumes without them.
+    """Return the properties of a CONNACK that accepts.
 
-    connect: with the final client id. assigned: the broker chose the client id.
+    A property is left out if the client assumes its value anyway.
+    connect: the CONNECT, with the final client id.
+    assigned: the broker chose the client id.
     """
-    expiry_s = terms.granted_expiry_s(settings)
+    expiry_s = options.granted_expiry_s(settings)
     expiry_s = FOR_EVER if expiry_s is None else expiry_s
     asked_s = connect.keep_alive_s
     client_id = connect.client_id if assigned else b""
-    information = settings.response_information.encode() if terms.responses else b""
+    information = settings.response_information.encode() if options.responses else b""
     information = information.replace(b"{client_id}", connect.client_id)
-    said: tuple[tuple[Property, PropertyValue, PropertyValue | None], ...] = (
+    values: tuple[tuple[Property, PropertyValue, PropertyValue | None], ...] = (
         # property, its value, the value that a client assumes without it
-        (Property.SESSION_EXPIRY_INTERVAL, expiry_s, terms.expiry_s),
+        (Property.SESSION_EXPIRY_INTERVAL, expiry_s, options.expiry_s),
         (Property.RECEIVE_MAXIMUM, settings.receive_maximum, RECEIVE_MAX_DEFAULT),
         (Property.MAXIMUM_QOS, settings.max_qos, 2),
         (Property.RETAIN_AVAILABLE, settings.retain_available, True),
@@ -129,7 +133,7 @@ def _connack_properties(
         (Property.SERVER_KEEP_ALIVE, keep_alive_s(settings, asked_s), asked_s),
         (Property.RESPONSE_INFORMATION, information, b""),
     )
-    return tuple((ident, value) for ident, value, assumed in said if value != assumed)
+    return tuple((ident, value) for ident, value, assumed in values if value != assumed)
 
 
 def _refuses_will(will: ConnectWill, settings: Settings) -> Reason | None:
@@ -179,11 +183,11 @@ class _InboundPacketIds:
     PUBREC that refuses it. The quota belongs to one connection (section 4.9).
     """
 
-    __slots__ = ("_ids", "_most")
+    __slots__ = ("_ids", "_maximum")
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, maximum: int) -> None:
         self._ids: set[int] = set()
-        self._most = most
+        self._maximum = maximum
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -192,11 +196,13 @@ class _InboundPacketIds:
         """Count a PUBLISH. Returns False if the client has sent too many."""
         ids = self._ids
         ids.add(packet_id)
-        return len(ids) <= self._most
+        return len(ids) <= self._maximum
 
     def written(self, acknowledgements: bytes) -> None:
-        """Stop counting the messages of these PUBACK, PUBREC and PUBCOMP packets, each of which has
-        less than 128 bytes."""
+        """Stop counting the messages that these packets complete.
+
+        acknowledgements: whole PUBACK, PUBREC and PUBCOMP packets, each of less than 128 bytes.
+        """
         ids = self._ids
         at = 0
         while at < len(acknowledgements):
@@ -217,8 +223,8 @@ class Mqtt5:
         "_assigns",
         "authentication",
         "in_flight",
+        "options",
         "settings",
-        "terms",
     )
 
     def __init__(
@@ -229,16 +235,16 @@ class Mqtt5:
     ) -> None:
         self.settings = settings
         self._assigns = not connect.client_id
-        self.terms = ConnectOptions.of(connect)
+        self.options = ConnectOptions.of(connect)
         self.in_flight = _InboundPacketIds(settings.receive_maximum)
         self.authentication = authentication
         self._aliases_in = AliasesIn(settings.topic_alias_maximum, settings.max_topic_bytes)
-        self._aliases = Aliases(self.terms.aliases_max) if self.terms.aliases_max else None
+        self._aliases = Aliases(self.options.aliases_max) if self.options.aliases_max else None
 
     @property
     def expiry_s(self) -> int | None:
         """How long the session is kept after this connection, None = for ever."""
-        return self.terms.granted_expiry_s(self.settings)
+        return self.options.granted_expiry_s(self.settings)
 
     def refuses(self, connect: Connect) -> Reason | None:
         """Return why a CONNECT cannot be accepted from anybody, None = it can."""
@@ -250,7 +256,7 @@ class Mqtt5:
 
     def can_accept(self, connect: Connect) -> bool:
         """Whether the CONNACK fits into the Maximum Packet Size of the client."""
-        return not self.terms.packet_bytes_max or self.encode(self.connack(connect)) is not None
+        return not self.options.packet_bytes_max or self.encode(self.connack(connect)) is not None
 
     # ------------------------------------------------------------------ what is received
 
@@ -279,8 +285,10 @@ class Mqtt5:
         return packet
 
     def count(self, packet: Publish) -> None:
-        """Count a PUBLISH; a second time changes nothing. Raises MalformedPacket if the client has
-        sent more than our Receive Maximum."""
+        """Count a PUBLISH against our Receive Maximum. A second call for it changes nothing.
+
+        Raises MalformedPacket if the client has sent too many.
+        """
         if packet.packet_id and not self.in_flight.begin(packet.packet_id):
             what = "more messages in flight than the receive maximum"
             raise MalformedPacket(what, "MQTT5-3.3.4-9", Reason.RECEIVE_MAXIMUM_EXCEEDED)
@@ -295,11 +303,11 @@ class Mqtt5:
         became of the session, as [MQTT5-3.1.2-29] allows. None: the packet is too large even so,
         and must not be sent [MQTT5-3.1.2-24].
         """
-        most = self.terms.packet_bytes_max
-        explains = self.terms.problems or (type(packet) is Connack and not packet.reason)
+        maximum = self.options.packet_bytes_max
+        explains = self.options.problems or (type(packet) is Connack and not packet.reason)
         for left_out in ((), _EXPLANATIONS[:1], _EXPLANATIONS) if explains else (_EXPLANATIONS,):
             data = encode(_without(packet, left_out), 5)
-            if not most or len(data) <= most:
+            if not maximum or len(data) <= maximum:
                 return data
         return None
 
@@ -309,10 +317,13 @@ class Mqtt5:
         session_present: bool = False,
         reason_string: ReasonString = NO_REASON_STRING,
     ) -> Connack:
-        """Return the CONNACK that accepts. connect: with its final client id."""
-        pairs = _connack_properties(self.settings, self.terms, connect, assigned=self._assigns)
-        if self.authentication.told is not None:
-            pairs = (*pairs, *self.authentication.told.pairs)
+        """Return the CONNACK that accepts.
+
+        connect: the CONNECT, with the final client id.
+        """
+        pairs = _connack_properties(self.settings, self.options, connect, assigned=self._assigns)
+        if self.authentication.connack_properties is not None:
+            pairs = (*pairs, *self.authentication.connack_properties.pairs)
         return Connack(session_present, Reason.SUCCESS, reason_properties(reason_string, pairs))
 
     def leave(self, packet: Disconnect) -> None:
@@ -323,10 +334,10 @@ class Mqtt5:
         expiry_s = get(Property.SESSION_EXPIRY_INTERVAL)
         if expiry_s is None:
             return
-        if expiry_s and not self.terms.expiry_s:
+        if expiry_s and not self.options.expiry_s:
             what = "a session that ends with its connection is to be kept"
             raise ProtocolError(what, "MQTT5-3.14.2.2.2")
-        self.terms = replace(self.terms, expiry_s=expiry_s)
+        self.options = replace(self.options, expiry_s=expiry_s)
 
     def head_and_properties(
         self, entry: Entry, identifiers: bytes, now_ms: int
@@ -344,10 +355,10 @@ class Mqtt5:
 
     def _is_near_limit(self, entry: Entry, properties: bytes) -> bool:
         """Whether a new alias could make the packet too large for the client."""
-        most = self.terms.packet_bytes_max
-        if not most:
+        maximum = self.options.packet_bytes_max
+        if not maximum:
             return False
-        return len(entry.topic) + len(properties) + len(entry.payload) + OVERHEAD_BYTES > most
+        return len(entry.topic) + len(properties) + len(entry.payload) + OVERHEAD_BYTES > maximum
 
 
 def reason_properties(

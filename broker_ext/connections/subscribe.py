@@ -34,8 +34,11 @@ NOT_SAVED: Final = End(EndKind.UNSUBSCRIBE_NOT_SAVED)
 
 
 def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -> bool:
-    """Subscribe at once, if no plugin is asked and nothing is saved. So the client receives every
-    message that is published after its SUBSCRIBE. Returns False if the packet has to wait."""
+    """Subscribe at once, if no plugin is asked and nothing is saved.
+
+    So the client receives every message that is published after its SUBSCRIBE. Returns False if the
+    packet has to wait.
+    """
     if len(packet.filters) > FILTERS_AT_ONCE:
         return False
     if packet.properties and packet.properties.get(Property.USER_PROPERTY):
@@ -78,19 +81,19 @@ def _grants(connection: Connection, session: Session, packet: Subscribe) -> list
     identifier = (
         packet.properties.get(Property.SUBSCRIPTION_IDENTIFIER, 0) if packet.properties else 0
     )
-    had = session.subscriber.subscriptions
-    patterns = set(had.patterns)
+    existing = session.subscriber.subscriptions
+    patterns = set(existing.patterns)
     added: set[bytes] = set()
     grants: list[Grant] = []
     for topic_filter, options in packet.filters:
         # as if each filter came in a packet of its own [MQTT-3.8.4-4]
-        existed = topic_filter in had or topic_filter in added
+        existed = topic_filter in existing or topic_filter in added
         code = not_available(topic_filter, identifier, settings)
         if not (code or acl is None or acl.may_subscribe(plain_filter(topic_filter))):
             code = Reason.NOT_AUTHORIZED
         if not (code or existed):
             new = {pattern_of(topic_filter)} - patterns if is_wild(topic_filter) else set()
-            is_full = len(had) + len(added) >= settings.max_subscriptions
+            is_full = len(existing) + len(added) >= settings.max_subscriptions
             if is_full or (new and len(patterns) >= PATTERNS_MAX):
                 code = Reason.QUOTA_EXCEEDED
             else:
@@ -106,8 +109,11 @@ def _grants(connection: Connection, session: Session, packet: Subscribe) -> list
 
 
 def _bridge_options(topic_filter: bytes) -> int:
-    """Return the options that a bridge has in MQTT 3: it gets no echo of its own messages, and
-    RETAIN as published. A shared subscription cannot have No Local."""
+    """Return the subscription options that a bridge has in MQTT 3.
+
+    A bridge gets no echo of its own messages, and RETAIN as published. A shared subscription cannot
+    have No Local.
+    """
     return RETAIN_AS_PUBLISHED if is_shared(topic_filter) else RETAIN_AS_PUBLISHED | NO_LOCAL
 
 

@@ -26,7 +26,8 @@ class Timer:
     """The timeouts of one connection.
 
     check: is called with the time, and returns when to call it again (inf = never).
-    heard: when the client last sent something. deadline_s: see ``limit``.
+    heard: the tick in which the client last sent something.
+    deadline_s: the deadline that ``limit`` has set.
     """
 
     __slots__ = ("_slot", "check", "deadline_s", "heard", "wheel")
@@ -49,7 +50,10 @@ class Timer:
         self.check_at(0)
 
     def check_at(self, time_s: float) -> None:
-        """Set when ``check`` is called: 0 = at the next turn of the wheel."""
+        """Set when ``check`` is called.
+
+        time_s: 0 = at the next turn of the wheel, inf = never.
+        """
         if self._slot is not None:
             self._slot.discard(self)
             if not self._slot:

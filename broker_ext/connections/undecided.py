@@ -35,7 +35,7 @@ class Undecided:
         self._topics = UndecidedTopics(TOPICS_MAX)
 
     async def ask_again(self, packet: Publish) -> bool:
-        """Return whether the client may publish it; False also if the connection ends first.
+        """Return whether the client may publish a packet. False also if the connection ends first.
 
         The first repetition is at once, which reaches the other backend of a round robin. QoS 0
         gets no further one. A topic that stays undecided for ``denial_grace`` counts as denied.
