@@ -26,8 +26,7 @@ SETTLED: Final = 0x100
 RECEIVING: Final = 0x200
 """InFlightMessage.state, in memory only: PUBREC came and is not committed, so PUBREL must wait."""
 COPY: Final = 0x400
-"""InFlightMessage.state, in memory only: it is the QoS 0 copy of a delivery that a group still
-has."""
+"""InFlightMessage.state, in memory only: the QoS 0 copy of a delivery that a group still has."""
 PAST: Final = SETTLED | RECEIVED
 """States in which a delivery is not sent any more."""
 _STORED: Final = RETAINED_COPY | RECEIVED | UNSENT
@@ -45,18 +44,22 @@ class DeliveryOwner(Protocol):
 
 @dataclass(slots=True, eq=False)
 class InFlightMessage:
-    """One delivery.
+    """One delivery: a message on its way to one client.
 
-    owner: None = it is not stored: it has QoS 0, or is of a transient session.
-    offset: of the entry, or number of the retained copy (state & RETAINED_COPY).
-    entry: the message, until it is sent. None = it must be read first.
-    is_due: it waits for no commit, so it may be sent (P2).
-    dup: an earlier connection may have sent it [MQTT-3.3.1-1]. So its client may acknowledge it
-    before this connection sends it again.
-    sent: this connection has sent it, or its client has acknowledged it.
-    options: of the subscriptions that match. A retained copy has them in its properties.
-    attempts: connections that ended while it was the first unacknowledged delivery.
-    row: its claim, None = it is not stored.
+    owner: the consumer that stores the delivery. None = the delivery has QoS 0, or its session is
+        transient.
+    offset: the offset of the entry, or the number of the retained copy (state & RETAINED_COPY).
+    entry: the message, until it is sent. None = the message must be read first.
+    qos: the QoS with which the message is sent.
+    state: the stored flags of a ``Delivery``, and SETTLED, RECEIVING and COPY.
+    options: those of the matching subscriptions. A retained copy has them in its properties.
+    packet_id: 0 = the delivery has none.
+    is_due: the delivery waits for no commit, so it may be sent (P2).
+    dup: an earlier connection may have sent the message [MQTT-3.3.1-1]. So the client may
+        acknowledge it before this connection sends it again.
+    sent: this connection has sent the message, or the client has acknowledged it.
+    attempts: how many connections ended while this was the first unacknowledged delivery.
+    row: the claim that has the delivery. None = the delivery is not stored.
     """
 
     owner: DeliveryOwner | None
@@ -74,8 +77,14 @@ class InFlightMessage:
 
 
 class ClaimRow:
-    """A claim. inflights: the deliveries that were stored together. left: how many of them it still
-    has. member: see ``Claim.member``."""
+    """A claim: deliveries that were stored together in one row.
+
+    number: identifies the claim among those of its consumer.
+    member: see ``Claim.member``.
+    inflights: the deliveries that the claim was made with.
+    left: how many of them the claim still has.
+    is_dirty: the next write has to rewrite or delete the row.
+    """
 
     __slots__ = ("inflights", "is_dirty", "left", "member", "number")
 
@@ -89,7 +98,7 @@ class ClaimRow:
             inflight.row = self
 
     def claim(self) -> Claim:
-        """Encode it for the store."""
+        """Return the claim as the store takes it."""
         keeps_ids = self.member != UNRECORDED
         new = tuple.__new__  # a named tuple's own __new__ is a Python function
         deliveries = []
@@ -105,8 +114,15 @@ class ClaimRow:
 class Changes:
     """The changes for one write.
 
-    ended: how many deliveries are settled. rows: the new claims. After the commit, ``received`` get
-    their PUBREL, and ``qos0`` are sent.
+    claims: the claims to write, new and changed ones.
+    rows: the new claims, whose deliveries are due after the commit.
+    settled: the numbers of the claims to delete.
+    ended: how many deliveries are settled.
+    copies: the retained copies to store, each with its number.
+    dropped_copies: the numbers of the retained copies to delete.
+    received: the deliveries that get their PUBREL after the commit.
+    qos0: the QoS 0 deliveries that are sent after the commit.
+    dead: the dead letters to store.
     """
 
     claims: list[Claim]
@@ -126,9 +142,13 @@ class Changes:
 class Ledger:
     """The deliveries of one consumer.
 
-    joined: ``join`` was called since the last write. claiming: deliveries that the next write
-    stores. qos0: deliveries with QoS 0 that are sent after the next write, which moves the cursor
-    behind them. unsettled: how many deliveries are stored.
+    joined: ``join`` was called since the last write.
+    claiming: the deliveries that the next write stores.
+    qos0: the QoS 0 deliveries that are sent after the next write, which moves the cursor behind
+        them.
+    unsettled: how many deliveries are stored.
+    next_claim: the number of the next claim.
+    next_copy: the number of the next retained copy.
     """
 
     __slots__ = (
@@ -161,7 +181,10 @@ class Ledger:
         self._dead: list[DeadLetter] = []
 
     def join(self, *, lazy: bool) -> None:
-        """Ask for a write. lazy: it need not be soon."""
+        """Ask for a write.
+
+        lazy: the write need not be soon.
+        """
         del lazy
         self.joined = True
 
@@ -184,8 +207,7 @@ class Ledger:
         return not (self.claiming or self.unsettled)
 
     def claim(self, inflight: InFlightMessage) -> None:
-        """Store a delivery with the next write. If it is stored already, it moves to another
-        row."""
+        """Store a delivery with the next write. One that is stored already moves to a new row."""
         if not self.claiming:
             self.join(lazy=False)  # at once, even if an acknowledgement joined lazily
         self.claiming[inflight] = None
@@ -216,8 +238,7 @@ class Ledger:
         return True
 
     def count_attempt(self, inflight: InFlightMessage) -> None:
-        """Count an attempt: the connection ended, and this was the first unacknowledged
-        delivery."""
+        """Count an attempt for the first unacknowledged delivery of a connection that has ended."""
         inflight.attempts = min(inflight.attempts + 1, ATTEMPTS_MAX)
         self.change(inflight)
 
@@ -262,7 +283,7 @@ class Ledger:
                 claims.append(row.claim())
             if self._copies:
                 changes.copies = [
-                    (inflight.offset, copies) for inflight, copies in self._copies.items()
+                    (inflight.offset, message) for inflight, message in self._copies.items()
                 ]
                 self._copies = {}
         if self._dirty:
@@ -284,7 +305,10 @@ class Ledger:
         return changes
 
     def _new_rows(self, inflights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
-        """Make the claims for these deliveries. member: see ``Claim.member``."""
+        """Make the claims for these deliveries.
+
+        member: see ``Claim.member``.
+        """
         rows = []
         while inflights:
             rows.append(ClaimRow(self.next_claim, member, inflights[:ROW_MAX]))
