@@ -15,22 +15,24 @@ class Receiver(Protocol):
 
     @property
     def durable(self) -> bool:
-        """Whether it follows the history."""
+        """Whether the receiver follows the history."""
         ...
 
     @property
     def keeps_qos0(self) -> bool:
-        """Whether messages with QoS 0 are logged for it while it is offline."""
+        """Whether messages with QoS 0 are logged for the receiver while it is offline."""
         ...
 
     @property
     def client_id(self) -> bytes:
-        """For No Local."""
+        """The id that No Local compares with the publisher's."""
         ...
 
     def offer(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Take an entry that is being logged, if there is room. Only a durable receiver is
-        asked."""
+        """Take an entry that is being logged, if the send quota allows it.
+
+        The router calls this only for a durable receiver.
+        """
         ...
 
     def deliver(self, entry: Entry, qos: int, options: Options, /) -> None:
@@ -39,7 +41,7 @@ class Receiver(Protocol):
 
     @property
     def catches_up(self) -> bool:
-        """Whether it still reads the messages that it missed, those with QoS 0, too."""
+        """Whether the receiver still reads its backlog, including messages with QoS 0."""
         ...
 
 
@@ -47,9 +49,11 @@ class Receiver(Protocol):
 class FilterSubscribers:
     """The subscribers of one topic filter.
 
-    last_logged: no entry above this offset matches it. durable: how many durable consumers have it.
-    followers: how many of these are not sessions, and so take nothing with QoS 0 from the history.
-    subscribers: the connected ones. audience: of this filter alone, None = it has changed.
+    last_logged: no entry above this offset matches the filter.
+    durable: how many durable consumers have the filter, online or offline.
+    followers: how many of these are not sessions, and so take no QoS 0 from the history.
+    subscribers: the online receivers, each with its QoS and options.
+    audience: the audience of this filter alone. None = the subscribers have changed.
     """
 
     last_logged: int
@@ -63,20 +67,22 @@ class Audience:
     """The receivers of some filters, each once, with its highest QoS and its options joined (P10).
 
     origin: the publisher, whose No Local subscriptions are left out.
-    log: a durable consumer needs the message. has_offline: one of them is an offline session.
-    durable: connected receivers that follow the history and have QoS >= 1. direct: connected
-    receivers that get the message from memory. local: client ids of receivers with No Local.
+    log: a durable consumer needs the message.
+    has_offline: one of these consumers is an offline session.
+    durable: the online receivers that follow the history and have QoS >= 1.
+    direct: the online receivers that get the message from memory.
+    local: the client ids of receivers with No Local.
     """
 
     __slots__ = ("direct", "durable", "has_offline", "local", "log")
 
-    def __init__(self, places: Iterable[FilterSubscribers], origin: bytes | None = None) -> None:
+    def __init__(self, matching: Iterable[FilterSubscribers], origin: bytes | None = None) -> None:
         self.log = self.has_offline = False
         self.local: dict[bytes, None] = {}
         receivers: dict[Receiver, tuple[int, Options]] = {}
-        for place in places:
-            offline = place.durable - place.followers
-            for receiver, (qos, options) in (place.subscribers or {}).items():
+        for of_filter in matching:
+            offline = of_filter.durable - of_filter.followers
+            for receiver, (qos, options) in (of_filter.subscribers or {}).items():
                 if qos and receiver.keeps_qos0:
                     offline -= 1
                 if options.no_local:
@@ -87,7 +93,7 @@ class Audience:
                     receivers[receiver] = qos, options
                 else:
                     receivers[receiver] = max(qos, other[0]), joined((other[1], options))
-            self.log |= place.durable > 0
+            self.log |= of_filter.durable > 0
             self.has_offline |= offline > 0
         self.durable: list[tuple[Receiver, int, Options]] = []
         self.direct: list[tuple[Receiver, int, Options]] = []

@@ -21,8 +21,9 @@ _IDENTIFIER: Final = b"\x0b"
 class Options(NamedTuple):
     """How matching messages are delivered.
 
-    retain: RETAIN stays as published. identifiers: encoded Subscription Identifiers, each with its
-    property id, as in a PUBLISH. no_local: messages of the subscriber itself are not delivered.
+    retain: the RETAIN flag stays as published.
+    identifiers: the encoded Subscription Identifiers, each with its property id, as in a PUBLISH.
+    no_local: messages of the subscriber itself are not delivered.
     """
 
     retain: bool = False
@@ -46,8 +47,11 @@ def options_of(subscription: Subscription) -> Options:
 
 
 def joined(all_options: Iterable[Options]) -> Options:
-    """Join the options of overlapping subscriptions, for their one delivery: it has all identifiers
-    [MQTT5-3.3.4-4], and RETAIN as published if one of them asks for that."""
+    """Join the options of overlapping subscriptions, for their one delivery.
+
+    The delivery has all identifiers [MQTT5-3.3.4-4], and RETAIN as published if one subscription
+    asks for that.
+    """
     return reduce(_join, all_options, PLAIN)
 
 
@@ -64,7 +68,10 @@ def _join(one: Options, other: Options) -> Options:
 
 
 def gives_retained(options: int, *, existed: bool) -> bool:
-    """Whether a SUBSCRIBE is answered with retained messages (Retain Handling)
-    [MQTT5-3.3.1-9..11]."""
+    """Whether a SUBSCRIBE is answered with retained messages [MQTT5-3.3.1-9..11].
+
+    options: the Subscription Options, with Retain Handling.
+    existed: the session had this subscription before.
+    """
     handling = (options & RETAIN_HANDLING) >> 4
     return handling == 0 or (handling == 1 and not existed)

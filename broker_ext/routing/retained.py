@@ -38,9 +38,13 @@ FIRST_LOOKS_MAX: Final = 16
 class RetainedQueue:
     """The retained messages that a subscription is still to be sent, in the order of their topics.
 
-    qos, options: of the subscription. through, through_qos0: numbers of the newest messages that
-    belong to it, with QoS >= 1 and with QoS 0. after: topic of the last one that was sent. behind:
-    see ``storage.api.RetainedDue``.
+    filter: the subscription's topic filter.
+    qos: the subscription's QoS.
+    options: the subscription's options.
+    through: the number of the newest message with QoS >= 1 that belongs to the queue.
+    through_qos0: the same for messages with QoS 0.
+    after: the topic of the last message that was sent.
+    behind: see ``storage.api.RetainedDue``.
     """
 
     __slots__ = ("after", "behind", "filter", "options", "qos", "through", "through_qos0")
@@ -61,11 +65,12 @@ class RetainedQueue:
 class RetainedStore:
     """The retained message of each topic.
 
-    Each message has a number (``Entry.offset``), which is higher than all before. So it is known
-    which messages were retained before a SUBSCRIBE.
+    Each message has a number (``Entry.offset``), which is higher than all before. So the broker
+    knows which messages were retained before a SUBSCRIBE.
 
-    boot: of the database. messages_max, bytes_max: how many are kept, and how large they may be
-    together (topic, payload and properties).
+    boot: the ``boot`` of the database.
+    messages_max: how many messages are kept.
+    bytes_max: how large they may be together (topic, payload and properties).
     """
 
     def __init__(
@@ -108,7 +113,7 @@ class RetainedStore:
 
     @property
     def messages(self) -> Mapping[bytes, Entry]:
-        """By topic. One that has expired is among them until it is deleted."""
+        """The messages by topic. One that has expired is among them until it is deleted."""
         return self._topics.values
 
     def get(self, topic: bytes) -> Entry | None:
@@ -119,8 +124,10 @@ class RetainedStore:
         return message
 
     def match(self, queue: RetainedQueue) -> Iterator[Entry | None]:
-        """Iterate over the messages that a subscription is still to be sent. None: the search takes
-        long, and is to continue after SEARCH_PAUSE_S."""
+        """Iterate over the messages that a subscription is still to be sent.
+
+        Yields None if the search takes long. The caller then continues after SEARCH_PAUSE_S.
+        """
         for topic, is_match in self._topics.search(queue.filter, queue.after):
             if not is_match:
                 queue.after = topic
@@ -142,7 +149,7 @@ class RetainedStore:
         return 0 < message.expires_ms <= self.committer.clock.now_ms()
 
     def expire(self) -> bool:
-        """Delete expired messages (by the clock). Returns whether there may be more."""
+        """Delete expired messages (periodic). Returns whether there may be more."""
         now_ms = self.committer.clock.now_ms()
         deadlines = self._deadlines
         for _ in range(EXPIRE_MAX):
@@ -203,14 +210,14 @@ class RetainedStore:
         return True
 
     def takes(self, topic: bytes, payload: bytes, properties: bytes = b"") -> bool:
-        """Whether there is room for a message."""
+        """Whether the limits allow a message to be retained."""
         old = self._topics.values.get(topic)
         size = len(topic) + len(payload) + len(properties)
         return not payload or self._has_capacity(size if old is None else size - old.size, old)
 
     def _has_capacity(self, growth: int, old: Entry | None) -> bool:
-        has_place = old is not None or len(self) < self.messages_max
-        if has_place and self.bytes + growth <= self.bytes_max:
+        is_count_allowed = old is not None or len(self) < self.messages_max
+        if is_count_allowed and self.bytes + growth <= self.bytes_max:
             self._full_logged = False
             return True
         return old is not None and growth <= 0  # above a limit that was lowered
@@ -227,7 +234,10 @@ class RetainedStore:
             )
 
     def _set(self, message: Entry, growth: int) -> None:
-        """growth: its size, less that of the message that it replaces."""
+        """Put a message into memory.
+
+        growth: its size, less that of the message that it replaces.
+        """
         self._topics.put(message.topic, message)
         self.newest = max(self.newest, message.offset)
         self.bytes += growth

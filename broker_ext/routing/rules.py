@@ -1,4 +1,4 @@
-"""The rules of ``filters`` in the configuration: how long a waiting message is worth delivering,
+"""The rules of ``filters`` in the configuration: how long a queued message is worth delivering,
 and whether only the newest one of a topic is.
 
 A rule applies to topics, whatever filters clients have. If several rules match, the shortest time
@@ -54,8 +54,10 @@ class Newest:
     async def look_up(
         self, store: Store, entries: Iterable[Entry], filters: Sequence[bytes] = ()
     ) -> None:
-        """Look up the newest messages of these entries' topics, if they are not known. filters: the
-        stored subscriptions that match them."""
+        """Look up the newest messages of these entries' topics, if they are not known.
+
+        filters: the stored subscriptions that match the entries.
+        """
         offsets = self._offsets
         topics = {entry.topic for entry in entries if entry.topic not in offsets}
         wanted = [topic for topic in topics if self.applies(topic)]
@@ -65,7 +67,10 @@ class Newest:
 
 
 class Rules:
-    """All rules. newest: None = no rule has ``keep: latest``."""
+    """All rules.
+
+    newest: the newest offset of each topic with ``keep: latest``. None = no rule has that.
+    """
 
     def __init__(self, rules: Sequence[FilterRule] = ()) -> None:
         self._rules = tuple(rules)

@@ -73,20 +73,20 @@ class TopicTree(Generic[T]):
             if topic_filter in self.values and topic_filter > after:
                 yield topic_filter, True
             return
-        place = after + b"\0"
+        candidate = after + b"\0"
         looks = 0
-        while page := list(islice(self._names.irange(place), PAGE)):
+        while page := list(islice(self._names.irange(candidate), PAGE)):
             at = 0
             while at < len(page):
                 topic = page[at]
-                found = _next_place(levels, topic)
+                found = _next_candidate(levels, topic)
                 if found is None:
                     yield topic, True
                     at += 1
-                    place = topic + b"\0"
+                    candidate = topic + b"\0"
                 elif found:
                     at = bisect_left(page, found, at + 1)
-                    place = found
+                    candidate = found
                 else:
                     return
                 looks += 1
@@ -95,9 +95,12 @@ class TopicTree(Generic[T]):
                     looks = 0
 
 
-def _next_place(levels: Sequence[bytes], topic: bytes) -> bytes | None:
-    """Return the least name behind ``topic`` that may match. None: ``topic`` itself matches. b"":
-    no later name does. levels: of a filter with a wildcard."""
+def _next_candidate(levels: Sequence[bytes], topic: bytes) -> bytes | None:
+    """Return the least name behind ``topic`` that may match.
+
+    levels: the levels of a filter with a wildcard.
+    Returns None if ``topic`` itself matches, and b"" if no later name does.
+    """
     if topic[:1] == b"$" and levels[0] in (b"+", b"#"):
         return b"%"  # what follows "$"
     names = topic.split(b"/")
@@ -109,9 +112,9 @@ def _next_place(levels: Sequence[bytes], topic: bytes) -> bytes | None:
         if level in (b"+", names[i]):
             continue
         before = b"".join([name + b"/" for name in names[:i]])
-        for place in (before + level, before + level + b"/"):
-            if place > topic:  # "a/b" stands behind "a-b", which stands behind "a"
-                return place
+        for candidate in (before + level, before + level + b"/"):
+            if candidate > topic:  # "a/b" stands behind "a-b", which stands behind "a"
+                return candidate
         return before[:-1] + b"0" if b"+" in levels[:i] else b""  # "0" follows "/"
     return None if len(names) == len(levels) else b"/".join(names[: len(levels)]) + b"0"
 

@@ -163,7 +163,7 @@ async def test_others_have_their_turn_while_retained_messages_are_searched_for(
         publisher.publish(b"%d/state" % number, b"on", 0, retain=True)
     await publisher.quiet()
     looks: list[int] = [0]
-    look = topics._next_place
+    look = topics._next_candidate
 
     def counted(levels: Sequence[bytes], topic: bytes) -> bytes | None:
         looks[-1] += 1
@@ -173,7 +173,7 @@ async def test_others_have_their_turn_while_retained_messages_are_searched_for(
         looks.append(0)
         asyncio.get_running_loop().call_soon(next_turn)
 
-    monkeypatch.setattr(topics, "_next_place", counted)
+    monkeypatch.setattr(topics, "_next_candidate", counted)
     next_turn()
     client = await broker.connect(b"c", clean=clean)
     await client.subscribe(*(b"+/none%d" % n for n in range(9)), b"4999/+")

@@ -205,13 +205,13 @@ def test_a_match_looks_at_few_topics_that_do_not_match(
     monkeypatch: pytest.MonkeyPatch, topic_filter: bytes
 ) -> None:
     looked_at: list[bytes] = []
-    look = topics_module._next_place
+    look = topics_module._next_candidate
 
     def counted(levels: Sequence[bytes], topic: bytes) -> bytes | None:
         looked_at.append(topic)
         return look(levels, topic)
 
-    monkeypatch.setattr(topics_module, "_next_place", counted)
+    monkeypatch.setattr(topics_module, "_next_candidate", counted)
     tree: TopicTree[int] = TopicTree()
     for device in range(100):
         for name in range(100):
@@ -227,14 +227,14 @@ def test_the_next_topics_cost_the_same_wherever_they_are(monkeypatch: pytest.Mon
     for number in range(10_000):
         tree.put(b"a/%04d" % number, 0)
     looked_at = 0
-    look = topics_module._next_place
+    look = topics_module._next_candidate
 
     def counted(levels: Sequence[bytes], topic: bytes) -> bytes | None:
         nonlocal looked_at
         looked_at += 1
         return look(levels, topic)
 
-    monkeypatch.setattr(topics_module, "_next_place", counted)
+    monkeypatch.setattr(topics_module, "_next_candidate", counted)
     assert list(islice(tree.search(b"a/#", b"a/9000"), 20)) == [
         (b"a/%d" % n, True) for n in range(9001, 9021)
     ]
