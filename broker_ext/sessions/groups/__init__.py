@@ -6,8 +6,8 @@ to one of its members. A delivery of a group goes
     claimed for a member -> committed -> sent -> [received, QoS 2] -> settled
             ^-------- returns: the member left before it had it ------'
 
-Rule 1. A message is claimed only for a member that has room. When no member has room, the cursor
-        stays. So a slow member holds as many messages as its window has places, and no more.
+Rule 1. A message is claimed only for a member that has send quota. When no member has any, the
+        cursor stays. So a slow member is assigned one window of messages, and no more.
 Rule 2. Returned deliveries are assigned before new messages, in their order.
 Rule 3. A message that a client may have had with QoS 2 never goes to another one [MQTT-4.8.2-4,
         MQTT-4.8.2-5].

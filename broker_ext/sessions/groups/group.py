@@ -35,13 +35,17 @@ QOS: Final = 2
 
 
 class Group:
-    """One group.
+    """One group of a shared subscription.
 
-    name: $share/GROUP/filter. filter: of the topics. members: the connected ones.
-    durable: it follows the history, because a member is durable. After the last durable member has
-    unsubscribed, the record stays until all deliveries are settled.
-    making: locked while the record is made. awaits_history: messages that are logged meanwhile will
-    be read from the history. needs_bind: its position is of another generation.
+    name: the whole subscription, ``$share/GROUP/filter``.
+    filter: the topic filter in the name.
+    members: the online members.
+    durable: the group follows the history, because a member is durable. After the last durable
+        member has unsubscribed, the record stays until all deliveries are settled.
+    making: is locked while the record is made.
+    awaits_history: messages that are logged while the record is made will be read from the history.
+    needs_bind: the stored position is of another generation.
+    is_abandoned: another object continues from the record.
     """
 
     client_id: ClassVar[bytes] = GROUP
@@ -69,7 +73,7 @@ class Group:
         self.making = asyncio.Lock()
         self.record = GroupRecord(self.committer, self.metrics, groups.incarnation)
         self.subscription = Subscription(topic_filter, QOS, 0)
-        """Of the group itself. Each member has another one."""
+        """The group's own subscription. Each member has another one."""
         self._last_from_memory = -(1 << 62)
 
     def __repr__(self) -> str:
@@ -81,17 +85,18 @@ class Group:
 
     @property
     def wanted(self) -> int:
-        """How many durable sessions are members with QoS >= 1, connected or not."""
+        """How many durable sessions are members with QoS >= 1, online or offline."""
         return self.groups.counts.get(self.name, 0)
 
     @property
     def lag(self) -> int:
-        """Entries of the history behind the cursor, whatever their topics. 0: it is not durable."""
+        """Entries of the history behind the cursor, whatever their topics. 0 for a transient
+        group."""
         return max(self.committer.head - self.cursor.at, 0) if self.durable else 0
 
     @property
     def in_flight(self) -> int:
-        """How many deliveries the connected members have."""
+        """How many deliveries the online members have."""
         return sum(f.group is self for member in self.members for f in member.inflights)
 
     # --------------------------------------------------------------------- its record
@@ -119,8 +124,11 @@ class Group:
             self.end_if_unused()
 
     def _restore(self, inflight: GroupDelivery, member: int, *, is_gone: bool) -> None:
-        """Continue a delivery. member: the session that had it. is_gone: that session is
-        deleted."""
+        """Continue a stored delivery.
+
+        member: the consumer id of the session that had the delivery.
+        is_gone: that session is deleted.
+        """
         if member not in {0, UNRECORDED} and not is_gone:
             self.groups.keep_for(member, inflight)
             if inflight.qos < QOS:
@@ -131,7 +139,7 @@ class Group:
             self.unassigned.put(inflight)
 
     def end_if_unused(self) -> None:
-        """End the group if it has no connected members. The caller knows that none can return."""
+        """End the group if it has no online members. The caller knows that none can return."""
         if self.members or self.making.locked():
             return
         self.metrics.drop(DropReason.SESSION_ENDED, len(self.unassigned))
@@ -168,7 +176,7 @@ class Group:
             self.record.leave(self.committer.clock.now_ms())
 
     def checkpoint(self) -> None:
-        """Save the position, and try to read again if that failed (by the clock)."""
+        """Save the position, and try to read again if that failed (periodic)."""
         if self.durable:
             self.record.checkpoint()
             self.use_quota()
@@ -178,7 +186,7 @@ class Group:
     # ------------------------------------------------------------------------ its members
 
     def join(self, member: Member, qos: int, options: Options) -> None:
-        """Add a connected member, or change the options of one."""
+        """Add an online member, or change the options of one."""
         is_first = not self.members
         self.turns.add(member, MemberOptions(qos, options))
         member.groups[self] = None
@@ -207,8 +215,10 @@ class Group:
             self.use_quota()
 
     def return_delivery(self, inflight: GroupDelivery, consumer_id: int) -> None:
-        """A member gives a delivery back. consumer_id: the session that may return for it, 0 =
-        none."""
+        """Take back a delivery that a member returns.
+
+        consumer_id: the session that may return for the delivery. 0 = none.
+        """
         if self.is_abandoned:
             return
         self.turns.release_topic(inflight)
@@ -240,7 +250,7 @@ class Group:
             self.unassigned.remove(inflight)
 
     def forbid(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None:
-        """The ACL denies a member this message: another member may have it."""
+        """Offer a message that the ACL denies one member to the others."""
         forbidden = (*inflight.forbidden, member)
         if not inflight.qos:
             member.window.discard(inflight)
@@ -256,7 +266,8 @@ class Group:
     # -------------------------------------------------------------------------- assigning
 
     def use_quota(self) -> None:
-        """Assign deliveries that have returned, then new messages, as far as members have room."""
+        """Assign deliveries that have returned, then new messages, while members have send
+        quota."""
         if self.unassigned and self.turns.has_quota and not self.is_stopping:
             self._assign_returned()
         if self.durable and not self.cursor.live:
@@ -288,7 +299,7 @@ class Group:
                 self.settle(inflight)
 
     def _assign_new(self, entry: Entry) -> bool:
-        """Assign a message of the history. False: no member has room."""
+        """Assign a message of the history. Returns False if no member has send quota."""
         member, fits = self.turns.choose(entry)
         if member is not None:
             self.assign(GroupDelivery(self, entry.offset, entry), entry, member)
@@ -329,8 +340,10 @@ class Group:
         return GroupDelivery(self, self._last_from_memory, entry)
 
     def _new_delivery(self, entry: Entry) -> GroupDelivery:
-        """Make a delivery of a message from the router. It may have to wait for a commit (P5),
-        whichever member has it by then."""
+        """Make a delivery of a message from the router.
+
+        The delivery may have to wait for a commit (P5), whichever member has it by then.
+        """
         inflight = self._delivery_from_memory(entry)
         if self.router.awaits_commit(entry):
             inflight.is_due = False
@@ -343,8 +356,10 @@ class Group:
             inflight.member.sender.send()
 
     def _queue(self, entry: Entry) -> None:
-        """Keep a message in memory until a member has room. The limits are those of a transient
-        session."""
+        """Keep a message in memory until a member has send quota.
+
+        The limits are those of a transient session.
+        """
         unassigned, settings = self.unassigned, self.settings
         if (
             len(unassigned) >= settings.max_queued_messages
@@ -355,7 +370,7 @@ class Group:
             unassigned.put(self._new_delivery(entry))
 
     def too_large(self, entry: Entry, attempts: int = 0) -> None:
-        """Give up a message that is too large for all connected members [MQTT5-3.1.2-25]."""
+        """Give up a message that is too large for all online members [MQTT5-3.1.2-25]."""
         self.metrics.drop(DropReason.TOO_LARGE)
         now_ms = self.committer.clock.now_ms()
         self.add_dead_letter(DeadLetter(entry, Failure.TOO_LARGE, now_ms, attempts))
@@ -366,7 +381,7 @@ class Group:
             self.record.add_dead_letter(letter)
 
     def assign(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None:
-        """Give a delivery to a member that has room."""
+        """Give a delivery to a member that has send quota."""
         self.turns.move_to_end(member)
         granted, options = self.members[member]
         qos = min(entry.qos, granted)
@@ -374,7 +389,7 @@ class Group:
             self.groups.reassigned(inflight)
         if inflight.offset < 0 and qos and member.session.durable:
             # a durable session stores its deliveries (P2), and the group has no record of this one:
-            # so the session holds a copy of the message, and the group is done with it
+            # so the session stores a copy of the message, and the group is done with it
             member.session.deliver(entry, qos, options)
             self.settle(inflight)
         elif qos:
@@ -426,7 +441,7 @@ class Group:
         self.use_quota()
 
     def fenced(self, error: BaseException) -> None:
-        """A write was refused: the record is not as this object knows it."""
+        """Reload the group, because the store has refused a write to its record."""
         log.error("group %r: %s; closing the connections of its members", self.name, error)
         if not self.is_stopping:
             self.groups.reload(self)
@@ -461,7 +476,7 @@ class Group:
         return True
 
     def failed(self, error: Exception) -> None:
-        """The history could not be read. ``checkpoint`` tries again."""
+        """Log that the history could not be read. ``checkpoint`` tries again."""
         if isinstance(error, StoreError):
             log.warning("group %r: cannot read (%s); later", self.name, error)
         else:

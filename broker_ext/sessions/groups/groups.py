@@ -55,8 +55,10 @@ ID_BYTES: Final = 16
 
 
 def _name_in(snapshot: Snapshot) -> bytes:
-    """Return the name in a group's record, b"" = it has no valid one. The name is stored as a
-    subscription with QoS 0, beside the one that the group follows."""
+    """Return the name in a group's record. b"" = the record has no valid one.
+
+    The name is stored as a subscription with QoS 0, beside the one that the group follows.
+    """
     names = (s.filter for s in snapshot.subscriptions if not s.qos and is_shared(s.filter))
     return next(filter(filter_of, names), b"")
 
@@ -97,7 +99,7 @@ class Groups:
                 await self._take_over(outcome.snapshot, outcome.log)
         for name in self.counts.keys() - self.groups.keys():
             # its record is damaged, or was left out by a repair: so its position is lost
-            self._tell_reset(name, "record-missing", None)
+            self._report_reset(name, "record-missing", None)
             self.metrics.drop(DropReason.DAMAGED)
             await self._make_durable(self._group(name))
 
@@ -126,7 +128,7 @@ class Groups:
             on_history_pruned="skip",  # a group has no client to inform
         )
         if finding.verdict is Verdict.RESET:
-            self._tell_reset(name, finding.reason, finding.error)
+            self._report_reset(name, finding.reason, finding.error)
             await self._discard(snapshot, finding.cause(self.committer.clock.now_ms()))
             if self.counts.get(name):
                 await self._make_durable(group)
@@ -135,7 +137,7 @@ class Groups:
             return
         if finding.verdict is Verdict.REBIND:
             self.metrics.rebound += 1
-            log.warning("group %r: %s; it goes on unchecked", name, finding.error)
+            log.warning("group %r: %s; it resumes unchecked", name, finding.error)
         group.needs_bind = finding.verdict is Verdict.REBIND
         group.restore(snapshot)
         if snapshot.loss is not None:
@@ -150,14 +152,16 @@ class Groups:
         if isinstance(lost, LostBacklog):
             self.losses.deleted(lost)
 
-    def _tell_reset(self, name: bytes, reason: str, error: object) -> None:
+    def _report_reset(self, name: bytes, reason: str, error: object) -> None:
         resets = self.metrics.resets
         resets[reason] = resets.get(reason, 0) + 1
         log.warning("group %r begins again at the end of the history: %s", name, error or reason)
 
     def reload(self, group: Group) -> None:
-        """Build a group anew from its record, and end the connections of its members. A session
-        does the same when one of its writes is refused."""
+        """Rebuild a group from its record, and end the connections of its members.
+
+        A session does the same when one of its writes is refused.
+        """
         self._reloading.spawn(self._reload(group))
 
     async def _reload(self, group: Group) -> None:
@@ -209,16 +213,20 @@ class Groups:
             group.end_if_unused()
 
     async def prepare(self, filters: Iterable[bytes]) -> None:
-        """Make the groups of these subscriptions durable, all in the same commits. Raises
-        StoreError."""
+        """Make the groups of these subscriptions durable, all in the same commits.
+
+        Raises StoreError.
+        """
         making = [self._make_durable(self._group(name)) for name in filters if is_shared(name)]
         for outcome in await asyncio.gather(*making, return_exceptions=True):
             if outcome is not None:
                 raise outcome
 
     async def _make_durable(self, group: Group) -> None:
-        """Make a record for a group that has none, so that it follows the history. Raises
-        StoreError."""
+        """Make a record for a group that has none, so that it follows the history.
+
+        Raises StoreError.
+        """
         try:
             async with group.making:
                 if not group.durable:
@@ -256,14 +264,17 @@ class Groups:
         record.save_position(lazy=False)
 
     def recipient(self, client_id: bytes, message: Entry) -> tuple[Subscriber | None, int]:
-        """Find a durable member for a message that was a dead letter. client_id: of the group's
-        record. Returns its session and the QoS that it was granted; None = no member has room."""
+        """Find a durable member for a message that was a dead letter.
+
+        client_id: the name of the group's record.
+        Returns the member's session (None = no member has send quota), and its granted QoS.
+        """
         for group in self.groups.values():
             if group.record.client_id == client_id:
-                passing = [
+                ineligible = [
                     m for m, (qos, _) in group.members.items() if not (qos and m.consumer_id)
                 ]
-                member, _ = group.turns.choose(message, passing)
+                member, _ = group.turns.choose(message, ineligible)
                 if member is not None:
                     return member.session, group.members[member].qos
         return None, 0
@@ -271,7 +282,7 @@ class Groups:
     # --------------------------------------------------------------------------- members
 
     def attach(self, session: Subscriber, subscription: Subscription) -> None:
-        """Add a connected session to a group."""
+        """Add an online session to a group."""
         member, group = self._member(session), self._group(subscription.filter)
         group.join(member, subscription.qos, options_of(subscription))
 
@@ -293,7 +304,7 @@ class Groups:
         self._kept.setdefault(consumer_id, {})[inflight] = None
 
     def reassigned(self, inflight: GroupDelivery) -> None:
-        """Forget that: another member has the delivery, or it is settled."""
+        """Undo ``keep_for``, because another member has the delivery, or it is settled."""
         of_member = self._kept.get(inflight.kept_for)
         if of_member is not None:
             of_member.pop(inflight, None)
@@ -302,8 +313,10 @@ class Groups:
         inflight.kept_for = 0
 
     def returned(self, session: Subscriber) -> None:
-        """Give a durable session that has returned its deliveries back, in their order. They are
-        sent after ``attach``, with the options of the subscription."""
+        """Give a durable session that has returned its deliveries back, in their order.
+
+        They are sent after ``attach``, with the options of the subscription.
+        """
         if session.consumer_id in self._kept:
             member = self._member(session)
             for inflight in self._kept.pop(session.consumer_id):
@@ -311,17 +324,19 @@ class Groups:
                 inflight.group.give_back(inflight, member)
 
     def ended(self, consumer_id: int) -> None:
-        """Settle what a deleted session may have received with QoS 2: no other client may have it
-        [MQTT-4.8.2-5]."""
+        """Settle what a deleted session may have received with QoS 2.
+
+        No other client may have these messages [MQTT-4.8.2-5].
+        """
         for inflight in self._kept.pop(consumer_id, {}):
             inflight.kept_for = 0
             if not inflight.is_unassigned:
                 inflight.group.give_up(inflight)
 
-    # --------------------------------------------------------------------- by the clock
+    # ------------------------------------------------------------------------- periodic
 
     def checkpoint(self) -> None:
-        """Save the positions (by the clock)."""
+        """Save the positions (periodic)."""
         for group in list(self.groups.values()):
             group.checkpoint()
 

@@ -1,7 +1,8 @@
 """A session as a member of groups, and the deliveries that groups have assigned to it.
 
-These deliveries use packet ids and places of the session's own window. If the session has messages
-of its own to send, too, groups may use half of the window, and their messages go first.
+These deliveries use the packet ids and the send quota of the session's own window. If the session
+has messages of its own to send, too, groups may use half of the window, and their messages go
+first.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ class MemberOptions(NamedTuple):
 
 @dataclass(slots=True)
 class TopicAssignee:
-    """The member that gets all messages of a topic, while it has unsettled ones."""
+    """The member that gets all messages of a topic, while it has unsettled ones.
+
+    unsettled: how many deliveries of the topic the member has.
+    """
 
     topic: bytes
     member: Member
@@ -42,14 +46,16 @@ class TopicAssignee:
 
 
 class GroupDelivery(InFlightMessage):
-    """A delivery of a group. offset: below 0 for a message that is not in the history.
+    """A delivery of a group.
 
-    member: the connected member that has it. recipient: the member that is sent it with QoS 0 after
-    the next commit, and the copy that waits in its queue.
-    forbidden: members that may not have it, because topic plugins say so.
-    assignee: see ``TopicAssignee``, with ``shared_order: topic``. is_unassigned: it waits for a
-    member.
-    kept_for: number of the consumer that may return for it, 0 = none.
+    offset: is below 0 for a message that is not in the history.
+    member: the online member that the delivery is assigned to.
+    recipient: the member that is sent the message with QoS 0 after the next commit, and the copy
+        that waits in its queue.
+    forbidden: the members that the ACL denies the message.
+    assignee: see ``TopicAssignee``. Only with ``shared_order: topic``.
+    is_unassigned: the delivery waits for a member.
+    kept_for: the id of the offline consumer that may return for the delivery. 0 = none.
     """
 
     __slots__ = (
@@ -81,15 +87,17 @@ class GroupDelivery(InFlightMessage):
 
     @property
     def begun(self) -> bool:
-        """Whether a client may have received it."""
+        """Whether a client may have received the message."""
         return self.sent or self.dup
 
 
 class Member:
     """One connection of a session that is, or was, a member of groups.
 
-    count: deliveries of groups that it has. ready: its send queue for them. full_in: groups that
-    have found it without room, and do not look at it until it says so.
+    groups: the groups that the member is in now.
+    count: how many deliveries of groups are assigned to the member.
+    ready: the send queue of these deliveries.
+    full_in: the groups that found the member without send quota. They skip it until ``reopen``.
     """
 
     def __init__(self, session: Subscriber) -> None:
@@ -107,16 +115,19 @@ class Member:
     def __repr__(self) -> str:
         return f"<member {self.session.client_id!r}>"
 
-    # ---------------------------------------------------------------------------- places
+    # ------------------------------------------------------------------------ send quota
 
     @property
     def is_open(self) -> bool:
-        """Whether it takes a message with QoS 0."""
+        """Whether the member takes a message with QoS 0."""
         return self.client.state is not ENDED and self.sender.takes_qos0
 
-    def places(self) -> int:
-        """How many deliveries more it may have now. If the session's own deliveries fill the
-        window, it is the last choice, and may have half a window of them."""
+    def send_quota(self) -> int:
+        """Return the send quota: how many more deliveries may be assigned to the member now.
+
+        If the session's own deliveries fill the window, the member is the last choice, and may have
+        half a window of deliveries of groups.
+        """
         client, window, count = self.client, self.window, self.count
         if client.peer.congested or client.state is ENDED or len(window.inflights) >= PACKET_IDS:
             return 0
@@ -129,7 +140,7 @@ class Member:
             group.use_quota()
 
     def reopen(self) -> None:
-        """Take turns again: it may have room."""
+        """Take turns again, because the member may have send quota."""
         while self.full_in:
             self.full_in.pop().reopen(self)
 
@@ -137,11 +148,11 @@ class Member:
 
     @property
     def inflights(self) -> list[GroupDelivery]:
-        """The deliveries of groups that it has."""
+        """The deliveries of groups that are assigned to the member."""
         return [f for f in self.window.inflights.values() if isinstance(f, GroupDelivery)]
 
     def add(self, inflight: GroupDelivery, options: Options) -> None:
-        """Assign a delivery. There must be a place for it."""
+        """Assign a delivery. The member must have send quota."""
         inflight.options = options
         self.window.add(inflight)
         self.ready.append(inflight)
@@ -149,8 +160,10 @@ class Member:
         self.count += 1
 
     def take_back(self, inflight: GroupDelivery) -> bool:
-        """Take a delivery of an earlier connection back, with its packet id. False: the id is in
-        use."""
+        """Take a delivery of an earlier connection back, with its packet id.
+
+        Returns False if that packet id is in use.
+        """
         window = self.window
         if not window.add(inflight, inflight.packet_id):
             return False
@@ -174,7 +187,7 @@ class Member:
             self.ready.remove(inflight)
 
     def forget(self, inflight: GroupDelivery) -> None:
-        """Count a delivery that it does not have any more."""
+        """Count a delivery that is not assigned to the member any more."""
         inflight.member = None
         self.count -= 1
         if self.full_in:
@@ -187,7 +200,7 @@ class Member:
         return inflight.group.name if isinstance(inflight, GroupDelivery) else None
 
     def forbidden(self, inflight: InFlightMessage, entry: Entry) -> None:
-        """The ACL denies its client this message: another member may have it."""
+        """Offer a message that the ACL denies this client to the other members."""
         assert isinstance(inflight, GroupDelivery)
         inflight.group.forbid(inflight, entry, self)
 
@@ -202,7 +215,10 @@ class Member:
     # ------------------------------------------------------------------------------- end
 
     def end(self, *, for_good: bool) -> None:
-        """The connection has ended. for_good: the session, too."""
+        """Return all deliveries and leave all groups, because the connection has ended.
+
+        for_good: the session has ended, too.
+        """
         inflights = self.inflights
         self.ready.clear()
         groups = dict.fromkeys([*self.groups, *(f.group for f in inflights)])
@@ -214,10 +230,12 @@ class Member:
 
 
 class GroupRecord(Record):
-    """The record of a group in the store. Each claim has the deliveries of one member. If a
-    delivery goes to another member, one write moves it from claim to claim.
+    """The record of a group in the store.
 
-    client_id: of the record, GROUP = there is none.
+    Each claim has the deliveries of one member. If a delivery goes to another member, one write
+    moves it from claim to claim.
+
+    client_id: the name of the record. GROUP = the group has no record.
     """
 
     def __init__(self, committer: Committer, metrics: Metrics, incarnation: bytes) -> None:
@@ -226,13 +244,13 @@ class GroupRecord(Record):
 
     def _new_rows(self, inflights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
         """Make claims for each member, by its consumer number; 0 = no member has them."""
-        apart: dict[int, list[InFlightMessage]] = {}
+        by_member: dict[int, list[InFlightMessage]] = {}
         for inflight in inflights:
             assert isinstance(inflight, GroupDelivery)
             if inflight.member is None:
                 inflight.packet_id, inflight.qos, member = 0, max(inflight.qos, 1), 0
             else:
                 member = inflight.member.consumer_id or UNRECORDED
-            apart.setdefault(member, []).append(inflight)
+            by_member.setdefault(member, []).append(inflight)
         rows_of = super()._new_rows
-        return [row for number, some in apart.items() for row in rows_of(some, number)]
+        return [row for number, some in by_member.items() for row in rows_of(some, number)]

@@ -1,8 +1,8 @@
-"""Which member of a group gets the next message: the one with most room. Equal members take turns.
-Deliveries that have returned wait here for a member with room.
+"""Which member of a group gets the next message: the one with the largest send quota. Equal members
+take turns. Deliveries that have returned wait here for a member with send quota.
 
 With ``shared_order: topic`` a member that has unsettled messages of a topic gets the next one of
-that topic, too, as long as it has room.
+that topic, too, as long as it has send quota.
 """
 
 from __future__ import annotations
@@ -19,22 +19,25 @@ from storage.api import Entry
 
 _OFFSET: Final = attrgetter("offset")
 LOOK_MAX: Final = 8
-"""Members with room that are compared for one message."""
+"""Members with send quota that are compared for one message."""
 
 
 class Turns:
-    """The connected members of one group. by_topic: ``shared_order`` is ``topic``.
+    """The online members of one group.
 
-    A member that is found without room leaves the line until it calls ``reopen``. So a message
-    costs the same however many members there are.
+    A member that is found without send quota leaves the line until it calls ``reopen``. So a
+    message costs the same however many members there are.
+
+    by_topic: ``shared_order`` is ``topic``.
+    topics: the assignee of each topic that has unsettled messages, with ``by_topic``.
     """
 
     def __init__(self, *, by_topic: bool) -> None:
         self.members: OrderedDict[Member, MemberOptions] = OrderedDict()
-        """In the order of their turns."""
+        """All members, in the order of their turns."""
         self.topics: dict[bytes, TopicAssignee] = {}
         self._line: OrderedDict[Member, MemberOptions] = OrderedDict()
-        """Those that may have room."""
+        """The members that may have send quota."""
         self.by_topic = by_topic
 
     def add(self, member: Member, joined: MemberOptions) -> None:
@@ -46,12 +49,12 @@ class Turns:
                 line.move_to_end(member, last=False)
 
     def remove(self, member: Member) -> bool:
-        """Remove a member. False: it was none."""
+        """Remove a member. Returns False if it was not a member."""
         self._line.pop(member, None)
         return self.members.pop(member, None) is not None
 
     def reopen(self, member: Member) -> None:
-        """A member may have room again."""
+        """Put a member back into the line, because it may have send quota again."""
         if member in self.members:
             self._line[member] = self.members[member]
 
@@ -61,42 +64,48 @@ class Turns:
 
     @property
     def has_quota(self) -> bool:
-        """Whether a member has room for a message."""
+        """Whether a member has send quota for a message."""
         while self._line:
             member = next(iter(self._line))
-            if member.places() if self.members[member].qos else member.is_open:
+            if member.send_quota() if self.members[member].qos else member.is_open:
                 return True
             self._close(member)
         return False
 
     def choose(self, entry: Entry, refused: Sequence[Member] = ()) -> tuple[Member | None, bool]:
-        """Choose a member for a message, but none of ``refused``. Returns None if no member has
-        room, and whether the message is small enough for any of them."""
+        """Choose a member for a message.
+
+        refused: the members that may not have the message.
+        Returns the member (None = no member has send quota), and whether the message is small
+        enough for any of them.
+        """
         if self.by_topic and (assignee := self.topics.get(entry.topic)) is not None:
             member = assignee.member
             if member in self.members and self._fits(member, entry, refused):
-                needs_place = entry.qos and self.members[member].qos
-                if member.places() if needs_place else member.is_open:
+                needs_quota = entry.qos and self.members[member].qos
+                if member.send_quota() if needs_quota else member.is_open:
                     return member, True
-        chosen = self._roomiest(entry, refused) if entry.qos else self._next_open(entry, refused)
+        chosen = (
+            self._with_most_quota(entry, refused) if entry.qos else self._next_open(entry, refused)
+        )
         if chosen is not None or not self.members:
             return chosen, True
         return None, self._fits_any(entry, refused)
 
-    def _roomiest(self, entry: Entry, refused: Sequence[Member]) -> Member | None:
+    def _with_most_quota(self, entry: Entry, refused: Sequence[Member]) -> Member | None:
         best: Member | None = None
         most = looked = 0
         full: list[Member] = []
         for member, joined in self._line.items():
-            places = member.places() if joined.qos else member.is_open
-            if not places:
+            quota = member.send_quota() if joined.qos else member.is_open
+            if not quota:
                 full.append(member)
                 continue
-            is_choosy = refused or member.sender.packet_bytes_max
-            if places > most and (not is_choosy or self._fits(member, entry, refused)):
-                best, most = member, places
+            must_check = refused or member.sender.packet_bytes_max
+            if quota > most and (not must_check or self._fits(member, entry, refused)):
+                best, most = member, quota
                 if not joined.qos:
-                    break  # it needs no place in a window, so its turn decides
+                    break  # QoS 0 needs no send quota, so its turn decides
             looked += 1
             if looked >= LOOK_MAX and best is not None:
                 break
@@ -119,7 +128,7 @@ class Turns:
         return not bytes_max or publish_bytes(entry, qos, options.identifiers) <= bytes_max
 
     def move_to_end(self, member: Member) -> None:
-        """A member had its turn."""
+        """Note that a member had its turn."""
         self.members.move_to_end(member)
         if member in self._line:
             self._line.move_to_end(member)
@@ -144,8 +153,10 @@ class Turns:
 class Unassigned:
     """The deliveries of one group that no member has, in their order.
 
-    They returned from a member, or are messages from memory (offset below 0) that no member had
-    room for. memory_bytes: size of the payloads from memory.
+    They returned from a member, or are messages from memory (offset below 0) for which no member
+    had send quota.
+
+    memory_bytes: the size of the payloads from memory.
     """
 
     def __init__(self) -> None:
