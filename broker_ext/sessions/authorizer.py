@@ -37,13 +37,18 @@ TOPICS_LOGGED_MAX: Final = 10
 REPEATS: Final = 2
 REPEATS_IN_DOUBT: Final = 16
 """Questions in a row that confirm a "no": two reach both backends of a round robin. There are more
-after the plugins have contradicted themselves, until a "no" holds."""
+after the plugins have contradicted themselves, until a "no" is confirmed."""
 UNDECIDED_MAX: Final = 100
 """Undecided topics whose time one connection remembers."""
 
 
 class _Question(NamedTuple):
-    """A delivery that was not permitted at once."""
+    """A delivery that was not permitted at once.
+
+    queue: the send queue in which the delivery is first.
+    entry: the delivery's message.
+    answer: what ``may_receive`` has returned.
+    """
 
     queue: deque[InFlightMessage]
     inflight: InFlightMessage
@@ -97,8 +102,11 @@ class Authorizer:
         return self._question is not None
 
     def permits(self, queue: deque[InFlightMessage], entry: Entry) -> bool:
-        """Whether the first delivery of a queue may be sent now. If not, the authorizer
-        ``is_asking`` and will call ``send_more``, or it has taken the delivery out of the queue."""
+        """Whether the first delivery of a queue may be sent now.
+
+        If not, either the authorizer ``is_asking`` and will call ``send_more``, or it has taken the
+        delivery out of the queue.
+        """
         inflight = queue[0]
         if inflight is self._permitted:
             self._permitted = None
@@ -147,15 +155,15 @@ class Authorizer:
         queue, inflight, entry, answer = question
         is_permitted = await _resolved(answer)
         if not is_permitted and self._is_stored(inflight):
-            behind = self._denials.subscriptions_of(inflight, entry)
-            flowing = [s.filter for s in behind if not s.denied_ms]
+            matching = self._denials.subscriptions_of(inflight, entry)
+            flowing = [s.filter for s in matching if not s.denied_ms]
             timeout_s = self._subscriber.client.parts.settings.takeover_timeout_s / 2
             denied = await denied_of(self._peer, flowing, timeout_s=timeout_s)
             is_repeated = entry.topic in self._undecided
             if not denied:
                 is_permitted = await self._ask_again(entry.topic)
                 if is_permitted is None and self._may_wait(entry.topic):
-                    denied = {s.filter for s in behind}
+                    denied = {s.filter for s in matching}
             if denied and inflight.owner is None:  # of a feed: the client keeps the position
                 self._subscriber.client.close(FEED_DENIED)
                 return

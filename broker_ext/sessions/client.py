@@ -25,10 +25,10 @@ class SessionState(Enum):
     """The life of a session on one connection. It only moves forward."""
 
     CONNECTING = "connecting"
-    """Its record is acquired and CONNACK is not sent yet, so nothing else is sent either."""
+    """The record is acquired and CONNACK is not sent yet, so nothing else is sent either."""
     ONLINE = "online"
     ENDED = "ended"
-    """It has made its last write: nothing is delivered or saved any more (P7)."""
+    """The session has made its last write: nothing is delivered or saved any more (P7)."""
 
 
 # for each delivery: in Python 3.11 a global is several times faster than an enum's attribute
@@ -47,7 +47,12 @@ class BrokerParts(NamedTuple):
 
 
 class Client:
-    """One client on one connection. record: of a persistent session, None = it is transient."""
+    """One client on one connection.
+
+    id: the client id.
+    peer: the connection.
+    record: the session's record in the store. None = the session is transient.
+    """
 
     __slots__ = ("committer", "id", "metrics", "parts", "peer", "record", "router", "state")
 
@@ -67,7 +72,7 @@ class Client:
             self.peer.finish(end)
 
     def fenced(self, error: BaseException) -> None:
-        """Close: a write was refused, so another connection owns the record."""
+        """Close the connection: a write was refused, so another connection owns the record."""
         if self.state is not ENDED:
             log.warning("session %r: %s; closing the connection", self.id, error)
             self.peer.finish(FENCED)

@@ -1,7 +1,7 @@
 """A SUBSCRIBE that reads the history from a position that the client has kept itself. It is our
 extension to MQTT 5, for clients without a stored session. User Properties say where to begin:
 
-    resume-generation, resume-position   go on after this position
+    resume-generation, resume-position   resume after this position
     previous-count                       begin with the last N messages that the history still has
 
 Each message from the history has the User Properties ``position`` and ``generation``, which the
@@ -38,7 +38,7 @@ from storage.api.errors import DatabaseGenerationChanged, ResumeRefused, StoreEr
 log = logging.getLogger("amqtt_durable.feed")
 
 FEEDS_MAX: Final = 16
-"""Of one client. Each has a piece of the history in memory (P12)."""
+"""Feeds of one client. Each has a range of the history in memory (P12)."""
 PREVIOUS_MAX: Final = 100_000
 """Largest ``previous-count``."""
 _DIGITS_MAX: Final = 19
@@ -57,16 +57,23 @@ NOT_RESUMABLE: Final = b"history_filters does not cover every filter: a resume w
 
 
 class BadAskError(Exception):
-    """The User Properties of a SUBSCRIBE are wrong. reason_string: for the client."""
+    """The User Properties of a SUBSCRIBE are wrong.
+
+    reason_string: tells the client what is wrong.
+    """
 
     def __init__(self, what: str) -> None:
         super().__init__(what)
-        told = f"400 {what}".encode()
-        self.reason_string = ReasonString(b"resume: " + told, ((b"resume", told),))
+        verdict = f"400 {what}".encode()
+        self.reason_string = ReasonString(b"resume: " + verdict, ((b"resume", verdict),))
 
 
 class Ask(NamedTuple):
-    """Where to begin: behind a position, or with the last so many messages."""
+    """Where a feed begins. One of the fields is set.
+
+    resume: the feed begins behind this position.
+    previous: the feed begins with the last so many messages.
+    """
 
     resume: Position | None = None
     previous: int | None = None
@@ -99,7 +106,7 @@ def _number(digits: bytes) -> int:
 
 
 def reason_string_for(error: ResumeRefused) -> ReasonString:
-    """Return the words for a refused position, as for sessions (``resume: 410 history-pruned``)."""
+    """Return the reason string for a refused position, such as ``resume: 410 history-pruned``."""
     reason = "history-pruned"
     if isinstance(error, DatabaseGenerationChanged):
         reason = "generation-changed" if error.held != error.current else "position-ahead"
@@ -138,7 +145,7 @@ class Feed:
             self._task.add_done_callback(self._done)
 
     def drop(self, topic_filter: bytes) -> bool:
-        """Remove a filter, if it has it. Returns whether any is left."""
+        """Remove a filter, if the feed has it. Returns whether any filter is left."""
         if self._subscriptions.pop(topic_filter, None):
             self.session.client.router.detach(self, topic_filter)
             self._reader = self._reader_of_these()
@@ -160,7 +167,7 @@ class Feed:
             self._task.cancel()
 
     def use_quota(self) -> None:
-        """Continue, if there is room again."""
+        """Continue to read, because the session may have send quota again."""
         if self._quota_freed is not None and not self._quota_freed.done():
             self._quota_freed.set_result(None)
 
@@ -195,7 +202,7 @@ class Feed:
                     options._replace(identifiers=options.identifiers + position + self._generation),
                 )
         except ResumeRefused as error:
-            log.warning("%r cannot go on: %s", self, error)
+            log.warning("%r cannot resume: %s", self, error)
             self._disconnect(Reason.IMPLEMENTATION_SPECIFIC_ERROR, reason_string_for(error))
         except StoreError as error:
             log.warning("%r: cannot read (%s); closing", self, error)
@@ -216,8 +223,11 @@ class Feed:
 async def open_feed(
     session: Subscriber, grants: list[Grant], ask: Ask
 ) -> tuple[Feed | None, list[int], ReasonString]:
-    """Make a feed for subscriptions from a position, None = they are refused. Also returns the
-    SUBACK reason codes and words for that."""
+    """Make a feed for subscriptions from a position.
+
+    Returns the feed (None = the subscriptions are refused), the SUBACK reason codes of a refusal,
+    and the SUBACK's reason string.
+    """
     metrics, history = session.client.metrics, session.client.parts.history
     wanted = [Subscription(g.filter, g.qos, 0, *g[3:5]) for g in grants if not g.code]
     if not wanted:
@@ -228,7 +238,7 @@ async def open_feed(
         await messages.begin()
     except ResumeRefused as error:
         metrics.feeds_refused += 1
-        log.info("%r may not read on from its position: %s", session, error)
+        log.info("%r may not resume from its position: %s", session, error)
         return None, refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), reason_string_for(error)
     except StoreError as error:
         log.warning("%r: the history cannot be read: %s", session, error)
@@ -239,8 +249,8 @@ async def open_feed(
     feed = Feed(session, messages, wanted)
     metrics.feeds += 1
     start = messages.progress()
-    told = (b"position", b"%d" % start.offset), (b"generation", start.generation.encode())
-    return feed, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, told)
+    pairs = (b"position", b"%d" % start.offset), (b"generation", start.generation.encode())
+    return feed, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, pairs)
 
 
 def _user_property(name: bytes, value: bytes) -> bytes:

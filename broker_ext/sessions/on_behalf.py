@@ -1,6 +1,6 @@
-"""Subscriptions that a plugin makes for a client, connected or not.
+"""Subscriptions that a plugin makes for a client, online or offline.
 
-If the client is not connected, the broker takes a turn among its CONNECTs, owns the record of its
+If the client is offline, the broker takes a turn among its CONNECTs, owns the record of its
 session for a moment, and changes nothing but the subscription.
 """
 
@@ -43,8 +43,11 @@ def could_subscribe(settings: Settings, client_id: bytes, topic_filter: bytes, q
 
 
 async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
-    """Subscribe a client, connected or not. If it has no session, a durable one is made, which
-    belongs to the first user who connects with this client id. Returns the SUBACK return code."""
+    """Subscribe a client, online or offline. Returns the SUBACK return code.
+
+    If the client has no session, a durable one is made. It belongs to the first user who connects
+    with this client id.
+    """
     if client_id not in registry.owners:
         try:
             async with registry.turn(client_id):
@@ -58,13 +61,13 @@ async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
 
 
 async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant) -> int:
-    """Subscribe a client that is not connected: own its record for a moment, as a CONNECT does."""
+    """Subscribe an offline client: own its record for a moment, as a CONNECT does."""
     stored = await registry.committer.store.snapshot(client_id)
     user = stored.consumer.user if stored is not None else UNCLAIMED
     incarnation = os.urandom(INCARNATION_BYTES)
     now_ms = registry.committer.clock.now_ms()
     left_ms, expiry_s, version = now_ms, registry.settings.session_expiry_interval_s, 4
-    if stored is not None:  # it goes on expiring from when its client left, as that asked for
+    if stored is not None:  # the expiry still counts from when the client left
         consumer = stored.consumer
         left_ms, expiry_s, version = consumer.detached_ms, consumer.expiry_s, consumer.version
     owner = client_id, incarnation, user

@@ -47,9 +47,13 @@ class EndKind(StrEnum):
 class End(NamedTuple):
     """Why a session's connection ends.
 
-    kind: the cause. publish_will: the will is published [MQTT-3.1.2-8]. reason, reason_string: for
-    DISCONNECT to an MQTT 5 client, 0 = none is sent. resets: the session is deleted although its
-    client did not ask for that, and CONNACK will say so. finding: why, None = an operator did it.
+    kind: the cause.
+    publish_will: the will is published [MQTT-3.1.2-8].
+    reason: the reason code of the DISCONNECT to an MQTT 5 client. 0 = no DISCONNECT is sent.
+    reason_string: the Reason String and User Properties of that DISCONNECT.
+    resets: the session is deleted although its client did not ask for that. The next CONNACK says
+        so.
+    finding: why the session is reset. None = an operator deleted it.
     """
 
     kind: EndKind
@@ -87,9 +91,13 @@ def reset_by(finding: Finding) -> End:
 class Grant(NamedTuple):
     """A subscription that a client asks for.
 
-    code: why it is refused, 0 = it is not. options: the Subscription Options of MQTT 5
-    without the QoS (No Local 0x04, Retain As Published 0x08, Retain Handling 0x30). identifier: the
-    Subscription Identifier, 0 = none. gives: retained messages follow the SUBACK.
+    filter: the topic filter.
+    qos: the granted QoS.
+    code: the reason code of a refusal. 0 = the subscription is not refused.
+    options: the Subscription Options of MQTT 5 without the QoS (No Local 0x04, Retain As Published
+        0x08, Retain Handling 0x30).
+    identifier: the Subscription Identifier. 0 = there is none.
+    gives: retained messages follow the SUBACK.
     """
 
     filter: bytes
@@ -106,8 +114,10 @@ def refused(grants: list[Grant], code: int = REFUSED) -> list[int]:
 
 
 class Peer(Protocol):
-    """A connection, as sessions and ``sessions.connect`` see it. The methods are explained where
-    they are (``broker_ext.connections``)."""
+    """A connection, as sessions see it.
+
+    ``broker_ext.connections.connection.Connection`` explains the methods.
+    """
 
     session: Session | None
     ended: End | None
@@ -156,8 +166,10 @@ class Peer(Protocol):
 class ConnectRequest(NamedTuple):
     """A CONNECT in its turn.
 
-    user: b"" = anonymous. incarnation: of the session. expiry_s: how long the session is kept after
-    its connection, None = for ever. arrival: a CONNECT that came later has a higher one.
+    user: the authenticated user. b"" = the client is anonymous.
+    incarnation: what this CONNECT writes on the record of its session.
+    expiry_s: how long the session is kept after its connection. None = for ever.
+    arrival: a serial number. A CONNECT that came later has a higher one.
     """
 
     connection: Peer

@@ -23,7 +23,10 @@ def _answer(qos: int, packet_id: int, reason: int) -> bytes:
 
 
 class Publisher:
-    """A client that publishes. inbound: packet ids of QoS 2 messages that are not completed."""
+    """A client that publishes.
+
+    inbound: the packet ids of its QoS 2 messages that are not completed.
+    """
 
     __slots__ = ("client_id", "inbound", "peer", "record", "router")
 

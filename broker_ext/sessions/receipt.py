@@ -32,7 +32,9 @@ PATIENCE_WITHOUT_KEEP_ALIVE_S: Final = 120
 class Receipt:
     """Watches the packets of one connection until ``is_read``.
 
-    keep_alive_s: as the client asked; a Server Keep Alive is in the CONNACK that it may have lost.
+    keep_alive_s: the Keep Alive that the client asked for. A Server Keep Alive does not count,
+        because it is in the CONNACK that the client may have lost.
+    is_read: the client is known, or presumed, to have read the CONNACK.
     """
 
     def __init__(
@@ -50,7 +52,10 @@ class Receipt:
         self._presumed_at_s = client.committer.clock.monotonic() + patience_s
 
     def observe(self, packets: list[Packet], *, are_early: bool = False) -> None:
-        """Look at packets before they are handled. are_early: they came before the CONNACK."""
+        """Look at packets before they are handled.
+
+        are_early: the packets came before the CONNACK.
+        """
         is_read = False
         for packet in packets:
             if type(packet) is Publish:
@@ -95,7 +100,7 @@ class Receipt:
             self._client.record.release_inbound(packet_id)
 
     def _confirm(self) -> None:
-        """Report it no more: from now on the session counts as present (``resume.is_untold``)."""
+        """Stop reporting the loss. From now on the session counts as present (``is_untold``)."""
         self.is_read = True
         client = self._client
         client.parts.losses.reported(client.id)

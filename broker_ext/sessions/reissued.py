@@ -1,11 +1,11 @@
 """Dead letters of sessions and groups that an operator has reissued.
 
-They wait in the queue ``$sessions`` of the outbox until their client is connected. Then its session
+They wait in the queue ``$sessions`` of the outbox until their client is online. Then its session
 claims a copy of the message, as of a retained one. After that commit the letter is done. If the
 broker dies between the two commits, the client gets the message twice.
 
 If the session is gone, or not subscribed to the topic any more, the message is a dead letter again.
-A message of a group goes to the session of a durable member that has room.
+A message of a group goes to the session of a durable member that has send quota.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class ReissuedLetters:
         self._worker = Worker(committer, SESSIONS, retry_delays_ms=AGAIN_MS)
 
     async def look(self) -> None:
-        """Deliver the letters that are due (by the clock)."""
+        """Deliver the letters that are due (periodic)."""
         if self.committer.failing_since is not None:
             return
         now_ms = self.committer.clock.now_ms()
@@ -55,13 +55,13 @@ class ReissuedLetters:
             return
         claimed = await self._worker.claim(limit=LOOK_MAX)
         for message in claimed.messages:
-            failure = await self._hand_on(message)
+            failure = await self._deliver(message)
             if failure is None:
                 await self._worker.done(message)
             else:
                 await self._worker.failed(message, failure)
 
-    async def _hand_on(self, message: Message) -> Failure | None:
+    async def _deliver(self, message: Message) -> Failure | None:
         """Give a message to its session. Returns why that failed, None = it did not."""
         body = message.message
         assert body is not None, "a live message has its body"

@@ -1,7 +1,7 @@
 """The send queues of a session: every PUBLISH to its client is written here, in order.
 
 Rule 1. A delivery enters its queue when it is claimed. It is sent when it is first, its claim is
-        committed (P2), window and socket have room, and the ACL permits it.
+        committed (P2), the window has send quota, the socket has capacity, and the ACL permits it.
 Rule 2. QoS 0 takes its place in the same queue, so messages keep their order across QoS. While the
         session reads a backlog, live QoS 0 is *deferred* until the cursor has passed everything
         that was published before it.
@@ -57,16 +57,23 @@ def publish_bytes(entry: Entry, qos: int, identifiers: bytes) -> int:
 
 
 def _is_kept(inflight: InFlightMessage) -> bool:
-    """Whether a QoS 0 delivery is still stored as unsent: a retained message, or one of a group's
-    backlog. Both wait for the commit that calls them sent."""
+    """Whether a QoS 0 delivery is still stored as unsent.
+
+    That is a retained message, or one of a group's backlog. Both wait for the commit that records
+    them as sent.
+    """
     return not inflight.is_due and inflight.state & (RETAINED_COPY | COPY) != 0
 
 
 class Sender:
     """Sends to one client.
 
-    authorizer: None = there is no ACL. shared: the queue of its groups. deferred: QoS 0 deliveries,
-    each with the last offset before it. Queues that most sessions never need are None until then.
+    A queue that most sessions never need is None until it is needed.
+
+    authorizer: checks each delivery against the ACL. None = there is no ACL.
+    shared: the send queue for deliveries of groups.
+    deferred: the deferred QoS 0 deliveries (rule 2), each with the last offset before it.
+    packet_bytes_max: the largest packet that the client takes. 0 = any.
     """
 
     __slots__ = (
@@ -105,7 +112,10 @@ class Sender:
         )
 
     def send_at_once(self, entry: Entry, qos: int, options: Options) -> bool:
-        """Send a message that is not stored, if nothing is ahead of it. False: it has to queue."""
+        """Send a message that is not stored, if nothing is ahead of it.
+
+        Returns False if the caller has to queue the message.
+        """
         client, window = self._client, self._window
         if (
             self.authorizer is not None
@@ -241,7 +251,7 @@ class Sender:
 
     @property
     def takes_qos0(self) -> bool:
-        """Whether there is room for another QoS 0 message."""
+        """Whether the queues and the socket have capacity for another QoS 0 message."""
         client = self._client
         is_full = self._window.qos0_bytes >= client.parts.settings.max_queued_bytes
         return not (is_full or client.peer.congested)
@@ -249,8 +259,11 @@ class Sender:
     def add_live_qos0(
         self, inflight: InFlightMessage, queue: deque[InFlightMessage] | None
     ) -> None:
-        """Add a QoS 0 message that was just published. If it is not due, it will be with the commit
-        of the open batch. queue: None = defer it."""
+        """Add a QoS 0 message that was just published.
+
+        inflight: if it is not due yet, it is after the commit of the open batch.
+        queue: the send queue to add it to. None = the message is deferred.
+        """
         client, window = self._client, self._window
         if not self.takes_qos0:
             client.metrics.drop(DropReason.SLOW_CLIENT)
@@ -302,8 +315,7 @@ class Sender:
                 self._watch_for_stall()
 
     def answered(self) -> None:
-        """The authorizer has its answer: watch for a stall again, if the question interrupted
-        that."""
+        """Watch for a stall again, if a question of the authorizer has interrupted that."""
         if self._watches_after_answer and self._client.state is ONLINE:
             self._watch_for_stall()
 
@@ -331,8 +343,11 @@ class Sender:
         self.send()
 
     def expedite(self, retained: Iterable[InFlightMessage]) -> None:
-        """Let retained QoS 0 messages pass those of other topics. The store has them as sent, so
-        they would be lost if the connection ended while they waited for the window."""
+        """Let retained QoS 0 messages pass those of other topics.
+
+        The store has them as sent, so they would be lost if the connection ended while they waited
+        for the window.
+        """
         first: dict[bytes, InFlightMessage] = {}
         for inflight in self._window.ready:
             if inflight.entry is not None:
@@ -366,8 +381,9 @@ class Sender:
         return False
 
     def _failure(self, inflight: InFlightMessage, entry: Entry) -> Failure | None:
-        """Return why a delivery is not sent, None = it is. Failure.NONE: and there is no dead
-        letter.
+        """Return why a delivery is not sent.
+
+        None = the delivery is sent. Failure.NONE = it is dropped without a dead letter.
 
         A delivery that may have been sent before is sent again, even if it has expired: it must be
         completed [MQTT5-3.3.2-5, MQTT5-4.4.0-1].
@@ -378,7 +394,7 @@ class Sender:
             log.warning(
                 "session %r: %s %d was not acknowledged in %d attempts: a dead letter",
                 client.id,
-                "held message" if inflight.state & RETAINED_COPY else "entry",
+                "retained copy" if inflight.state & RETAINED_COPY else "entry",
                 max(inflight.offset, 0),
                 inflight.attempts,
             )
@@ -401,8 +417,11 @@ class Sender:
         return True
 
     def end(self) -> int | None:
-        """Drop the QoS 0 messages that wait. If some came from the history, returns the offset
-        before the first: the next connection can read them again."""
+        """Drop the queued QoS 0 messages.
+
+        If some came from the history, returns the offset before the first, so that the next
+        connection can read them again.
+        """
         self.authorizer = None
         if self._stall_timer is not None:
             self._stall_timer.cancel()

@@ -63,10 +63,12 @@ EVENT_TOPIC_MAX: Final = 200
 
 
 class PendingWill(NamedTuple):
-    """A will whose connection has ended. orphan: the connection died with the broker.
+    """A will whose connection has ended.
 
-    outage: of a recovered will; retained messages with a higher number are newer than it. None =
-    it is not recovered.
+    due_ms: when the will is published, or asked about again.
+    orphan: the connection died with the broker.
+    outage: retained messages with a higher number are newer than this recovered will. None = the
+        will is not recovered.
     """
 
     due_ms: int
@@ -90,11 +92,16 @@ class _UndecidedWill(NamedTuple):
 
 @dataclass(slots=True)
 class _OfUser:
-    """The wills with a delay that a user has. is_told: that there are too many was logged."""
+    """The wills with a delay that one user has.
+
+    number: how many there are.
+    bytes: the size of their messages.
+    is_logged: the log has said that the user has too many.
+    """
 
     number: int = 0
     bytes: int = 0
-    is_told: bool = False
+    is_logged: bool = False
 
 
 class Wills:
@@ -124,8 +131,12 @@ class Wills:
     # ------------------------------------------------------------------- with a CONNECT
 
     def has_capacity(self, will: Will | None, older: Session | None) -> bool:
-        """Whether the user of a will may have one more with a delay. The older wills of the same
-        client do not count, because they will go. older: the session that the client takes over."""
+        """Whether the user of a will may have one more with a delay.
+
+        The older wills of the same client do not count, because they will go.
+
+        older: the session that the client takes over.
+        """
         if will is None or not will.delay_s:
             return True
         kept = self._kept.get(will.user)
@@ -143,8 +154,8 @@ class Wills:
             and total + will.header.message_bytes <= settings.max_delayed_will_bytes
         ):
             return True
-        if kept is not None and not kept.is_told:
-            kept.is_told = True
+        if kept is not None and not kept.is_logged:
+            kept.is_logged = True
             log.warning(
                 "user %r has %d wills with a delay (%d bytes): more are refused; raise "
                 "max_delayed_wills or max_delayed_will_bytes",
@@ -182,7 +193,10 @@ class Wills:
             self._delete(will)
 
     def _count(self, will: WillHeader, change: int) -> None:
-        """Count the wills with a delay of each user. change: +1 or -1."""
+        """Count the wills with a delay of each user.
+
+        change: +1 or -1.
+        """
         if not will.delay_s:
             return
         kept = self._kept.setdefault(will.user, _OfUser())
@@ -223,7 +237,11 @@ class Wills:
     def _publish(
         self, will: WillHeader, session: Session | None = None, outage: int | None = None
     ) -> None:
-        """Publish a will, after the earlier ones of its client. outage: see ``PendingWill``."""
+        """Publish a will, after the earlier ones of its client.
+
+        session: the session to ask the topic plugins with, if it is still in memory.
+        outage: see ``PendingWill``.
+        """
         before = self._publishing.get(will.client_id)
         task = asyncio.ensure_future(self._publish_stored(will, session, outage, before))
         self._publishing[will.client_id] = task
@@ -275,7 +293,10 @@ class Wills:
                 self._report(header, outcome, b"" if will is None else will.message.topic)
 
     def _report(self, will: WillHeader, outcome: str, topic: bytes = b"") -> None:
-        """Add the event of a recovered will. topic: b"" = its message was not read."""
+        """Add the event of a recovered will.
+
+        topic: the will's topic. b"" = its message was not read.
+        """
         about: dict[str, Any] = {"outcome": outcome}
         if topic:
             about["topic"] = text_of(topic)[:EVENT_TOPIC_MAX]
@@ -289,7 +310,7 @@ class Wills:
             log.error("wills wait until the store can be read: %s", error)
 
     async def _is_permitted(self, will: Will, session: Session | None) -> bool | None:
-        """Whether the client may publish it, as by a PUBLISH. None = undecided."""
+        """Whether the client may publish its will, as by a PUBLISH. None = undecided."""
         if will.message.topic.startswith(b"$"):
             log.info("the will of %r is for a topic of the broker", will.client_id)
             return False
@@ -313,7 +334,7 @@ class Wills:
         return answer
 
     def _ask_later(self, will: WillHeader, session: Session | None, outage: int | None) -> bool:
-        """Let an undecided will wait, with doubling pauses. False: it may not wait any more."""
+        """Let an undecided will wait for its next check. Returns False if it may wait no more."""
         now_ms, undecided = self.committer.clock.now_ms(), self._undecided
         kept = session if len(undecided) < SESSIONS_KEPT_MAX else None
         first = undecided.setdefault(will.incarnation, _UndecidedWill(now_ms, Backoff(), kept))
@@ -338,7 +359,9 @@ class Wills:
 
     def _send_unless_outdated(self, will: Will, outage: int | None) -> str:
         """Publish a will, unless it is recovered and would replace a newer retained message.
-        Returns which of the two, for its event."""
+
+        Returns the outcome for its event.
+        """
         topic, retained = will.message.topic, self.router.retained
         if outage is None or not will.message.flags & RETAINED:
             self._send(will)
@@ -376,7 +399,7 @@ class Wills:
             for task in pending:
                 task.cancel()
 
-    # ------------------------------------------------------------------- those that wait
+    # --------------------------------------------------------------------- pending wills
 
     def load(self, wills: tuple[WillHeader, ...]) -> None:
         """Take the wills that the last run of the broker left."""
@@ -401,8 +424,10 @@ class Wills:
         self._last = max([self._last, *(will.number for will in wills)])
 
     def _outage(self, will: WillHeader) -> int:
-        """Return the number at which the run of the broker ended that stored a will. Up to 0.2.0
-        a will's number had no boot: then it counts as of the last run."""
+        """Return the number at which the run of the broker ended that stored a will.
+
+        Up to 0.2.0 a will's number had no boot. Such a will counts as one of the last run.
+        """
         boot = will.number >> BOOT_BITS
         return (boot + 1) << BOOT_BITS if boot else self.router.retained.base
 
@@ -416,7 +441,7 @@ class Wills:
         self._due.add(waiting)
 
     def _take(self, client_id: bytes) -> list[PendingWill]:
-        """The wills of a client that wait; they do not any more."""
+        """Remove and return the pending wills of a client."""
         taken = self._waiting.pop(client_id, [])
         for waiting in taken:
             self._due.remove(waiting)
@@ -433,12 +458,15 @@ class Wills:
         return taken
 
     async def returned(self, client_id: bytes, *, clean: bool) -> list[tuple[PendingWill, Will]]:
-        """Delete the wills that waited for this client: it has returned. This is committed before
-        CONNACK, so that a crash does not bring them back.
+        """Delete the pending wills of a client that has returned.
 
-        clean: the client starts a new session, so the old one ends, and its wills are published
-        (section 3.1.4 of MQTT 5); but not orphans. Also waits for wills that are being published.
-        Returns the deleted wills, for ``wait_again``. Raises StoreError; then they wait as before.
+        The deletion is committed before CONNACK, so that a crash does not bring the wills back. The
+        method also waits for wills that are being published.
+
+        clean: the client starts a new session. So the old one ends, and its wills are published
+            (section 3.1.4 of MQTT 5), except orphans.
+        Returns the deleted wills, for ``wait_again``.
+        Raises StoreError. Then the wills are pending as before.
         """
         if client_id not in self._waiting and client_id not in self._publishing:
             return []
@@ -470,8 +498,10 @@ class Wills:
         ]
 
     async def _all_published(self, client_id: bytes) -> list[PendingWill]:
-        """Wait until the wills of a client that are due are published. Takes and returns those
-        that stay undecided. Raises StoreUnavailable."""
+        """Wait until the wills of a client that are due are published.
+
+        Removes and returns those that stay undecided. Raises StoreUnavailable.
+        """
         while client_id in self._publishing:
             await asyncio.wait([self._publishing[client_id]])
         if any(w.will.incarnation not in self._undecided for w in self._waiting.get(client_id, ())):
@@ -493,7 +523,7 @@ class Wills:
             self._finish(waiting)
 
     def publish_due(self) -> None:
-        """Publish the wills that are due (by the clock)."""
+        """Publish the wills that are due (periodic)."""
         now_ms = self.committer.clock.now_ms()
         while self._due and self._due[0].due_ms <= now_ms:
             waiting = self._due.pop(0)
