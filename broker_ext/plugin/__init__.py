@@ -32,13 +32,13 @@ contexts. amqtt stays the broker: its YAML, certificates, authentication and top
 
 What other plugins see (``BrokerContext``):
 
-    sessions, get_session   clients that are connected, and durable sessions that came to rest since
+    sessions, get_session   clients that are online, and durable sessions that went offline since
                             the start: those that amqtt would show too, OFFLINE_SHOWN_MAX at most
     subscriptions           theirs
     retained_messages       all; what is set or deleted in it is retained or removed
     broadcast_message       is durable like a client's PUBLISH before it returns
     retain_message          is durable before it returns
-    add_subscription        is saved before it returns; for a client that is not connected, in a
+    add_subscription        is saved before it returns; for a client that is offline, in a
                             durable session that belongs to the first user who connects with its id
     session.retained_messages   what a plugin queues for an offline session is delivered, once its
                             client connects; we never queue there, and so never fire
@@ -52,8 +52,8 @@ without properties (``broker_ext.plugin.mqtt3``), messages as ever, ``session.cl
 asked as for any other client, but for one that names an Authentication Method
 (``broker_ext.connections.authentication``).
 
-Mind: amqtt schedules ``on_*`` events without waiting and drops what they raise; so nothing here
-that a promise hangs on is an event.
+amqtt schedules ``on_*`` events without waiting and drops what they raise. So no promise depends on
+an event.
 """
 
 from __future__ import annotations

@@ -31,7 +31,8 @@ log = logging.getLogger("amqtt_durable.access")
 class AccessControl:
     """Reads all files, and registers them with ``plugins``. Raises SeamError, ValueError.
 
-    options: by the name of each listener. tls: of the listeners that have TLS.
+    options: the access options of each listener, by its name.
+    tls: the certificates of each listener that has TLS, by its name.
     """
 
     def __init__(self, amqtt_broker: Any, settings: AccessSettings, plugins: Plugins) -> None:

@@ -23,7 +23,7 @@ _failure: Final = ContextVar("failure", default="")
 
 
 def is_http_plugin(plugin: object) -> bool:
-    """Whether it is amqtt's HTTP plugin or a subclass, without importing that."""
+    """Whether a plugin is amqtt's HTTP plugin or a subclass, without importing that."""
     modules = {kind.__module__ for kind in type(plugin).__mro__}
     return "amqtt.contrib.http" in modules and hasattr(plugin, "http")
 

@@ -25,7 +25,7 @@ _FOR_EACH_PACKET: Final[tuple[BrokerEvents | MQTTEvents, ...]] = (
 
 
 class Authenticator(Protocol):
-    """An authentication plugin of amqtt, or the like. None: it has no opinion."""
+    """An authentication plugin of amqtt, or the like. The answer None is no opinion."""
 
     async def authenticate(self, *, session: SessionView) -> bool | None: ...
 
@@ -37,11 +37,12 @@ class VerifiedPasswords(Protocol):
 
 
 class Plugins:
-    """All plugins of one broker, except ours. Make it when the broker has made them all.
+    """All plugins of one broker, except ours. Make this object when amqtt has made them all.
 
-    authenticators: are asked about each CONNECT. password_files: know the passwords that were
-    verified before. are_slow: packets have to wait in the inbox, because some plugin is awaited
-    for topics, or gets packets or messages.
+    authenticators: the plugins and password files that are asked about each CONNECT.
+    password_files: the files that know which passwords were verified before.
+    are_slow: packets have to wait in the inbox, because some plugin is awaited for topics, or gets
+        packets or messages.
     """
 
     def __init__(self, amqtt_broker: Any) -> None:

@@ -31,12 +31,12 @@ from broker_ext.wire import MalformedPacket, check_topic
 from storage.api import Entry
 
 OFFLINE_SHOWN_MAX: Final = 100
-"""Offline sessions that ``context.sessions`` goes on showing, about 1 kB each; the stored ones are
+"""Offline sessions that ``context.sessions`` keeps showing, about 1 kB each; the stored ones are
 not limited by it. amqtt shows all of them for ever, which costs memory for each."""
 
 
 class Context:
-    """Of one broker. Takes the place of what its contexts call and read."""
+    """Replaces what the plugin contexts of one broker call and read."""
 
     def __init__(self, amqtt_broker: Any, broker: Broker, plugins: Plugins) -> None:
         self._amqtt_broker = amqtt_broker
@@ -63,8 +63,11 @@ class Context:
     # ---------------------------------------------------------------------- what plugins call
 
     async def _broadcast(self, topic: str, data: bytes, qos: int | None = None) -> None:
-        """``context.broadcast_message``. qos None: as each subscriber was granted; $SYS: QoS 0.
-        Raises ValueError, and RuntimeError as ``_not_serving``."""
+        """Implement ``context.broadcast_message``.
+
+        qos: None = each subscriber gets its granted QoS, but ``$SYS`` has QoS 0.
+        Raises ValueError, and RuntimeError as ``_not_serving`` does.
+        """
         _check(topic, qos or 0)
         if self._broker.registry.stopping:
             _not_serving(self._broker, topic, qos)
@@ -81,7 +84,7 @@ class Context:
         data: bytes | bytearray | None,
         qos: int | None = None,
     ) -> None:
-        """``context.retain_message``. Raises as ``_broadcast``."""
+        """Implement ``context.retain_message``. Raises as ``_broadcast`` does."""
         del source_session
         if topic_name is None:
             return
@@ -97,9 +100,11 @@ class Context:
         await done.wait()
 
     async def _add_subscription(self, subscription: tuple[str, int], session: SessionView) -> int:
-        """``context.add_subscription``: for a connected client in its session; for any other one
-        in a durable session, which is made if there is none and belongs to the user who connects
-        first. Returns the SUBACK return code."""
+        """Implement ``context.add_subscription``. Returns the SUBACK return code.
+
+        An offline client is subscribed in a durable session. If it has none, one is made, which
+        belongs to the user who connects first.
+        """
         topic_filter, qos = subscription[0].encode(), subscription[1]
         client_id = str(session.client_id).encode()
         settings, topics = self._broker.settings, self._plugins.topics
@@ -134,8 +139,11 @@ class Context:
     def show_session(
         self, view: SessionView, handler: HandlerView
     ) -> list[RetainedApplicationMessage]:
-        """Show a connected client in ``context.sessions``. Returns what plugins had put into the
-        queue of its offline session (``retained_messages``, as amqtt's SessionDBPlugin does)."""
+        """Show an online client in ``context.sessions``.
+
+        Returns what plugins had put into the queue of its offline session (``retained_messages``,
+        as amqtt's SessionDBPlugin does).
+        """
         client_id = str(view.client_id)
         queued: list[RetainedApplicationMessage] = []
         shown = self.session_of(client_id)
@@ -146,8 +154,11 @@ class Context:
         return queued
 
     def show_offline(self, view: SessionView, *, kept: bool) -> None:
-        """Show that a client left. kept: its session may be a durable one of a named user, which is
-        shown until OFFLINE_SHOWN_MAX others have come to rest after it."""
+        """Show that a client has gone offline.
+
+        kept: the session may be a durable one of a named user. Such a session is shown until
+            OFFLINE_SHOWN_MAX others have gone offline after it.
+        """
         client_id = str(view.client_id)
         shown = self.session_of(client_id)
         if shown is not None:
@@ -172,27 +183,27 @@ class Context:
         return HandlerView(None), view
 
     async def _monitor(self) -> None:
-        """In place of amqtt's, which looks through all connected clients once a second."""
+        """Replace amqtt's monitor, which looks through all online clients once a second."""
         while True:
             self._sweep()
             await asyncio.sleep(1)
 
     def _sweep(self) -> None:
         """Hide the sessions that amqtt would have deleted by now."""
-        over, self._left = self._left, []
+        expired, self._left = self._left, []
         expiry_s = self._amqtt_broker.config.session_expiry_interval
         before_s = -inf if expiry_s is None else self._broker.clock.wall_ms() // 1000 - expiry_s
         for view in self._offline.values():
             has_expired = (view.last_disconnect_time or inf) < before_s
             if view.is_anonymous or view.clean_session or has_expired:
-                over.append(view)
-        for view in over:
+                expired.append(view)
+        for view in expired:
             self._hide_session(view)
-        if over:
-            self._amqtt_broker.logger.debug("Expired %d sessions", len(over))  # as amqtt logs it
+        if expired:
+            self._amqtt_broker.logger.debug("Expired %d sessions", len(expired))  # as amqtt logs it
 
     async def _cleanup_session(self, client_id: str) -> None:
-        """In place of amqtt's, which looks through all subscriptions for each session."""
+        """Replace amqtt's cleanup, which looks through all subscriptions for each session."""
         view, handler = self._amqtt_broker._sessions.get(client_id, (None, None))
         if view is not None:
             await handler.stop()
@@ -234,7 +245,9 @@ class Context:
 
 def refuse_messages(amqtt_broker: Any, broker: Broker) -> None:
     """Refuse the messages of plugins until there is a ``Context``, which a standby does not have.
-    amqtt would put them into a queue that nobody reads."""
+
+    amqtt would put them into a queue that nobody reads.
+    """
 
     async def broadcast(topic: str, _data: bytes, qos: int | None = None) -> None:
         _not_serving(broker, topic, qos)
@@ -247,8 +260,11 @@ def refuse_messages(amqtt_broker: Any, broker: Broker) -> None:
 
 
 def _not_serving(broker: Broker, topic: str, qos: int | None) -> None:
-    """Raise RuntimeError for a message with QoS 1 or 2, whose caller relies on its being stored.
-    Count any other as dropped, except the broker's own statistics."""
+    """Refuse a plugin's message, because the broker is stopped or is a standby.
+
+    Raises RuntimeError for QoS 1 or 2, whose caller relies on the message being stored. Any other
+    message counts as dropped, except the broker's own statistics.
+    """
     if topic.startswith("$SYS/"):
         return
     if qos:
@@ -259,8 +275,11 @@ def _not_serving(broker: Broker, topic: str, qos: int | None) -> None:
 def _index(
     shown: list[tuple[AmqttSession, int]], topic_filter: str, view: SessionView
 ) -> int | None:
-    """Return where a client is among the subscribers of a filter, None = nowhere. They are in the
-    order of their serial numbers, so a whole fleet on one filter needs no scan."""
+    """Return where a client is among the subscribers of a filter. None = it is not among them.
+
+    The subscribers are in the order of their serial numbers, so a whole fleet on one filter needs
+    no scan.
+    """
     serial = view.shown.get(topic_filter)
     if serial is None:
         return None
@@ -302,7 +321,7 @@ class _RetainedMessages(MutableMapping[str, RetainedApplicationMessage]):
 
 
 def _check(topic: str, qos: int) -> None:
-    """Raise ValueError if a plugin publishes to what is no topic name, or with what is no QoS."""
+    """Raise ValueError if a plugin publishes with an invalid topic name or QoS."""
     try:
         check_topic(topic.encode())
     except MalformedPacket as error:

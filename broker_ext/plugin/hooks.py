@@ -34,7 +34,8 @@ REVOKED: Final = End(EndKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
 class AmqttHooks:
     """Implements ``broker_ext.connections.hooks.PluginHooks``.
 
-    view: the client, as plugins see it. on_left: called when the connection has ended.
+    view: the client, as plugins see it.
+    on_left: is called when the connection has ended.
     """
 
     def __init__(
@@ -70,12 +71,12 @@ class AmqttHooks:
             view.is_awaited = view.password_bytes = None
         if user is not None:
             view.user = user
-            self.load_rights()
+            self.load_acl()
             if connect.will is not None and self._plugins.filter_topics:
                 await self._authorize_will(connect.will.topic)
         return user
 
-    def load_rights(self) -> None:
+    def load_acl(self) -> None:
         """Find the ACL of an authenticated client."""
         self.is_authenticated = True
         topics = self._plugins.topics
@@ -85,11 +86,11 @@ class AmqttHooks:
                 self._connection.acl = self._acl
 
     async def _authorize_will(self, topic: bytes) -> None:
-        """Decide now on a will that is allowed only by what is never stored: a password that topic
-        plugins take as a token, or the name that an anonymous client claims.
+        """Decide now on a will that is allowed only by something that is never stored.
 
-        Other wills are checked when they are published. By then a token may have expired, and after
-        a delay or a restart both are gone.
+        That is a password that topic plugins take as a token, or the name that an anonymous client
+        claims. By the time the will is published, a token may have expired, and after a delay or a
+        restart both are gone. Other wills are checked when they are published.
         """
         view = self.view
         has_token = view.password and self._plugins.topics.awaited
@@ -102,7 +103,7 @@ class AmqttHooks:
             self._connection.will_flags = AUTHORIZED
 
     async def _allows_will(self, view: SessionView, topic: bytes) -> bool | None:
-        """What AUTHORIZED stands for: the awaited plugins and, without a user, the ACLs too."""
+        """Ask what AUTHORIZED stands for: the awaited plugins and, without a user, the ACLs."""
         if not view.user and not self._plugins.topics.acl_of(view).may_publish(topic):
             return False
         try:
@@ -118,8 +119,10 @@ class AmqttHooks:
         return not connection.connection_set.failures.are_too_many(connection.address)
 
     def remembers(self, connect: Connect) -> bool:
-        """Whether the client is known without checking a password: by its certificate, or because
-        this password was verified before."""
+        """Whether the client is known without checking a password.
+
+        The client is known by its certificate, or because this password was verified before.
+        """
         if self.view.identity is not None:
             return True
         if not connect.username or connect.password is None:
@@ -130,7 +133,7 @@ class AmqttHooks:
         """Note the user that an enhanced authentication has found."""
         self._show(connect)
         self.view.identify(user)
-        self.load_rights()
+        self.load_acl()
 
     def _show(self, connect: Connect) -> None:
         """Copy the fields of CONNECT to the view."""
@@ -173,7 +176,10 @@ class AmqttHooks:
             run_now(self._fire_packets(MQTTEvents.PACKET_RECEIVED, data, view))
 
     def packet_sent(self, data: bytes) -> None:
-        """Inform the plugins. data: whole packets."""
+        """Inform the plugins of packets that were sent.
+
+        data: the bytes of whole packets.
+        """
         if self._plugins.listens(MQTTEvents.PACKET_SENT):
             if self._connection is not None and self._connection.version == 5:
                 data = sent_as_mqtt3(data, self._aliases)
@@ -191,7 +197,10 @@ class AmqttHooks:
                 self._plugins.fire(event, **arguments)
 
     def message_received(self, packet: Publish, *, permitted: bool | None) -> None:
-        """Inform the plugins. permitted: None before the topic plugins were asked."""
+        """Inform the plugins of a PUBLISH.
+
+        permitted: the answer of the topic plugins. None = they were not asked yet.
+        """
         event = BrokerEvents.MESSAGE_BROADCAST if permitted else BrokerEvents.MESSAGE_RECEIVED
         if not self._plugins.listens(event):
             return
@@ -286,7 +295,10 @@ def _view_of(client_id: bytes, user: bytes) -> SessionView:
 
 
 async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool | None:
-    """Whether a will may be published. session: None after a delay or a restart."""
+    """Whether a will may be published. None = the topic plugins have not decided.
+
+    session: the session whose will it is. None after a delay or a restart.
+    """
     hooks = getattr(session.peer, "hooks", None) if session is not None else None
     is_authorized = will.message.flags & AUTHORIZED != 0
     if isinstance(hooks, AmqttHooks):
@@ -302,13 +314,16 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
 
 
 def recheck(connection_set: ConnectionSet, keeps: Callable[[SessionView], bool]) -> None:
-    """Apply reloaded users and ACLs to all connections. keeps: whether one may stay."""
+    """Apply reloaded users and ACLs to all connections.
+
+    keeps: tells whether a client may stay connected.
+    """
     for connection in list(connection_set.connections):
         hooks = connection.hooks
         assert isinstance(hooks, AmqttHooks)
         if keeps(hooks.view):
             if hooks.is_authenticated:
-                hooks.load_rights()
+                hooks.load_acl()
             if connection.state is ConnectionState.CONNECTED and connection.session is not None:
                 connection.session.denials.recheck()
         elif connection.state is ConnectionState.CONNECTING:

@@ -2,7 +2,7 @@
 
 For amqtt a standby is still starting: other plugins get ``on_broker_post_start`` when it takes
 over. A program that embeds the broker cannot wait for that, so its ``start()`` returns as soon as
-the node has joined, and amqtt's goes on in a task.
+the node has joined, and amqtt's continues in a task.
 
 An owner never turns into a standby in place. It restarts, so that nothing is left of what it
 believed: `serve` and `amqtt -c` replace their process, an embedded broker is shut down and started.
@@ -20,8 +20,8 @@ from storage.system.tasks import abandon
 class Lifecycle:
     """Replaces ``start`` and ``shutdown`` of one broker.
 
-    waiting: the plugin's task, for as long as it waits to take over. has_joined: is set when the
-    node has found an owner.
+    waiting: the plugin's task, for as long as the node waits to take over.
+    has_joined: is set when the node has found an owner.
     """
 
     def __init__(self, amqtt_broker: Any) -> None:
@@ -78,7 +78,10 @@ class Lifecycle:
         await self._amqtt_shutdown()
 
     def restart(self, *, gracefully: bool) -> None:
-        """Become a standby. gracefully: the node can still write, so it ends its sessions first."""
+        """Restart the node as a standby.
+
+        gracefully: the node can still write, so it ends its sessions first.
+        """
         if not self._is_wanted:
             return
         if owns_process() and not gracefully:

@@ -27,8 +27,11 @@ _SHA512_CRYPT: Final = re.compile(r"\$6\$(rounds=\d+\$)?[^$]{0,16}\$[./A-Za-z0-9
 
 
 async def verify_session(file: PasswordFile, session: AmqttSession) -> bool:
-    """Whether a file has the user and password of a client. Raises NotVerifiedError if the client
-    has left while it waited, or its address has failed too often meanwhile."""
+    """Whether a file has the user and password of a client.
+
+    Raises NotVerifiedError if the client has left while it waited, or its address has failed too
+    often meanwhile.
+    """
 
     def in_turn() -> None:
         is_awaited = getattr(session, "is_awaited", None)

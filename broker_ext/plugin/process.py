@@ -33,11 +33,13 @@ _claimed: Final = threading.Event()
 
 
 def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None:
-    """Let ``read`` read the options of a plugin, instead of amqtt. config: the type of its options.
+    """Let ``read`` read the options of a plugin, instead of amqtt.
 
-    ``read`` may raise ValueError; `amqtt -c` then prints its text in one line. amqtt itself raises
-    PluginLoadError without a text. If another version of amqtt reads options differently, nothing
-    is changed.
+    If another version of amqtt reads options differently, nothing is changed.
+
+    config: the type of the plugin's options.
+    read: may raise ValueError, whose text `amqtt -c` then prints in one line. amqtt itself raises
+        PluginLoadError without a text.
     """
     theirs = getattr(manager, "from_dict", None)
 
@@ -103,8 +105,11 @@ def claim_process() -> None:
 
 
 def owns_process() -> bool:
-    """Whether this is `serve` or `amqtt -c`. Any other process belongs to a host program: its
-    signals, logs and garbage collector are left alone, and it is never restarted."""
+    """Whether this process is `serve` or `amqtt -c`.
+
+    Any other process belongs to a host program. The plugin leaves its signals, logs and garbage
+    collector alone, and never restarts it.
+    """
     return _claimed.is_set() or _run_by_script()
 
 
@@ -144,8 +149,10 @@ def own_process(amqtt_broker: Any) -> None:
 
 
 def _handle(amqtt_broker: Any, number: int, call: Callable[[], None]) -> None:
-    """Handle a signal, unless another plugin does. `nohup` has SIGHUP ignored, which must not turn
-    a reload into nothing."""
+    """Handle a signal, unless another plugin does.
+
+    `nohup` has SIGHUP ignored, which must not turn a reload into nothing.
+    """
     unhandled = signal.SIG_IGN if number == signal.SIGHUP else signal.default_int_handler
     if signal.getsignal(number) in (signal.SIG_DFL, unhandled):
         with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
@@ -160,9 +167,11 @@ def restart_process() -> NoReturn:
 
 
 def _leave_script(amqtt_broker: Any) -> None:
-    """End `amqtt -c`, which ignores errors of ``start`` and would idle for ever. It ends without
-    tracebacks: what there is to say was said. Raises CancelledError there, of the task of ``start``
-    that nobody awaits."""
+    """End `amqtt -c`, which ignores errors of ``start`` and would idle for ever.
+
+    The script ends without tracebacks, because the error is logged already. Under it this function
+    raises CancelledError, in the task of ``start`` that nobody awaits.
+    """
     if _run_by_script():
         amqtt_broker._loop.call_soon(partial(sys.exit, 1))
         raise asyncio.CancelledError

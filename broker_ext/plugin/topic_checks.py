@@ -1,4 +1,5 @@
-"""Who may publish, subscribe and receive: ACLs that answer at once, and plugins that are awaited.
+"""The access checks for publish, subscribe and receive: ACLs that answer at once, and plugins that
+are awaited.
 
 An action is allowed if all of them allow it. Only a plugin that has to be awaited costs a
 connection its fast path. amqtt's own ACL and taboo plugins are coroutines that never wait, so they
@@ -23,7 +24,7 @@ from storage.rows.names import NameCache
 
 T = TypeVar("T")
 AclFactory: TypeAlias = Callable[[SessionView], ClientAcl | None]
-"""Returns the rights of an authenticated client, None = it has no restrictions."""
+"""Returns the permissions of an authenticated client, None = it has no restrictions."""
 
 ANSWERS_MAX: Final = 65_536
 ANSWERS_BYTES_MAX: Final = 4 << 20
@@ -117,8 +118,10 @@ async def _verdict(plugin: BaseTopicPlugin, **question: Any) -> bool:
 
 
 class TopicChecks:
-    """The topic plugins and ACLs of one broker. A plugin with the method ``acl_for`` is an
-    ``AclFactory``."""
+    """The topic plugins and ACLs of one broker.
+
+    A plugin with the method ``acl_for`` is an ``AclFactory``.
+    """
 
     def __init__(self, plugins: Sequence[BaseTopicPlugin]) -> None:
         self.factories: list[AclFactory] = []
@@ -135,14 +138,17 @@ class TopicChecks:
                 self.awaited.append(partial(_verdict, plugin))
 
     def acl_of(self, view: SessionView) -> ClientAcl:
-        """Return the rights of a client, apart from the awaited plugins."""
+        """Return the permissions of a client, apart from the awaited plugins."""
         acls = [acl for factory in self.factories if (acl := factory(view)) is not None]
         return acls[0] if len(acls) == 1 else _AllOf(acls)
 
     async def ask(self, view: SessionView, topic: bytes, action: Action) -> bool | None:
-        """Whether the awaited plugins allow an action. As in amqtt, each is asked; but there is no
-        task for each question. None is "undecided": none refuses, but the server of the HTTP
-        plugin has failed. That is no permission."""
+        """Whether the awaited plugins allow an action.
+
+        As in amqtt, each plugin is asked, but there is no task for each question. None means
+        undecided: no plugin refuses, but the server of the HTTP plugin has failed. That is no
+        permission.
+        """
         is_allowed: bool | None = True
         for ask in self.awaited:
             answer = await ask(session=view, topic=topic.decode(), action=action)

@@ -62,8 +62,11 @@ class _OnDemand:
 
 
 class SessionView(AmqttSession):
-    """An amqtt Session that is cheap to make: the class has the default values, and its queues and
-    maps, 7 kB that the broker does not use, are made only when a plugin reads them."""
+    """An amqtt Session that is cheap to make.
+
+    The class has the default values. The queues and maps, 7 kB that the broker does not use, are
+    made only when a plugin reads them.
+    """
 
     listener = ""
     """Name of the client's listener; "" = not known."""
@@ -82,7 +85,7 @@ class SessionView(AmqttSession):
     def __init__(self) -> None:
         self.transitions: Any = _States()
         self.shown: dict[str, int] = {}
-        """Its topic filters in ``context.subscriptions``, each with a serial number."""
+        """The client's topic filters in ``context.subscriptions``, each with a serial number."""
 
     def copy(self) -> SessionView:
         """Return a view that keeps the present values, without the session."""
