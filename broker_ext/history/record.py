@@ -60,11 +60,11 @@ async def acquire(
 class Recorded(HistoryConsumer, Protocol):
     """The consumer that a record belongs to."""
 
-    def found(self, inflights: list[Any]) -> None:
+    def found(self, inflights: list[InFlightMessage]) -> None:
         """The messages of these deliveries were read."""
         ...
 
-    def drop(self, inflight: Any) -> None:
+    def drop(self, inflight: InFlightMessage) -> None:
         """End a delivery whose message is lost."""
         ...
 
