@@ -2,7 +2,7 @@
 
 Rule 1. Batches are first in, first out. A batch is tried again until the store takes it, so an
         offset never goes to another message, and no promised write is dropped. Only operations
-        that make room on a full disk go first (``delete``).
+        that free space on a full disk go first (``delete``).
 Rule 2. ``lazy`` operations (settlements) go with the next batch, or alone after LAZY_MS. An answer
         (PUBREC) goes with the next message while messages come close together
         (``commit_with_next``).
@@ -49,7 +49,7 @@ GATHER_S_MAX: Final = 0.02
 """After this time a batch waits for no further turn."""
 RETRY_MS_MIN: Final = 50
 RETRY_MS_MAX: Final = 1000
-TAIL_BYTES_MAX: Final = 4 << 20
+RECENT_BYTES_MAX: Final = 4 << 20
 """Recent messages stay in memory, so that a consumer that is a little behind reads no disk."""
 ENTRY_OVERHEAD_BYTES: Final = 64
 
@@ -70,8 +70,11 @@ class Participant(Protocol):
 class Pace(NamedTuple):
     """How retention keeps up with publishers, in terms of ``Committer.appended_bytes``.
 
-    From ``wake_at`` on each commit calls ``wake``. From ``pause_at`` on publishers wait.
-    hears_subscribers: except those with deliveries in flight, whose acknowledgements make room.
+    wake: starts a compaction.
+    wake_at: from here on, each commit calls ``wake``.
+    pause_at: from here on, publishers wait.
+    hears_subscribers: clients with deliveries in flight do not wait, because their acknowledgements
+        free space.
     """
 
     wake: Callable[[], None] = lambda: None
@@ -232,9 +235,10 @@ class Committer:
     def submit(
         self, op: Op, done: Done | None = None, *, retry: bool = True, lazy: bool = False
     ) -> None:
-        """Add an operation. done: gets its outcome after the commit, None = an error is logged.
+        """Add an operation to the open batch.
 
-        retry: try again while the store cannot write; False = ``done`` gets the error instead.
+        done: gets the outcome after the commit. With None, an error is logged.
+        retry: try again while the store cannot write. With False, ``done`` gets the error instead.
         lazy: the operation goes with the next batch (rule 2).
         """
         if done is None:
@@ -274,7 +278,7 @@ class Committer:
 
     async def delete(self, op: Op) -> Outcome:
         """Apply an operation that only deletes, and that needs no place in the order. When the disk
-        is full, it goes before the batches that wait for room. Raises as ``apply``."""
+        is full, it goes before the batches that wait for space. Raises as ``apply``."""
         if not self.full:
             return await self.apply(op)
         future: asyncio.Future[list[Outcome]] = self._loop.create_future()
@@ -299,7 +303,7 @@ class Committer:
         if self._closed:
             raise StoreUnavailable("the store is closed")
         if self.full and not fails_if_full:
-            await asyncio.sleep(0)  # a caller that loops must not hold up the retry of the batch
+            await asyncio.sleep(0)  # a caller that loops must not delay the retry of the batch
             if self._deleting:
                 await asyncio.wait(self._deleting)
             return
@@ -425,7 +429,7 @@ class Committer:
         if batch.entries:
             self._took_s = self._loop.time() - self._sent_s
             self.head = batch.entries[-1].offset
-            self._recent.trim(TAIL_BYTES_MAX, self.head)
+            self._recent.trim(RECENT_BYTES_MAX, self.head)
             self.appended_bytes += batch.appended_bytes
             if self.appended_bytes >= self._pace.wake_at:
                 self._pace.wake()
@@ -507,8 +511,11 @@ class Committer:
         self._send(batch)
 
     def _succeeded(self, *, is_proved: bool) -> None:
-        """Note that the store works. is_proved: the batch had something to write. If all its
-        operations had left it, nobody knows whether the store can write, so nothing is logged."""
+        """Note that the store works.
+
+        is_proved: the batch had something to write. If all its operations had left it, nobody knows
+            whether the store can write, so nothing is logged.
+        """
         if self._reported_since is None:
             return
         self.failing_since = None
@@ -545,7 +552,7 @@ class Committer:
 
     @property
     def has_spare_capacity(self) -> bool:
-        """Whether there is room for messages that nobody was promised (P11)."""
+        """Whether there is capacity for messages that nobody was promised (P11)."""
         return (
             self.failing_since is None
             and 2 * self.waiting_bytes < self.bytes_max
@@ -564,7 +571,7 @@ class Committer:
         return self._bytes + self.open_batch.appended_bytes
 
     def when_has_capacity(self, call: Callable[[], None], *, owes_acks: bool = False) -> None:
-        """Run ``call`` once when there is room again. owes_acks: as in ``must_wait``."""
+        """Run ``call`` once when there is capacity again. See ``must_wait`` for ``owes_acks``."""
         (self._waiting_subscribers if owes_acks else self._waiting).append(call)
 
     def _free_capacity(self) -> None:
@@ -602,7 +609,7 @@ class Committer:
         """The offset up to which every subscription that needs a message has been submitted."""
         return min([self.head, *self._protected.values()])
 
-    # ------------------------------------------------------------------------- the tail
+    # ------------------------------------------------------------------ recent messages
 
     def since(
         self,

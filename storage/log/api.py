@@ -3,7 +3,7 @@
 Rule 1. Records have numbers without gaps: 1, 2, 3, ... The oldest ones may be deleted.
 Rule 2. ``append`` states the number of the record before. Of two who state the same one wins.
 Rule 3. What was appended is with a majority of the engine's members, on their disks.
-Rule 4. Beats are for speed and never for safety: they may be lost, late, repeated, or lie.
+Rule 4. Heartbeats are for speed and never for safety: they may be lost, late, repeated, or lie.
 Rule 5. ``append`` and ``look`` are called in the thread that commits, and return when the log has
         answered, or after a few seconds. All other methods are called in the event loop.
 """
@@ -57,5 +57,5 @@ class Log(Protocol):
         ...
 
     async def close(self) -> None:
-        """Let go of the engine. Idempotent."""
+        """Disconnect from the engine. Idempotent."""
         ...

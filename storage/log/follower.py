@@ -30,10 +30,16 @@ class Outdated(Exception):
 
 
 class LogFollower:
-    """Its coroutines raise StoreUnavailable, Outdated, and StoreUnusable if the node has to stop.
+    """Applies the records of the log to the replica of one node.
 
-    saw: is told of each record, and of a takeover again with its number. report: is told why the
-    replica stands still.
+    The coroutines raise StoreUnavailable, Outdated, and StoreUnusable if the node has to stop.
+
+    disk: the replica.
+    shared: the log.
+    node: the name of this node.
+    heartbeat_s: the time between two heartbeats.
+    saw: is called for each record, and for a takeover again with its number.
+    report: is called with the reason why the replica stands still.
     """
 
     def __init__(
@@ -160,7 +166,7 @@ class LogFollower:
         self._fragments.append(record)
         self.at = at
         self._saw(head, 0)
-        if not head.goes_on:
+        if not head.continues:
             fragments, self._fragments = self._fragments, []
             await self._gather(await self._unpack(fragments, at.sequence), at, head)
 
@@ -203,7 +209,7 @@ class LogFollower:
                 self._report(f"the replica cannot take record {ends[-1].sequence}: {error}")
                 await asyncio.sleep(1)
             except Exception as error:
-                # its owner could: the copies differ, or one of us has a bug
+                # its owner could: the replicas differ, or one of us has a bug
                 reason = f"records up to {ends[-1].sequence} cannot be applied"
                 raise self.unfit(reason) from error
             else:

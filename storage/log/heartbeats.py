@@ -30,8 +30,10 @@ Limits: TypeAlias = dict[str, tuple[Value, str]]
 class Profile(msgspec.Struct, omit_defaults=True):
     """What the broker of a node adds to its heartbeats.
 
-    certificate: SHA-256 of that of its peer listener. options: those that are not at their
-    defaults. limits: of an owner. forwarding_trouble: why a standby cannot forward clients.
+    certificate: the SHA-256 of the certificate of the node's peer listener.
+    options: the options that are not at their defaults.
+    limits: the limits in force, if the node is the owner.
+    forwarding_trouble: why a standby cannot forward clients.
     """
 
     certificate: bytes = b""
@@ -44,12 +46,17 @@ class Profile(msgspec.Struct, omit_defaults=True):
 class _Envelope(msgspec.Struct, array_like=True, frozen=True):
     """The part of a heartbeat that never changes, so that nodes of any versions see each other.
 
-    node: "" = an operator. mark: of this run of the node. applied: number of the last record that
-    its replica has. owns: number of the record that made it the owner, 0 = it is not. leaves: it
-    stops, so nobody needs to wait for its silence. address: of its peer listener, and key: what
-    other nodes have to show there. heir: the next owner: an operator says so, then the owner that
-    leaves. trouble: why it cannot take over. now_ms: its clock. version: of what follows; the
-    first one ended before this field.
+    node: the name of the node; "" means an operator.
+    mark: a random value for this run of the node.
+    applied: the number of the last record that the node's replica has.
+    owns: the number of the record that made the node the owner; 0 means that it is a standby.
+    leaves: the node stops, so nobody needs to wait for its silence.
+    address: the address of the node's peer listener.
+    key: what other nodes have to show at that listener.
+    heir: the next owner. An operator names it first, and then the owner that leaves.
+    trouble: why the node cannot take over.
+    now_ms: the node's broker time.
+    version: the version of what follows. Version 1 ended before this field.
     """
 
     node: str
@@ -68,8 +75,9 @@ class _Envelope(msgspec.Struct, array_like=True, frozen=True):
 class Heartbeat(_Envelope, frozen=True):
     """What a node says of itself, a few times a second.
 
-    serial: counts the heartbeats of a run, since each arrives through every server. store: id and
-    generation of its replica, "" = it is empty. store_format: of its rows.
+    serial: counts the heartbeats of a run, since each arrives through every server.
+    store: the id and generation of the node's replica; "" means that the replica is empty.
+    store_format: the format of the replica.
     applies_limits: the operator wants the heir's own limits in force.
     """
 
@@ -94,21 +102,27 @@ def read_heartbeat(said: bytes) -> Heartbeat:
 
 @dataclass(slots=True)
 class Node:
-    """A node as it was heard last. silent: beats since then."""
+    """A node as it was heard last.
+
+    silent: how many heartbeats this node has sent since then.
+    """
 
     heartbeat: Heartbeat
     silent: int = 0
 
 
 class PeerNodes:
-    """The other nodes, as their beats tell. Time is counted in beats of this one. name: its own."""
+    """The other nodes, as their heartbeats tell. Time is counted in this node's heartbeats.
+
+    name: the name of this node.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._nodes: dict[str, Node] = {}
         self._serials: dict[bytes, int] = {}
         self._namesakes = 0
-        """Beats of other runs of this node, or of another one with its name."""
+        """Heartbeats of other runs of this node, or of another node with its name."""
 
     def is_new(self, heartbeat: Heartbeat) -> bool:
         """Whether a heartbeat is neither a repetition nor overtaken by a later one."""

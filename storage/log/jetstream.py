@@ -39,7 +39,7 @@ T = TypeVar("T")
 REPLICAS: Final = 3
 LOG_BYTES_MAX: Final = 10 << 30
 RECORD_BYTES_MAX: Final = 256 << 10
-"""A record must not hold up heartbeats, ours or NATS's: this takes 0.1 s at 20 Mbit/s."""
+"""A record must not delay heartbeats, ours or NATS's: this takes 0.1 s at 20 Mbit/s."""
 HEADERS_BYTES: Final = 1024
 """Of the largest message, kept for what is sent beside a record."""
 
@@ -79,9 +79,14 @@ async def connect(
 ) -> JetStream:
     """Connect to a NATS cluster, however long that takes.
 
-    cell: name of the log. must_sync: refuse servers that acknowledge before their disk has a
-    message, if they say so. bytes_max: of the log; None = as it is, or LOG_BYTES_MAX for a new one.
-    login: fields of ``Login``. Raises StoreUnusable if NATS refuses, or the stream is unsuitable.
+    servers: the URLs of the NATS servers.
+    cell: the name of the log.
+    node: the name of this node, which NATS shows for its connections.
+    must_sync: refuse servers that say that they acknowledge a message before their disk has it.
+    bytes_max: the size of the log. None keeps the size, or gives a new log LOG_BYTES_MAX.
+    login: the fields of ``Login``.
+
+    Raises StoreUnusable if NATS refuses, or the stream is unsuitable.
     """
     found = JetStream(servers, Login(**login), node, Subjects(str(cell)), bytes_max)
     loop = asyncio.get_running_loop()
@@ -123,7 +128,10 @@ class Subjects:
 
 
 class LogServer(NamedTuple):
-    """A server that has the log. state: leader, current, behind or away."""
+    """A NATS server that has the log.
+
+    state: "leader", "current", "behind", or "away" if the server is offline.
+    """
 
     name: str
     state: str
@@ -241,17 +249,17 @@ class JetStream:
         return await manager.add_stream(config, num_replicas=1)
 
     def _refused(self, error: APIError, greeting: dict[str, Any]) -> Exception:
-        words = error.description or "no leader"
+        description = error.description or "no leader"
         if error.err_code in _NOT_ENABLED or not (error.err_code or greeting.get("jetstream")):
             return self._unusable("JetStream is not enabled on the server, or for this account")
-        if "insufficient storage" in words:
+        if "insufficient storage" in description:
             size = self._bytes_max or LOG_BYTES_MAX
             return self._unusable(
                 f"NATS has no room for a log of {size} bytes: lower `cluster.log_max_bytes`"
             )
         if error.code in (None, 503) or error.err_code == _NO_PEERS:  # the servers are starting
-            return StoreUnavailable(f"JetStream: {words}")
-        return self._unusable(f"JetStream says: {words}")
+            return StoreUnavailable(f"JetStream: {description}")
+        return self._unusable(f"JetStream says: {description}")
 
     def _unusable(self, reason: str) -> StoreUnusable:
         return StoreUnusable(f"stream {self._subjects.stream}", reason)

@@ -40,7 +40,7 @@ class NatsConnection(Client):
     inbox = ""
     """Prefix of the subjects for answers to appends."""
     denied = ""
-    """The server's words when it refused a subject that the node needs."""
+    """The server's error when it refused a subject that the node needs."""
     denied_optional: frozenset[str] = frozenset()
     """The optional subjects that it has refused."""
 
@@ -68,8 +68,13 @@ class NatsConnection(Client):
 
 @dataclass(slots=True)
 class NatsLink:
-    """client: None while it is down, and problem says why. is_refused: retrying will not help
-    until somebody changes a configuration. silent: ticks for which a ping is unanswered."""
+    """The connection to one NATS server.
+
+    client: None while the connection is down.
+    problem: why the connection is down.
+    is_refused: retrying will not help until somebody changes a configuration.
+    silent: for how many ticks a ping has been unanswered.
+    """
 
     url: str = field(repr=False)
     tls_hostname: str | None = None
@@ -86,9 +91,10 @@ class NatsLink:
 
 
 class NatsLinks:
-    """Keeps the connections up until ``close``. Raises StoreUnusable.
+    """Keeps the connections up until ``close``. The constructor raises StoreUnusable.
 
-    prepare: subscribes on a new connection. optional: subjects that a server may deny.
+    prepare: subscribes on a new connection.
+    optional: the subjects that a server may deny.
     """
 
     def __init__(
@@ -155,7 +161,7 @@ class NatsLinks:
                 else:
                     client.denied = client.denied or text.removeprefix("nats: ")
             elif not client.greeting:
-                raise error  # or nats-py would go on dialling
+                raise error  # or nats-py would keep dialling
 
         await client.connect(
             [link.url],
@@ -202,7 +208,7 @@ class NatsLinks:
                 found = NatsLink(url)
                 name = link.tls_hostname or urlparse(link.url).hostname
                 if is_address(address.hostname) and not is_address(name):
-                    found.tls_hostname = name  # as NATS clients do: certificates hold names
+                    found.tls_hostname = name  # as NATS clients do: certificates have names
                 self.all.append(found)
                 self._tasks.spawn(self._keep(found))
 

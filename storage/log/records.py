@@ -1,7 +1,7 @@
 """A batch as a record of the log, and back.
 
     u8   FORMAT
-    u8   flags: 1 = the batch goes on in the next record, 2 = it is encrypted, 4 = rule 6
+    u8   flags: 1 = the batch continues in the next record, 2 = it is encrypted, 4 = rule 6
     16s  digest of the record before
     8s   mark of the node that wrote it, a new one for each of its runs
     16s  digest of everything else in this record (the first ones of SHA-256)
@@ -19,16 +19,15 @@ A batch is encrypted as a whole, if the store is: then its fragments are those o
 Rule 1. A batch that does not fit in one record goes into several. It counts when the last one is
         there; if another node writes before that, it never happened.
 Rule 2. The digests make a chain: a replica that has record n, and finds another digest in record
-        n + 1, is no copy of this log.
+        n + 1, is no replica of this log.
 Rule 3. Nodes of the version before have written records, and are still there during an upgrade.
         Numbers of kinds are never given again; a new field has a default, and stands behind the
         others in what has no names (Entry, Claim, ...). What is new is refused by who does not know
         it.
 Rule 4. The owner has made the blocks of history, and every replica stores the same bytes.
-Rule 5. An encrypted batch is bound to the digest of the record before: in another place it does not
-        open. A node with keys takes batches that are not encrypted, too: they may be older than
-        they.
-Rule 6. Replicas that were upgraded at different records hold the same messages in different rows.
+Rule 5. An encrypted batch is bound to the digest of the record before: in another place it cannot
+        be decrypted. A node with keys takes plain batches, too: they may be older than its keys.
+Rule 6. Replicas that were upgraded at different records have the same messages in different rows.
         So the first takeover in a new store format is marked, and the others fetch a snapshot.
 """
 
@@ -57,7 +56,7 @@ FORMAT: Final = 2
 
 _HEAD: Final = Struct(">BB16s8s")
 _DIGEST_BYTES: Final = 16
-_GOES_ON: Final = 1
+_CONTINUES: Final = 1
 _ENCRYPTED: Final = 2
 _UPGRADES: Final = 4
 _STORE_FORMAT_OF_1: Final = 12
@@ -99,11 +98,18 @@ KINDS: Final[tuple[type, ...]] = get_args(Op)
 
 
 class Head(NamedTuple):
-    """What a record says of itself. goes_on: rule 1. before: digest of the record before it.
-    upgrades: rule 6."""
+    """What a record says of itself.
+
+    format: the format of the record.
+    continues: the batch continues in the next record (rule 1).
+    before: the digest of the record before this one.
+    mark: the mark of the node that wrote the record.
+    store_format: the format of that node's store.
+    upgrades: the record is the first takeover in a new store format (rule 6).
+    """
 
     format: int
-    goes_on: bool
+    continues: bool
     before: bytes
     mark: bytes
     store_format: int
@@ -158,7 +164,7 @@ def digest(record: bytes) -> bytes:
 
 
 class _RecordCipher:
-    """Seals batches with the first key of a ring, and opens those of others."""
+    """Encrypts batches with the first key of a ring, and decrypts those of other nodes."""
 
     def __init__(self, keyring: Keyring) -> None:
         self._keyring = keyring
@@ -176,7 +182,7 @@ class _RecordCipher:
             self._last = body, bound, encrypted
         return self._last[2]
 
-    def open(self, encrypted: bytes, bound: bytes) -> bytes:
+    def decrypt(self, encrypted: bytes, bound: bytes) -> bytes:
         """Raises SealKeyMissing, SealKeyWrong."""
         key_id, value = _split(encrypted)
         key = self._keyring.get(key_id)
@@ -195,7 +201,7 @@ class _RecordCipher:
         return self._ciphers[key.id]
 
 
-_seals_of: Final = lru_cache(maxsize=4)(_RecordCipher)
+_cipher_of: Final = lru_cache(maxsize=4)(_RecordCipher)
 """The ciphers of a ring are made once."""
 
 
@@ -218,15 +224,19 @@ def pack(
     *,
     upgrades: bool = False,
 ) -> Iterator[bytes]:
-    """The records of a batch that was applied, in their order.
+    """Yield the records of a batch that was applied, in their order.
 
-    before: digest of the last record of the log. bytes_max: of a record. keyring: seals it.
+    before: the digest of the last record of the log.
+    mark: the mark of this node.
+    bytes_max: the largest size of a record.
+    keyring: if there is one, its current key encrypts the batch.
+    upgrades: mark the records as rule 6 says.
     """
     ops = [((kind := _OF[type(op)]).number, kind.written(op)) for op in batch.ops]
     body: bytes = lz4.block.compress(_encode((batch.stored_ms, batch.blocks, ops)))
     flags = _UPGRADES if upgrades else 0
     if keyring is not None:
-        body, flags = _seals_of(keyring).encrypt(body, before), flags | _ENCRYPTED
+        body, flags = _cipher_of(keyring).encrypt(body, before), flags | _ENCRYPTED
     capacity = bytes_max - _FRAGMENT_AT
     for begin in range(0, len(body), capacity):
         end = begin + capacity
@@ -244,19 +254,23 @@ def read_head(record: bytes) -> Head:
     store_format = int.from_bytes(record[HEAD_BYTES:_FRAGMENT_AT], "big")
     if number == 1:
         store_format = _STORE_FORMAT_OF_1
-    return Head(number, bool(flags & _GOES_ON), before, mark, store_format, bool(flags & _UPGRADES))
+    return Head(
+        number, bool(flags & _CONTINUES), before, mark, store_format, bool(flags & _UPGRADES)
+    )
 
 
 def unpack(fragments: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
-    """The batch that these records hold. Raises ValueError: a newer version wrote them;
-    SealKeyMissing, SealKeyWrong."""
+    """Return the batch that these records make up.
+
+    Raises ValueError if a newer version wrote them, SealKeyMissing, SealKeyWrong.
+    """
     number, flags, before, _ = _HEAD.unpack_from(fragments[0])
     begin = HEAD_BYTES if number == 1 else _FRAGMENT_AT
     body = b"".join(fragment[begin:] for fragment in fragments)
     if flags & _ENCRYPTED:
         if keyring is None:
             raise _missing(_split(body)[0], "name the keys with seal_key_file or seal_key_env")
-        body = _seals_of(keyring).open(body, before)
+        body = _cipher_of(keyring).decrypt(body, before)
     try:
         stored_ms, blocks, ops = _decode(lz4.block.decompress(body))
         return Batch([], [_KINDS[number].read(raw) for number, raw in ops], stored_ms, blocks)

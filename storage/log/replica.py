@@ -2,10 +2,10 @@
 
 A commit of the owner::
 
-    apply the batch to the own replica, in a transaction        what cannot be applied is never
-    logged append it to the log behind the last record applied      a majority has it, on disk
-    commit the transaction, with the number of the record    no fsync: the log has it
-    give out the outcomes                                    now a PUBACK may leave
+    apply the batch to its replica, in a transaction     what cannot be applied is never logged
+    append it to the log behind the last record applied  a majority has it, on disk
+    commit the transaction, with the record's number     no fsync: the log has it
+    give out the outcomes                                now a PUBACK may leave
 
 Rule 1. The log decides who writes. Whoever does not know its last record cannot append, and whoever
         finds a record of somebody else in its place is *ousted*: it never writes again in this run.
@@ -14,9 +14,9 @@ Rule 2. An answer that does not come says nothing. The node looks at the log unt
 Rule 3. A node takes over with one record, behind all others. It has applied them by then, so it
         has every session, delivery and position of the owner before it.
 Rule 4. A replica that is empty, or only outdated, is replaced by a snapshot of the owner's. One
-        that may hold something that the cluster lacks is refused, and left as it is.
+        that may have something that the cluster lacks is refused, and left as it is.
 
-Time is counted in beats, and a node hears its own: where it does not hear them it is cut off
+Time is counted in heartbeats, and a node hears its own. A node that does not hear them is cut off
 itself, and knows nothing of the silence of others.
 """
 
@@ -68,8 +68,9 @@ CUT_OFF_LOOKS: Final = 3
 cut off: they may have taken over, so it lets go of its clients. A look comes every
 SILENT_HEARTBEATS."""
 WROTE_HEARTBEATS: Final = 2
-"""An owner that is not heard gets so many more beats when a record of it turns up. They are few,
-because after an election in NATS the last records of a dead owner turn up late."""
+"""An owner that is not heard gets so many more heartbeats when one of its records turns up. They
+are few, because after an election in NATS the last records of a dead owner turn up late.
+"""
 FETCH_AGAIN_S_MAX: Final = 60.0
 STARTING: Final = "it is starting"
 AGAIN_S: Final = 0.05
@@ -142,7 +143,7 @@ class ReplicatedStore:
         self._is_appending = False
         self._heard = asyncio.Event()
         self._silence = 0
-        """Beats of this node since the owner was heard, or wrote something."""
+        """Heartbeats of this node since the owner was heard, or wrote something."""
         self._owner_ms = 0
         """The clock of the owner, less the monotonic one of this node; 0 = it was not heard."""
         self._left = b""
@@ -387,7 +388,7 @@ class ReplicatedStore:
             ousted, self._ousted = self._ousted, None
             ousted(error)
 
-    # ------------------------------------------------------------------------------- beats
+    # -------------------------------------------------------------------------- heartbeats
 
     def _heartbeat(self, *, leaves: bool = False) -> Heartbeat:
         return Heartbeat(

@@ -1,6 +1,6 @@
 """The settings of the NATS servers that the promises of a node depend on.
 
-The servers tell them to an account that may ask (`cluster-init` writes the export and
+The servers tell them to a NATS account that may ask (`cluster-init` writes the export and
 the import for that). Otherwise nobody can know them.
 """
 
@@ -29,7 +29,11 @@ log = logging.getLogger("amqtt_durable.cluster")
 
 
 class ServerSettings(NamedTuple):
-    """payload_bytes_max: of a message. is_synced: what it acknowledges is on its disk."""
+    """The settings of one NATS server.
+
+    payload_bytes_max: the largest message.
+    is_synced: what the server acknowledges is on its disk.
+    """
 
     name: str
     payload_bytes_max: int

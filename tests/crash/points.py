@@ -180,7 +180,7 @@ def make_small(window: int) -> None:
     """
     lmdb_store.MAP_BYTES = 1 << 20  # type: ignore[misc]
     sqlite_store.CHECKPOINT_BYTES = 256 << 10  # type: ignore[misc]
-    committer.TAIL_BYTES_MAX = 64 << 10  # type: ignore[misc]
+    committer.RECENT_BYTES_MAX = 64 << 10  # type: ignore[misc]
     outbound.PACKET_IDS = 500  # type: ignore[misc]
     outbound.ROW_FLIGHTS_MAX = 16  # type: ignore[misc]
     subscriber.AHEAD_MIN = 2 * window  # type: ignore[misc]

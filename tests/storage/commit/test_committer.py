@@ -11,7 +11,7 @@ import pytest
 from storage.api import Acquire, Acquired, Advance, Entry, Outcome, Retain, StoreWill, Will
 from storage.api.errors import Fenced, StoreError, StoreFull, StoreUnavailable
 from storage.commit import committer as committer_module
-from storage.commit.committer import ENTRY_OVERHEAD_BYTES, LAZY_MS, TAIL_BYTES_MAX, Committer
+from storage.commit.committer import ENTRY_OVERHEAD_BYTES, LAZY_MS, RECENT_BYTES_MAX, Committer
 from storage.commit.recent import RANGE_ENTRIES_MAX
 from tests.clock import ManualClock
 from tests.storage.faults import FaultyStore
@@ -707,7 +707,7 @@ async def test_what_is_wanted_since_an_offset_is_found_by_topic_in_order(
 
 async def test_since_says_none_when_it_does_not_remember(store: FaultyStore) -> None:
     committer = Committer(store, ManualClock(), head=0)
-    block = bytes(TAIL_BYTES_MAX // 4 - ENTRY_OVERHEAD_BYTES)
+    block = bytes(RECENT_BYTES_MAX // 4 - ENTRY_OVERHEAD_BYTES)
     for _ in range(8):
         committer.append(b"t", block, 1)
         await committed(committer)
@@ -715,7 +715,7 @@ async def test_since_says_none_when_it_does_not_remember(store: FaultyStore) -> 
     tail = committer.since(7, bool)
     assert tail is not None
     assert [entry.offset for entry in tail] == [8]
-    assert committer._recent.size <= TAIL_BYTES_MAX
+    assert committer._recent.size <= RECENT_BYTES_MAX
     restarted = Committer(store, ManualClock(), head=8)
     assert restarted.since(7, bool) is None
     assert restarted.since(8, bool) == ()

@@ -70,7 +70,7 @@ def test_a_large_batch_goes_into_several_records(blocks: list[bytes], bytes_max:
     records = list(pack(batch, b"b" * 16, MARK, bytes_max))
     assert max(map(len, records)) <= bytes_max
     heads = [read_head(record) for record in records]
-    assert [head.goes_on for head in heads] == [True] * (len(records) - 1) + [False]
+    assert [head.continues for head in heads] == [True] * (len(records) - 1) + [False]
     assert [head.before for head in heads] == [b"b" * 16, *map(digest, records[:-1])]
     assert unpack(records) == batch
 
