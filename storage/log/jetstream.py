@@ -32,6 +32,7 @@ from storage.log.api import LogEnds
 from storage.log.links import TICK_S, NatsConnection, NatsLinks
 from storage.log.login import Login
 from storage.log.servers import QUESTION, check
+from storage.log.stream import faults, message_limits
 from storage.system.tasks import abandon
 
 T = TypeVar("T")
@@ -42,6 +43,7 @@ RECORD_BYTES_MAX: Final = 256 << 10
 """A record must not delay heartbeats, ours or NATS's: this takes 0.1 s at 20 Mbit/s."""
 HEADERS_BYTES: Final = 1024
 """Of the largest message, kept for what is sent beside a record."""
+MESSAGE_BYTES_MIN: Final = 4096
 
 ANSWER_S: Final = 1.0
 SLOWEST_BYTES_PER_S: Final = 64 << 10
@@ -164,6 +166,7 @@ class JetStream:
         """Reply subject -> the answer that the committing thread waits for."""
         self._direct_from_s = 0.0
         self._leader_reads = 1
+        self._reported_faults = ""
         name = f"amqtt-durable {node}".strip()
         self.links = NatsLinks(servers, login, name, self._subscribe, subjects.optional)
 
@@ -207,19 +210,27 @@ class JetStream:
             if client.denied:
                 raise self._unusable(f"NATS refuses this node: {client.denied}") from error
             raise StoreUnavailable("JetStream: no answer") from error
-        self.record_bytes_max = min(payload_bytes_max - HEADERS_BYTES, RECORD_BYTES_MAX)
-        config = stream.config
-        if config.storage != StorageType.FILE.value:
-            raise self._unusable("its storage is not `file`")
-        if not config.allow_direct:
-            raise self._unusable("it has no `allow_direct`")
-        if (config.num_replicas or 1) < REPLICAS:
+        config = (await self._info())["config"]  # nats-py drops the settings that it does not know
+        if reason := self._faults(config):
+            raise self._unusable(reason)
+        message_bytes_max = min([payload_bytes_max, *message_limits(config)])
+        if message_bytes_max < MESSAGE_BYTES_MIN:
+            raise self._unusable(
+                f"NATS takes messages of {message_bytes_max} bytes, and {MESSAGE_BYTES_MIN} are"
+                " needed: raise `max_payload`, or the stream's `max_msg_size` or `max_bytes`"
+            )
+        self.record_bytes_max = min(message_bytes_max - HEADERS_BYTES, RECORD_BYTES_MAX)
+        if (stream.config.num_replicas or 1) < REPLICAS:
             log.warning(
                 "stream %s has num_replicas %d: what is acknowledged is lost with that disk;"
                 " a NATS cluster of three servers can have three",
                 self._subjects.stream,
-                config.num_replicas or 1,
+                stream.config.num_replicas or 1,
             )
+
+    def _faults(self, config: dict[str, Any]) -> str:
+        """Return why the stream is unsuitable, or "" if it is not."""
+        return "; ".join(faults(config, self._subjects.log, self._subjects.heartbeat))
 
     def _servers_up(self, stream: StreamInfo) -> set[str]:
         """The servers that this node is connected to, and those online that have the stream."""
@@ -268,6 +279,11 @@ class JetStream:
         """As the owner: set the size of the stream, turn its expiry off, and leave a note for the
         next owner. Raises StoreUnavailable."""
         config = (await self._info())["config"]
+        reason = self._faults(config)
+        if reason and reason != self._reported_faults:
+            stream = self._subjects.stream
+            log.error("stream %s was edited, and no node can start with it: %s", stream, reason)
+        self._reported_faults = reason
         wanted = config | {
             "max_age": 0,
             "max_bytes": self._bytes_max or config["max_bytes"],

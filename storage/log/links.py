@@ -54,6 +54,12 @@ class NatsConnection(Client):
         """The connection below TLS, if there is one."""
         return getattr(self._transport, "_bare_io_writer", None)
 
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        """Take over the ``max_payload`` of the account. The server tells it in a second INFO after
+        the login, and nats-py keeps the server's limit from the first one."""
+        self._max_payload = info.get("max_payload", self._max_payload)
+        await super()._process_info(info, initial_connection)
+
     async def abort(self) -> None:
         """Close without waiting for a server that may be silent."""
         if self.tcp is not None:
