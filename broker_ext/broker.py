@@ -11,11 +11,13 @@ from typing import Any, Final
 from broker_ext.config.settings import Settings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.history.losses import Losses
+from broker_ext.history.record import Record
 from broker_ext.history.resume import EXPIRED
 from broker_ext.history.subscription import History
 from broker_ext.metrics.counters import SAMPLE_S, HourOfSamples, Metrics
 from broker_ext.metrics.events import Events
 from broker_ext.metrics.nodes import Cluster
+from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.limits import Retention
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
@@ -111,9 +113,13 @@ class Broker:
         self.wills.load(opened.wills)
         # without filters and wills, which may be as many as the sessions
         self.opened = replace(opened, filters={}, wills=())
-        self.retention = Retention(
-            self.registry, self.history, router, settings, losses, self.bytes_max
-        )
+        consumers = Consumers(self.committer, self.history, self.registry, self._other_records)
+        self.retention = Retention(consumers, settings, losses, self.metrics, self.bytes_max)
+
+    def _other_records(self) -> list[Record]:
+        """Return the records of the consumers that are not sessions."""
+        groups = (group.record for group in self.groups.groups.values() if group.durable)
+        return [*groups, *(sink.record for sink in self.sinks.sinks)]
 
     def _raise_limits(self, headroom: Headroom) -> None:
         raised: dict[str, Any] = self.settings.raised_by(headroom)
@@ -136,7 +142,7 @@ class Broker:
         settings = self.settings
         self._every(TICK_S, self._look_for_silence)
         self._every(settings.checkpoint_interval_s, self._checkpoint)
-        self._every(settings.prune_interval_s, self.retention.prune)
+        self._every(settings.prune_interval_s, self.retention.wake)
         self._every(1.0, self._expire)
         self._every(TICK_S, self.registry.recheck_denied)
         self._every(settings.checkpoint_interval_s, self.sinks.checkpoint)
@@ -219,8 +225,7 @@ class Broker:
         self.wills.publish_due()
 
     def _checkpoint(self) -> None:
-        for session in self.registry.owners.values():
-            session.subscriber.checkpoint()
+        self.registry.checkpoint()
         self.groups.checkpoint()
 
     @property

@@ -34,7 +34,7 @@ LINE = {
 OLD_PATHS = {"broker_ext.authentication", "storage.errors", "storage.queues", "storage.roles"}
 """Modules that only keep the import paths of earlier releases alive."""
 
-WITHOUT_ASYNCIO = ("wire", "delivery", "routing.topics", "history.resume", "retention.backlog_scan")
+WITHOUT_ASYNCIO = ("wire", "delivery", "routing.topics", "history.resume")
 
 
 def is_for_types(node: ast.stmt) -> bool:

@@ -16,7 +16,7 @@ from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import history_usage
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, owner_of
-from broker_ext.retention.limits import NEAR
+from broker_ext.retention.urgency import NEAR
 
 FREE_SHARE_MIN: Final = 0.05
 """Of the disk; below it, it is about to be full."""

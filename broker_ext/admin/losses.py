@@ -7,6 +7,7 @@ last count of all backlogs, which is repeated less often the longer it takes; it
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice, takewhile
 from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
@@ -17,10 +18,10 @@ from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
-from broker_ext.retention.backlog_scan import BacklogSize
-from broker_ext.retention.limits import DAY_MS, NEAR
+from broker_ext.retention.urgency import DAY_MS, NEAR, BacklogSize
 from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import GROUP, LogState, LostBacklog
+from storage.api.errors import RecordDamaged
 
 RECENT_MAX: Final = 20
 
@@ -74,7 +75,7 @@ class Forecast(NamedTuple):
 async def forecast(broker: Broker) -> Forecast:
     """Find the sessions that are about to lose messages."""
     backlogs = dict(await broker.retention.urgent())
-    counted_ms = broker.retention.urgent_at_ms
+    counted_ms = broker.retention.urgency.counted_ms
     for loss in takewhile(lambda loss: loss.at_ms > counted_ms, reversed(broker.losses.recent)):
         backlogs.pop(loss.client_id, None)  # what was counted is gone
     largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
@@ -105,8 +106,9 @@ async def _first_to_lose(
     amount = attrgetter(limit.removeprefix("max_"))
     amounts = {name: amount(backlog) for name, backlog in sessions.items()}
     for name in [*(sink.client_id for sink in broker.sinks.sinks), *group_names(broker)]:
-        if backlog := amount(await broker.store.backlog(name)):
-            amounts[name] = backlog
+        with suppress(RecordDamaged):  # check reports it
+            if backlog := amount(await broker.store.backlog(name, broker.clock.now_ms())):
+                amounts[name] = backlog
     return max(amounts, key=amounts.__getitem__, default=b"")
 
 

@@ -21,7 +21,7 @@ from broker_ext.broker import Broker
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
-from broker_ext.retention.backlog_scan import BacklogSize
+from broker_ext.retention.urgency import BacklogSize
 from storage.api import LogState
 
 BACKLOG_OWNERS_MAX: Final = 10
@@ -158,7 +158,7 @@ def _backlog_owners(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
 
 
 def _risk(broker: Broker, urgent: Mapping[bytes, BacklogSize]) -> Iterator[Metric]:
-    counted_ms = broker.retention.urgent_at_ms
+    counted_ms = broker.retention.urgency.counted_ms
     if not counted_ms:
         return  # the first count is still running, and 0 would say that all is well
     shares = (session_usage(broker.settings, held).share for held in urgent.values())

@@ -30,7 +30,7 @@ from broker_ext.admin.openapi import description
 from broker_ext.admin.operations import Caller, Operations, error
 from broker_ext.admin.server import BACKLOG, CallerOf
 from broker_ext.admin.updates import CachedAnswer, Updates
-from broker_ext.retention.backlog_scan import BacklogSize
+from broker_ext.retention.urgency import BacklogSize
 
 log = logging.getLogger("amqtt_durable.http")
 

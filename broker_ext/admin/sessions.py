@@ -16,7 +16,7 @@ from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today
-from broker_ext.admin.session_backlog import WAITS_MAX, waiting_for
+from broker_ext.admin.session_backlog import queued_topics
 from broker_ext.broker import Broker
 from broker_ext.history.reader import began
 from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_blank, is_untold, verdict
@@ -246,13 +246,9 @@ async def _stored(
     consumer = snapshot.consumer
     owner = broker.registry.owners.get(consumer.client_id)
     expires = owner is None and consumer.expiry_s is not None
-    backlog = ahead.backlogs.get(consumer.client_id)
-    is_large = backlog is not None and backlog.messages >= WAITS_MAX
     near = ahead.near_limit.get(consumer.client_id)
-    waiting = await waiting_for(broker, snapshot, is_large=is_large, by_topic=has_details)
+    owed = await broker.store.backlog(consumer.client_id, broker.clock.now_ms())
     in_flight = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
-    offsets = [d.offset for d in in_flight if not d.state & RETAINED_COPY]
-    oldest = min(offsets, default=waiting.oldest)
     told: answers.SessionRow = {
         "client_id": text_of(consumer.client_id),
         "user": "" if consumer.user == UNCLAIMED else text_of(consumer.user),
@@ -260,9 +256,9 @@ async def _stored(
         "connected": owner is not None,
         "since_ms": consumer.detached_ms if owner is None else owner.peer.since_ms,
         "version": consumer.version,
-        "waits": min(waiting.messages + len(in_flight), WAITS_MAX),
-        "oldest_ms": await broker.store.stored_ms(oldest) if oldest else 0,
-        "holds": waiting.payload_bytes,
+        "waits": owed.messages,
+        "oldest_ms": await broker.store.stored_ms(owed.oldest) if owed.oldest else 0,
+        "holds": owed.bytes,
         "expires_ms": consumer.detached_ms + 1000 * (consumer.expiry_s or 0) if expires else 0,
         "loses_ms": ahead.deadlines.get(consumer.client_id, 0),
         "near_limit": "" if near is None else near.limit,
@@ -270,13 +266,14 @@ async def _stored(
     }
     position = consumer.cursor if owner is None else owner.subscriber.cursor.at
     compat.add_record_keys(told, consumer, broker.committer.head - position)
-    if waiting.topics is not None:
+    if has_details:
+        topics = await queued_topics(broker, snapshot)
         lost = [one for one in broker.losses.recent if one.client_id == consumer.client_id]
         told |= {
             "subscriptions": [
                 {
                     "filter": text_of(s.filter),
-                    "qos": s.qos,
+                    "qos": s.granted_qos,
                     "since_offset": began(s),
                     "denied_ms": s.denied_ms,
                 }
@@ -284,7 +281,7 @@ async def _stored(
             ],
             "topics": [
                 {"topic": text_of(topic), "waits": messages}
-                for topic, messages in waiting.topics.most_common(LISTED_MAX)
+                for topic, messages in topics.most_common(LISTED_MAX)
             ],
             "losses": loss_rows(broker, reversed(lost)),
             "under_way_count": len(in_flight),

@@ -22,9 +22,16 @@ from broker_ext.connections.connection import Connection
 from broker_ext.history.reader import began
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
-from broker_ext.routing.options import NO_LOCAL
 from broker_ext.sinks.sink import SINK_PREFIX
-from storage.api import HISTORY_CLIENT_ID, BacklogOwner, Entry, LostBacklog, Store
+from storage.api import (
+    HISTORY_CLIENT_ID,
+    NO_LOCAL,
+    RETAINED,
+    BacklogOwner,
+    Entry,
+    LostBacklog,
+    Store,
+)
 from storage.api.errors import EntryDamaged, EntryGone
 from storage.api.outbox import SESSIONS
 from storage.engine.filter_state import needs, start_of
@@ -238,7 +245,7 @@ async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
     if message is not None:
         described |= {
             "qos": message.qos,
-            "retain": bool(message.flags),
+            "retain": bool(message.flags & RETAINED),
             "origin": text_of(message.origin),
             "stored_ms": await store.stored_ms(offset),
             "payload_bytes": len(message.payload),

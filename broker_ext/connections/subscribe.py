@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.connections.mqtt5 import not_available, reason_properties
-from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED, gives_retained
+from broker_ext.routing.options import RETAIN_AS_PUBLISHED, gives_retained
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.feed import BadAskError, ask_of
 from broker_ext.sessions.peer import End, EndKind, Grant, refused
@@ -21,6 +21,7 @@ from broker_ext.wire import (
     Unsuback,
     Unsubscribe,
 )
+from storage.api import NO_LOCAL
 from storage.topics.filters import is_shared, is_wild, pattern_of
 
 if TYPE_CHECKING:

@@ -71,6 +71,7 @@ class Window:
 
     __slots__ = (
         "_last_claimed",
+        "_unsent_qos0",
         "inflights",
         "ledger",
         "limit",
@@ -95,6 +96,8 @@ class Window:
         self.unsent_bytes = 0
         self.next_packet_id = 1
         self._last_claimed: InFlightMessage | None = None
+        self._unsent_qos0: dict[InFlightMessage, None] = {}
+        """The queued QoS 0 deliveries that were read from the history, in its order."""
 
     # -------------------------------------------------------------------------- claiming
 
@@ -217,6 +220,8 @@ class Window:
         self.unsent_bytes += size
         self.qos0_bytes += size
         queue.append(inflight)
+        if inflight.offset > 0:
+            self._unsent_qos0[inflight] = None
 
     def add_retained_qos0(self, message: Entry) -> None:
         """Queue a retained message with QoS 0. It is due after the commit that calls it sent."""
@@ -248,6 +253,7 @@ class Window:
         size = qos0_bytes(inflight)
         self.unsent_bytes -= size
         self.qos0_bytes -= size
+        self._unsent_qos0.pop(inflight, None)
         inflight.state |= SETTLED
 
     def settle(self, packet_id: int) -> None:
@@ -353,6 +359,20 @@ class Window:
     def has_unsent(self) -> bool:
         """Whether claimed entries of the history are not sent yet."""
         return self._last_claimed is not None and not self._last_claimed.sent
+
+    @property
+    def unsent_after(self) -> int | None:
+        """The offset before the first entry of the history that was taken and never sent, None =
+        there is none. The cursor goes back to there if the connection ends now."""
+        first = next(iter(self._unsent_qos0)).offset if self._unsent_qos0 else None
+        if self.has_unsent:
+            for one in self.inflights.values():
+                if (
+                    not (one.sent or one.dup or one.state & RETAINED_COPY)
+                    and one.owner is self.ledger
+                ):
+                    return min(one.offset, first or one.offset) - 1
+        return None if first is None else first - 1
 
     def _unsent(self) -> list[InFlightMessage]:
         """Return the session's own deliveries that no connection has sent."""

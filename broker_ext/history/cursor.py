@@ -144,6 +144,10 @@ class Cursor:
         self._unoffered = []
         self._changes += 1
 
+    def skip_through(self, offset: int) -> None:
+        """Pass over the entries up to an offset, which are given up. The cursor is paused."""
+        self._at = max(self._at, offset)
+
     def skip_to_end(self) -> None:
         """Pass over all entries unread: the caller knows that none of them matches."""
         self._at = self._committer.last

@@ -146,6 +146,16 @@ class Losses:
         reason = "damaged" if isinstance(error.__cause__, EntryDamaged) else "history-pruned"
         self.gap(client_id, error.position, error.floor, reason)
 
+    def capped(self, lost: LostBacklog) -> None:
+        """Report the oldest messages of a group or sink, which it has skipped at a limit."""
+        self._metrics.gaps += 1
+        self._metrics.drop(DropReason.RETENTION, lost.messages)
+        filters = [topic_filter for topic_filter, _ in lost.filters]
+        why = f"{lost.reason} takes the oldest {lost.messages} messages queued for {filters}"
+        self.events.add("capped", why=why)
+        self.events.add("skipped", lost.client_id, why=f"{lost.messages} messages are dropped")
+        self.record(lost)
+
     def grace_ended(
         self, client_id: bytes, denied: Sequence[Subscription], through: int, messages: int
     ) -> None:

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from broker_ext.metrics.counters import DropReason
-from broker_ext.routing.options import NO_LOCAL, PLAIN, Options, joined, options_of
+from broker_ext.routing.options import PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import FOUND_BYTES_MAX, FOUND_MAX, remembered
-from storage.api import Entry, Subscription
+from storage.api import NO_LOCAL, Entry, Subscription
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 from storage.rows.names import NameCache
@@ -81,6 +81,7 @@ class Reader:
         """Topic -> the highest QoS of the filters that match it, 0 = none."""
         self._filters = [w.filter for w in wanted.values() if w.qos]
         self._are_stored = are_stored
+        self._has_downgrade = any(w.downgraded_at is not None for w in wanted.values())
         self._is_plain = not any(s.options or s.identifier for s in wanted.values())
         self._found: NameCache[tuple[bytes, bool], tuple[int, Options]] = NameCache(
             FOUND_MAX, FOUND_BYTES_MAX
@@ -92,7 +93,11 @@ class Reader:
             qos = self.accepts(entry.topic)
         else:
             qos = self.look(entry)[0]
-        return min(qos, entry.qos) if qos > 0 else -1
+        if qos <= 0:
+            return -1
+        if self._has_downgrade:
+            qos = max(w.qos_at(entry.offset) for w in self._matching(self._wanted, entry))
+        return min(qos, entry.qos)
 
     def options(self, entry: Entry) -> Options:
         """Return the options for the delivery of an entry."""

@@ -189,8 +189,10 @@ class Record(Ledger):
             return
         if self.cursor is not None:
             op.cursor = self.saved_at = self.cursor.at
-        if self.window is not None and self.is_known:
-            op.next_packet_id = self.window.next_packet_id
+        if self.window is not None:
+            op.unsent_after = self.window.unsent_after
+            if self.is_known:
+                op.next_packet_id = self.window.next_packet_id
         self.committer.submit(op, partial(self._saved, consumer_id, changes))
 
     def _saved(self, consumer_id: int, changes: Changes, outcome: Outcome) -> None:
@@ -255,7 +257,9 @@ class Record(Ledger):
             topic = error.topic if isinstance(error, EntryDamaged) else b""
             lost = ResumeHistoryUnavailable(error.offset - 1, error.offset, topic)
             lost.__cause__ = error
-            if self._owner is None or not owner.lost(lost):
+            # one that expired or was superseded while it was being claimed is no loss
+            is_loss = isinstance(error, EntryDamaged) or error.is_loss
+            if self._owner is None or (is_loss and not owner.lost(lost)):
                 return False
             for inflight in left:
                 if inflight.offset == error.offset:

@@ -103,7 +103,7 @@ class RetainedBacklog:
         itself."""
         queue = self._queues.get(sub.filter)
         if queue is not None:
-            queue.qos, queue.options = sub.qos, options_of(sub)
+            queue.qos, queue.options = sub.granted_qos, options_of(sub)
 
     def forget(self, filters: Sequence[bytes]) -> None:
         """Send nothing more for these filters [MQTT-3.10.4-2]."""

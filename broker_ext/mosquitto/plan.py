@@ -32,8 +32,9 @@ from broker_ext.mosquitto.database import (
     Retained,
     Subscribed,
 )
-from broker_ext.routing.options import NO_LOCAL, RETAIN_AS_PUBLISHED
+from broker_ext.routing.options import RETAIN_AS_PUBLISHED
 from storage.api import (
+    NO_LOCAL,
     RECEIVED,
     RETAINED,
     RETAINED_COPY,

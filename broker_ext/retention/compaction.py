@@ -6,10 +6,11 @@ import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Final
 
 from broker_ext.config.settings import Settings
-from broker_ext.metrics.counters import Metrics
+from broker_ext.metrics.counters import DropReason, Metrics
 from storage.api import LogState, Prune, Pruned
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, Committer, Pace
 
@@ -30,10 +31,23 @@ SPARE: Final = 16
 """Within one part in so many of a limit, everything that no consumer needs is deleted at once."""
 
 
-class Compaction:
-    """Deletes messages that no consumer needs, and the oldest ones when it is told to.
+class Admission(Enum):
+    """How far publishers may fill the history."""
 
-    bytes_max, messages_max: limits of the history, 0 = none. wake: starts a round of retention.
+    TO_THE_LIMIT = auto()
+    BEYOND = auto()
+    """One part in SPARE more, while the largest backlogs are looked for."""
+    PAUSED = auto()
+    SUBSCRIBERS = auto()
+    """Only clients with deliveries in flight are read, since their acknowledgements make room."""
+
+
+class Compaction:
+    """Deletes messages that no consumer is owed, and the oldest ones when a limit says so.
+
+    bytes_max, messages_max: the limits of the history, 0 = none.
+    wake: starts a run when enough has been published.
+    state: the history after the last commit of a run, None = there was none yet.
     """
 
     def __init__(
@@ -50,57 +64,62 @@ class Compaction:
         self._wake = wake
         self.bytes_max = bytes_max
         self.messages_max = settings.max_messages or 0
-        self.floor = -1
+        self.state: LogState | None = None
+        self._running = asyncio.Lock()
+        self._admission = Admission.TO_THE_LIMIT
         self._head = committer.head
         self._ahead_at = 0
-        committer.pace(
-            Pace(
-                wake,
-                STEP_BYTES_MIN,
-                max(min(bytes_max or math.inf, AHEAD_BYTES_MAX), STEP_BYTES_MIN),
-            )
-        )
+        ahead_bytes = max(min(bytes_max or math.inf, AHEAD_BYTES_MAX), STEP_BYTES_MIN)
+        committer.pace(Pace(wake, STEP_BYTES_MIN, ahead_bytes))
 
-    async def run(
-        self, *, older_than_ms: int = 0, forces: bool = False, pauses: bool = False
-    ) -> LogState:
+    async def run(self, *, indexes_all: bool = False, forces: bool = False) -> LogState:
         """Compact what is committed, and return the state of the history afterwards.
 
-        older_than_ms: delete needed messages from before then, too. forces: and the oldest ones,
-        until the history is within its limits. pauses: admit no publishers meanwhile.
+        indexes_all: index the newest messages, too, so that a search for backlogs sees them.
+        forces: delete the oldest messages, owed or not, until the history is within its limits.
+        Raises StoreError.
         """
-        committer = self._committer
-        now_ms, head = committer.clock.now_ms(), committer.head
-        self._ahead_at = committer.appended_bytes + AHEAD_BYTES_MAX
-        prune = Prune(
+        async with self._running:
+            committer, state = self._committer, self.state
+            if state is not None and state.floor == committer.head:
+                if committer.is_crowded:
+                    self.give_up()  # no message is left to make room
+                return state
+            prune, head = self._prune(indexes_all=indexes_all, forces=forces), committer.head
+            self._ahead_at = committer.appended_bytes + AHEAD_BYTES_MAX
+            while True:
+                begun_s = committer.clock.monotonic()
+                arrived, self._head = committer.head - self._head, committer.head
+                topics_max = max(PRUNE_TOPICS_MIN, 2 * arrived)
+                outcome = await committer.delete(
+                    replace(prune, upto=min(head, committer.prunable), topics_max=topics_max)
+                )
+                assert isinstance(outcome, Pruned)
+                self._metrics.pruned_blocks += outcome.blocks
+                self._metrics.drop(DropReason.EXPIRED, outcome.expired)
+                self._metrics.drop(DropReason.SUPERSEDED, outcome.superseded)
+                self._ahead_at += STEP_BYTES_MAX
+                state = self.state = await committer.store.log()
+                self.admit(self._admission)
+                if not outcome.more:
+                    return state
+                await asyncio.sleep(min(committer.clock.monotonic() - begun_s, PAUSE_S))
+
+    def _prune(self, *, indexes_all: bool, forces: bool) -> Prune:
+        now_ms, max_age_s = self._committer.clock.now_ms(), self._settings.max_age_s
+        waits_for_young = not (indexes_all or self._committer.full)
+        return Prune(
             0,
             now_ms - int(self._settings.retain_for_s * 1000),
             PRUNE_BLOCKS_MAX,
-            older_than_ms=older_than_ms,
+            older_than_ms=0 if max_age_s is None else max(now_ms - int(max_age_s * 1000), 0),
             bytes_max=self.bytes_max if forces else 0,
             messages_max=self.messages_max if forces else 0,
             now_ms=now_ms,
-            young_ms=0 if committer.full else max(now_ms - YOUNG_MS, 0),
+            young_ms=max(now_ms - YOUNG_MS, 0) if waits_for_young else 0,
             fit_bytes=self.bytes_max - self.bytes_max // SPARE,
             fit_messages=self.messages_max - self.messages_max // SPARE,
         )
-        while True:
-            begun_s = committer.clock.monotonic()
-            arrived, self._head = committer.head - self._head, committer.head
-            topics_max = max(PRUNE_TOPICS_MIN, 2 * arrived)
-            outcome = await committer.delete(
-                replace(prune, upto=min(head, committer.prunable), topics_max=topics_max)
-            )
-            assert isinstance(outcome, Pruned)
-            self._metrics.pruned_blocks += outcome.blocks
-            self.floor = outcome.floor
-            self._ahead_at += STEP_BYTES_MAX
-            state = await committer.store.log()
-            if not pauses:
-                self.admit(state)
-            if not outcome.more:
-                return state
-            await asyncio.sleep(min(committer.clock.monotonic() - begun_s, PAUSE_S))
 
     def exceeded(self, state: LogState) -> str:
         """Return the option whose limit the history exceeds, "" = none."""
@@ -108,9 +127,14 @@ class Compaction:
             return "max_messages"
         return "max_bytes" if 0 < self.bytes_max < state.bytes else ""
 
-    def admit(self, state: LogState, *, beyond: bool = False) -> None:
-        """Let publishers fill the history up to its limits. beyond: and one part in SPARE more."""
-        factor = 1 + 1 / SPARE if beyond else 1
+    def admit(self, admission: Admission) -> None:
+        """Set how far publishers may fill the history from now on."""
+        self._admission, state = admission, self.state
+        if admission in {Admission.PAUSED, Admission.SUBSCRIBERS} or state is None:
+            hears_subscribers = admission is Admission.SUBSCRIBERS
+            self._committer.pace(Pace(pause_at=0, hears_subscribers=hears_subscribers))
+            return
+        factor = 1 + 1 / SPARE if admission is Admission.BEYOND else 1
         capacity = min(
             (self.bytes_max or math.inf) * factor - state.bytes,
             ((self.messages_max or math.inf) * factor - state.messages) * ENTRY_OVERHEAD_BYTES,
@@ -120,10 +144,7 @@ class Compaction:
         step = max(min(capacity / 2, STEP_BYTES_MAX), STEP_BYTES_MIN)
         self._committer.pace(Pace(self._wake, at + step, at + capacity))
 
-    def pause_publishers(self, *, hears_subscribers: bool = False) -> None:
-        """Make publishers wait, until ``admit`` or ``give_up``. The argument: see ``Pace``."""
-        self._committer.pace(Pace(pause_at=0, hears_subscribers=hears_subscribers))
-
     def give_up(self) -> None:
         """Let publishers go on, because no room can be made now."""
+        self._admission = Admission.TO_THE_LIMIT
         self._committer.pace(Pace(self._wake, self._committer.appended_bytes + STEP_BYTES_MAX))

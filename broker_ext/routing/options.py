@@ -10,9 +10,8 @@ from functools import reduce
 from typing import Final, NamedTuple
 
 from broker_ext.wire import variable_length
-from storage.api import Subscription
+from storage.api import NO_LOCAL, Subscription
 
-NO_LOCAL: Final = 0x04
 RETAIN_AS_PUBLISHED: Final = 0x08
 RETAIN_HANDLING: Final = 0x30
 _IDENTIFIER: Final = b"\x0b"

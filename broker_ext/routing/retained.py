@@ -51,7 +51,7 @@ class RetainedQueue:
 
     def __init__(self, subscription: Subscription, due: RetainedDue) -> None:
         self.filter = subscription.filter
-        self.qos = subscription.qos
+        self.qos = subscription.granted_qos
         self.options = options_of(subscription)
         self.behind, self.through, self.after = due
         self.through_qos0 = due.through

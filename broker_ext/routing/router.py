@@ -22,7 +22,7 @@ from broker_ext.routing.audience import Audience, FilterSubscribers, Receiver
 from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.rules import Rules
-from storage.api import RETAINED, Entry, Subscription
+from storage.api import LATEST, RETAINED, Entry, Subscription
 from storage.commit.committer import Committer
 from storage.rows.names import NameCache
 from storage.topics.filters import Filters, is_shared
@@ -237,6 +237,7 @@ class Router:
         if qos and audience.log:
             if route.expire_after_ms:
                 expires_ms = self._deadline(route, expires_ms)
+            flags |= LATEST if route.keeps_latest else 0
             entry = self.committer.append(
                 topic, payload, qos, flags, origin, expires_ms, properties
             )

@@ -142,7 +142,19 @@ class Registry:
     def checkpoint(self) -> None:
         """Store the cursor of each online session."""
         for session in self.owners.values():
-            session.subscriber.checkpoint()
+            session.checkpoint()
+
+    def lagging(self) -> list[int]:
+        """Return the consumer ids of the online sessions that have not come to the head."""
+        sessions = self.owners.values()
+        return [
+            one.consumer_id for one in sessions if one.durable and not one.subscriber.cursor.live
+        ]
+
+    def paused(self) -> list[int]:
+        """Return the consumer ids of the online sessions with a subscription that is denied."""
+        sessions = (self.owners[client_id] for client_id in self.losses.denied)
+        return [one.consumer_id for one in sessions if one.durable]
 
     async def assign(self, client_id: bytes, user: bytes) -> bool:
         """Give a persistent session to a user (b"" = anonymous), with all that is queued. A client

@@ -24,7 +24,7 @@ from itertools import filterfalse
 from typing import Final
 
 from broker_ext.delivery.ledger import PAST, InFlightMessage
-from broker_ext.history.reader import Reader, began
+from broker_ext.history.reader import began
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import Options
@@ -190,12 +190,11 @@ class Denials:
         if back < at:
             flowing = (s for s in subscriber.subscriptions.values() if not s.denied_ms)
             ahead = [self._at_cursor(s.filter) for s in flowing if _has_backlog(s)]
-            subscriber.cursor.go_back(back)
             subscriber.cursor.denied_through = max(at, subscriber.cursor.denied_through)
         subscriber.retained.restore(resumed, client.committer.last)
         self.forget(names)
         self._note("allowed", names)
-        self._save([*resumed, *ahead])
+        self._save([*resumed, *ahead], back=back)
         if client.state is ONLINE:
             for subscription in resumed:
                 subscriber.attach(subscription)
@@ -222,14 +221,21 @@ class Denials:
             retained=subscriber.retained.due(name),
         )
 
-    def _save(self, changed: Sequence[Subscription]) -> None:
-        """Put changed subscriptions into force, and write them in one commit with the cursor."""
+    def _save(self, changed: Sequence[Subscription], *, back: int | None = None) -> None:
+        """Put changed subscriptions into force, and write them in one operation with the cursor.
+
+        back: the offset that the cursor goes back to, None = it stays.
+        """
         subscriber, record = self._subscriber, self._client.record
         subscriber.cursor.pause()
         for subscription in changed:
             subscriber.subscriptions[subscription.filter] = subscription
         if record is not None:
+            # with the cursor as it was: below it, the old starts would ask for deleted messages
             record.collect()
+        if back is not None:
+            subscriber.cursor.go_back(back)
+        if record is not None:
             record.saved_at = at = subscriber.cursor.at
             owner = record.consumer_id, record.incarnation
             record.submit(Subscribe(*owner, tuple(changed), exact=True, cursor=at))
@@ -371,22 +377,10 @@ class Denials:
 
     async def _count_backlog(self, paused: list[Subscription], head: int) -> int:
         """Count the messages up to ``head`` that only these subscriptions wait for."""
-        client = self._client
-        wanted = [subscription._replace(denied_ms=0) for subscription in paused]
-        reader = Reader(client.committer, wanted, client_id=client.id)
-        names = {subscription.filter for subscription in paused}
-        others = (  # each has delivered, or still waits for, all that came after it began
-            s._replace(from_offset=began(s), subscribed_at=None, denied_ms=0)
-            for s in self._subscriber.subscriptions.values()
-            if s.filter not in names and _has_backlog(s)
-        )
-        kept = Reader(client.committer, others, client_id=client.id)
-        after = min((subscription.from_offset for subscription in paused), default=head)
-        messages = 0
-        while after < head:
-            entries, after, _ = await reader.next(after)
-            messages += sum(
-                entry.offset <= head and reader.granted(entry) >= 0 and kept.granted(entry) < 0
-                for entry in entries
-            )
-        return messages
+        if not paused:
+            return 0
+        committer, names = self._client.committer, {one.filter for one in paused}
+        await committer.barrier()  # the store has the subscriptions as they are here
+        now_ms = committer.clock.now_ms()
+        owed = await committer.store.backlog(self._client.id, now_ms, only=names, through=head)
+        return owed.messages

@@ -14,6 +14,7 @@ from broker_ext.config.settings import Settings
 from broker_ext.history.record import acquire
 from broker_ext.sessions.connect import GaveUpError, Registry
 from broker_ext.sessions.peer import REFUSED, Grant
+from broker_ext.sessions.subscriptions import downgraded
 from broker_ext.wire import valid_filter
 from storage.api import (
     INCARNATION_BYTES,
@@ -23,6 +24,7 @@ from storage.api import (
     Subscription,
 )
 from storage.api.errors import StoreError
+from storage.topics.filters import is_shared
 
 log = logging.getLogger("amqtt_durable.on_behalf")
 
@@ -83,7 +85,10 @@ async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant)
     had = any(s.qos for s in before)
     wanted = Subscription(grant.filter, grant.qos, registry.committer.last)
     if before:
-        wanted = before[0]._replace(qos=grant.qos, from_offset=wanted.from_offset)
+        last = wanted.from_offset
+        wanted = before[0]._replace(qos=grant.qos, from_offset=last, downgraded_at=None)
+        if had and not (grant.qos or is_shared(grant.filter)):
+            wanted = downgraded(wanted, before[0], last)
     # counted before it is saved, as a session does: what is published meanwhile is logged
     registry.router.count(grant.filter, 1)
     try:
@@ -93,9 +98,9 @@ async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant)
         registry.router.count(grant.filter, -1)
         return REFUSED
     else:
-        if had or not grant.qos:
+        if had or not wanted.qos:
             registry.router.count(grant.filter, -1)
-        if had and not grant.qos:
+        if had and not wanted.qos:
             registry.router.count(grant.filter, -1)
         return grant.qos
     finally:

@@ -111,12 +111,19 @@ class Session:
         """Watch whether the client reads its CONNACK, which has something to report."""
         self.receipt = Receipt(self.client, self.publisher, self.subscriber.window, keep_alive_s)
 
+    def checkpoint(self) -> None:
+        """Save what has changed without a delivery (by the clock)."""
+        self.subscriptions.finish_downgrades()
+        self.subscriber.checkpoint()
+
     # ----------------------------------------------------------------------------- end
 
     def end(self, end: End, *, keeps: bool) -> None:
         """End the session, once. keeps: save it; False = delete the record, unless another
         connection owns it."""
         client, subscriber, record = self.client, self.subscriber, self.record
+        if keeps:
+            self.subscriptions.finish_downgrades()
         client.state = ENDED
         if self.receipt is not None:
             self.receipt.connection_ended(has_subscriptions=bool(subscriber.subscriptions))

@@ -50,6 +50,7 @@ class Subscriber:
         "client_id",
         "consumer_id",
         "cursor",
+        "downgraded",
         "durable",
         "feeds",
         "keeps_qos0",
@@ -73,6 +74,10 @@ class Subscriber:
         self.subscriptions: Filters[Subscription] = Filters()
         for subscription in snapshot.subscriptions:
             self.subscriptions[subscription.filter] = subscription
+        self.downgraded = tuple(
+            s.filter for s in snapshot.subscriptions if s.downgraded_at is not None
+        )
+        """The filters that were subscribed again with QoS 0, and may still have a backlog."""
         self._needs_bind = needs_bind
         self._is_verified = False
         self._last_missed = 0
@@ -86,7 +91,7 @@ class Subscriber:
             client.committer,
             consumer.cursor,
             retained=self.retained,
-            qos0_after=consumer.qos0_after if router.queues_qos0 else None,
+            qos0_after=consumer.qos0_after if router.queues_qos0 or self.downgraded else None,
         )
         if record is not None:
             record.own(self, consumer, self.cursor, self.retained, self.window)
@@ -118,8 +123,17 @@ class Subscriber:
         """Begin to receive what matches a subscription, from its group or from the router."""
         if is_shared(subscription.filter):
             self.client.parts.groups.attach(self, subscription)
-        else:
+        elif subscription.downgraded_at is None or self.cursor.catches_up:
+            # the new messages of a downgraded one come from the history, behind its backlog
             self.client.router.attach(self, subscription)
+        else:
+            self.client.router.attach(self, subscription._replace(qos=0))
+
+    def attach_downgraded(self) -> None:
+        """Attach the downgraded subscriptions again: the session begins or ceases to catch up."""
+        for name in self.downgraded:
+            if not (subscription := self.subscriptions[name]).denied_ms:
+                self.attach(subscription)
 
     def detach(self, topic_filter: bytes) -> None:
         """Undo ``attach``, if it was called."""
@@ -223,7 +237,11 @@ class Subscriber:
         self.send_more()
 
     def drop(self, inflight: InFlightMessage) -> None:
-        self.window.discard(inflight)
+        if inflight.dup and inflight.qos == 2:
+            # complete the handshake, or the next message with this id would look like a duplicate
+            self.sender.pubrec(inflight.packet_id)
+        else:
+            self.window.discard(inflight)
 
     def fenced(self, error: BaseException) -> None:
         self.client.fenced(error)
@@ -273,6 +291,8 @@ class Subscriber:
     def reached(self) -> None:
         """The cursor is live. The first time, this verifies the stored position."""
         client = self.client
+        if self.downgraded:
+            self.attach_downgraded()
         if self.sender.deferred:
             self.sender.release_deferred(client.committer.last)
             self.sender.send()

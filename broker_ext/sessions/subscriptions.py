@@ -2,6 +2,9 @@
 
 Changes apply one at a time, in order, and are saved before they are answered (P8). A SUBSCRIBE that
 changes nothing is answered without a write: most devices send one at every connect.
+
+A subscription that is made again with QoS 0 keeps its backlog [MQTT-3.8.4-3]. It is *downgraded*:
+the store keeps its old QoS until the backlog is sent, and later messages follow with QoS 0.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from storage.api import (
     Unsubscribe,
 )
 from storage.api.errors import Fenced, StoreError
-from storage.topics.filters import Filters, unshared
+from storage.topics.filters import Filters, is_shared, unshared
 
 log = logging.getLogger("amqtt_durable.session")
 
@@ -39,6 +42,15 @@ def _filters(names: Iterable[bytes]) -> Filters[bytes]:
     for name in names:
         filters[name] = name
     return filters
+
+
+def downgraded(wanted: Subscription, had: Subscription, last: int) -> Subscription:
+    """Return a subscription with QoS 0 that keeps the backlog of the one that it replaces.
+
+    last: the newest entry of the history.
+    """
+    at = last if had.downgraded_at is None else had.downgraded_at
+    return wanted._replace(qos=had.qos, downgraded_at=at)
 
 
 class Subscriptions:
@@ -72,6 +84,7 @@ class Subscriptions:
                     await asyncio.sleep(0)  # others have a turn
                 else:
                     codes += await self._subscribe(some, self._client.record)
+        self.finish_downgrades()
         return codes
 
     def can_subscribe_now(self, grants: list[Grant]) -> bool:
@@ -85,7 +98,8 @@ class Subscriptions:
         if code:
             return True
         had = self._subscriber.subscriptions.get(name)
-        if had is None or (had.qos, had.options, had.identifier) != (qos, options, identifier):
+        asked = qos, options, identifier
+        if had is None or (had.granted_qos, had.options, had.identifier) != asked:
             return False
         return not (gives and self._client.router.retained.may_have(name))
 
@@ -119,6 +133,8 @@ class Subscriptions:
                     subscription = subscription._replace(
                         from_offset=had.from_offset, subscribed_at=had.subscribed_at
                     )
+                    if not (qos or is_shared(name)) and self._client.record is not None:
+                        subscription = downgraded(subscription, had, due.behind)
                 asked[name] = subscription
         return asked
 
@@ -147,10 +163,53 @@ class Subscriptions:
                     # an older subscription with QoS 0 may have got some of these messages, and it
                     # is not known which: so none of them is read for the new one
                     subscriber.cursor.qos0_after = committer.last
-                return self._grant(asked, grants, due)
+                self._begin_downgrades(asked)
+                codes = self._grant(asked, grants, due)
+                if self._client.state is not ENDED:
+                    subscriber.attach_downgraded()
+                return codes
             finally:
                 unprotect()
                 subscriber.saving = None
+
+    def _begin_downgrades(self, saved: dict[bytes, Subscription]) -> None:
+        """Have the session catch up, if these saved subscriptions downgrade one."""
+        subscriber, last = self._subscriber, self._client.committer.last
+        new = [
+            name
+            for name, subscription in saved.items()
+            if subscription.downgraded_at is not None and name not in subscriber.downgraded
+        ]
+        left = [n for n in subscriber.downgraded if n not in saved or not saved[n].granted_qos]
+        subscriber.downgraded = (*left, *new)
+        for name in new:  # what came while it was saved belongs to the backlog
+            saved[name] = saved[name]._replace(downgraded_at=last)
+        if new and not subscriber.cursor.catches_up:
+            subscriber.cursor.catches_up, subscriber.cursor.qos0_after = True, last
+
+    def finish_downgrades(self) -> None:
+        """Store QoS 0 for the downgraded subscriptions, if all that was queued is sent."""
+        subscriber, record = self._subscriber, self._client.record
+        if not subscriber.downgraded or record is None or self._client.state is ENDED:
+            return
+        is_sent = subscriber.cursor.live and subscriber.window.unsent_after is None
+        if self._changing.locked() or not is_sent:
+            return
+        finished = {
+            name: subscription._replace(
+                qos=0, downgraded_at=None, retained=subscriber.retained.due(name)
+            )
+            for name in subscriber.downgraded
+            if not (subscription := subscriber.subscriptions[name]).denied_ms
+        }
+        if finished:
+            subscriber.downgraded = tuple(n for n in subscriber.downgraded if n not in finished)
+            for name, subscription in finished.items():
+                subscriber.subscriptions[name] = subscription
+            record.collect()
+            owner = record.consumer_id, record.incarnation
+            record.submit(Subscribe(*owner, tuple(finished.values()), exact=True))
+            self._uncount(finished)
 
     async def _save(self, op: Subscribe | Unsubscribe, gained: Iterable[bytes] = ()) -> bool:
         """Store a change. Returns whether that succeeded. gained: filters that are new."""
@@ -261,7 +320,11 @@ class Subscriptions:
             self._subscriber.detach(topic_filter)
             self._subscriber.subscriptions.drop(topic_filter)
             self._feeds[:] = [feed for feed in self._feeds if feed.drop(topic_filter)]
-        self._subscriber.retained.forget(filters)
+        subscriber = self._subscriber
+        subscriber.downgraded = tuple(
+            n for n in subscriber.downgraded if n in subscriber.subscriptions
+        )
+        subscriber.retained.forget(filters)
         self.denials.forget(filters)
 
     # --------------------------------------------------- positions that clients keep

@@ -8,6 +8,8 @@ RETAINED: Final = 0x04
 """Entry.flags: the publisher set RETAIN (for Retain As Published of MQTT 5)."""
 AUTHORIZED: Final = 0x08
 """Entry.flags of a will: allowed at CONNECT, by a token or claimed name that is not stored."""
+LATEST: Final = 0x40
+"""Entry.flags: the topic has ``keep: latest``, so a later entry with this flag supersedes it."""
 
 
 class Entry(NamedTuple):
@@ -18,7 +20,7 @@ class Entry(NamedTuple):
         restarts.
     qos: as published, 0..2. The history has QoS 0 only for sessions that are offline, and promises
         nothing for it.
-    flags: RETAINED, AUTHORIZED.
+    flags: RETAINED, AUTHORIZED, LATEST.
     origin: client id of the publisher (MQTT 5 No Local), may be empty.
     expires_ms: deadline, 0 = never.
     properties: MQTT 5 properties to forward, as on the wire without their length.

@@ -177,9 +177,10 @@ class EntryDamaged(StoreError):
 
 @dataclass
 class EntryGone(StoreError):
-    """An entry was deleted."""
+    """An entry was deleted. is_loss: False = it had expired, or was superseded."""
 
     offset: int
+    is_loss: bool = True
     code = 410
     text = "entry {offset} was pruned"
 

@@ -67,8 +67,7 @@ class Snapshot:
 
     copies: number -> retained copy. inbound: packet ids of QoS 2 that were received and not
     released.
-    loss: None = the history has every matching entry after the position, which is the cursor, or
-        just before the oldest unsettled delivery.
+    loss: None = the history has every matching entry after the cursor, and those in flight.
     gone: members (Claim.member) whose record was deleted.
     """
 
@@ -114,6 +113,8 @@ class Advance:
     checkpoint: has no effect. It stays because log records of store format 12 have it.
     enqueue, dead: messages for the outbox, and deliveries that become dead letters. So a sink moves
         its cursor and enqueues in one step, and a session settles and leaves a dead letter.
+    unsent_after: the offset before the first delivery that was never sent, None = there is none.
+        The cursor may go back to there, so the store keeps the matching entries above it.
     Outcome: None, Fenced or ClaimNotHeld. Every claim is checked before the first change.
     """
 
@@ -131,6 +132,7 @@ class Advance:
     checkpoint: bool = False
     enqueue: Sequence[Enqueue] = ()
     dead: Sequence[DeadLetter] = ()
+    unsent_after: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,7 +298,7 @@ class Prune:
     blocks_max: blocks to delete or rewrite.
     topics_max: topics to look up, those of each block counted. This is the cost of a call.
     marks_max: marks to keep (storage.engine.marks).
-    now_ms: messages that have expired by then leave no mark; 0 = all leave one.
+    now_ms: messages that have expired by then are not needed, and leave no mark; 0 = none has.
     """
 
     through: int
@@ -315,11 +317,33 @@ class Prune:
 
 
 class Pruned(NamedTuple):
-    """Outcome of Prune. blocks: how many were deleted or rewritten. more: work is left."""
+    """Outcome of Prune.
+
+    blocks: how many blocks were deleted or rewritten.
+    more: work is left.
+    expired: how many messages were deleted that were queued and had expired.
+    superseded: how many were deleted that were queued and had a newer one (``Entry.flags``).
+    """
 
     floor: int
     blocks: int
     more: bool
+    expired: int = 0
+    superseded: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class DropQos0:
+    """Delete indexed entries with QoS 0, the oldest of a filter first. One call is bounded.
+
+    client_id: the session that they are queued for, b"" = any, the fullest filters first.
+    messages, bytes: the call stops when it has freed so much of both.
+    Outcome: how many entries were deleted.
+    """
+
+    client_id: bytes
+    messages: int
+    bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,6 +399,7 @@ Op: TypeAlias = (
     | OutboxOp
     | Assign
     | RecordLoss
+    | DropQos0
 )
 
 Outcome: TypeAlias = object

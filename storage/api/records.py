@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum
 from typing import Final, NamedTuple
 
 from storage.api.entry import Entry
@@ -33,6 +34,12 @@ becomes the record of the first user. No MQTT user name has a NUL [MQTT-1.5.3-2]
 GROUP: Final = b"\x00share/"
 """The client id of a group begins with this, and goes on at random. The name of the group is a
 subscription of it, with QoS 0. No MQTT client has such an id."""
+
+SINK_PREFIX: Final = b"\x00sink/"
+"""The client id of a webhook or bridge begins with this, and goes on with its name."""
+
+NO_LOCAL: Final = 0x04
+"""Bit in Subscription.options: the client does not get its own messages [MQTT5-3.8.3-3]."""
 
 HISTORY_CLIENT_ID: Final = b"\x00history"
 """The consumer behind ``history_filters``. It stands for readers that keep their own positions."""
@@ -131,6 +138,8 @@ class Subscription(NamedTuple):
     denied_ms: since when the ACL denies it, 0 = it is allowed. While it is denied, it needs all its
         entries above ``from_offset``, wherever the cursor is.
     subscribed_at: the original ``from_offset``, if that was raised. The store only keeps it.
+    downgraded_at: the head when the client subscribed again with QoS 0, None = it has not. Later
+        entries arrive with QoS 0. ``qos`` stays until the backlog is sent. The store only keeps it.
     A shared filter ($share/...) makes the consumer a member of a group. The group is a consumer,
     too, and needs the matching entries.
     """
@@ -143,6 +152,16 @@ class Subscription(NamedTuple):
     retained: RetainedDue | None = None
     denied_ms: int = 0
     subscribed_at: int | None = None
+    downgraded_at: int | None = None
+
+    def qos_at(self, offset: int) -> int:
+        """Return the highest QoS with which the entry at an offset is delivered."""
+        return self.qos if self.downgraded_at is None or offset <= self.downgraded_at else 0
+
+    @property
+    def granted_qos(self) -> int:
+        """The QoS that the client has last asked for."""
+        return self.qos if self.downgraded_at is None else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,6 +247,7 @@ class LogState:
 
     head: the last offset. floor: every entry up to here is deleted; later ones may be, too.
     bytes: size of the history on disk. messages: how many entries it has.
+    forced: no later entry was deleted without regard to who needed it.
     """
 
     db_id: str
@@ -237,6 +257,7 @@ class LogState:
     floor: int
     bytes: int = 0
     messages: int = 0
+    forced: int = 0
 
 
 class Loss(NamedTuple):
@@ -247,10 +268,38 @@ class Loss(NamedTuple):
 
 
 class ConsumerBacklog(NamedTuple):
-    """The backlog of a consumer: messages in flight, and matching ones behind its cursor."""
+    """What a consumer is still owed. ``storage.engine.backlogs`` has the definition.
 
-    messages: int
-    bytes: int
+    messages: how many messages, those with QoS 0 included.
+    bytes: what these messages take in the history, without their topics.
+    qos0_messages: how many of the messages have QoS 0.
+    qos0_bytes: what those take.
+    oldest: offset of the first message, 0 = there is none.
+    """
+
+    messages: int = 0
+    bytes: int = 0
+    qos0_messages: int = 0
+    qos0_bytes: int = 0
+    oldest: int = 0
+
+
+class CountedBacklog(NamedTuple):
+    """A backlog and its consumer. deadline_ms: when the consumer expires, 0 = it does not."""
+
+    client_id: bytes
+    consumer_id: int
+    owed: ConsumerBacklog
+    deadline_ms: int = 0
+
+
+class BacklogOrder(Enum):
+    """Which backlogs come first: the largest, the oldest, or those whose consumers expire next."""
+
+    MESSAGES = "messages"
+    BYTES = "bytes"
+    AGE = "age"
+    EXPIRY = "expiry"
 
 
 class Cause(NamedTuple):

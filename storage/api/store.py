@@ -20,7 +20,7 @@ deliveries. Several writes share a commit only because that is faster.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -28,8 +28,10 @@ from storage.api.entry import Entry
 from storage.api.operations import Op, Outcome, Snapshot
 from storage.api.outbox import OutboxReads
 from storage.api.records import (
+    BacklogOrder,
     Consumer,
     ConsumerBacklog,
+    CountedBacklog,
     Headroom,
     LogState,
     Loss,
@@ -123,18 +125,6 @@ class BacklogOwner(NamedTuple):
     deadline_ms: int = 0
 
 
-class TopicSizes(NamedTuple):
-    """How much the history has of a topic. blocks: (first offset, size) of some of its blocks, in
-    order. size: bytes, and ONE_MESSAGE (storage.rows.blocks) for each message.
-
-    is_filter: ``topic`` is a filter, and the blocks are those that its subscribers need.
-    """
-
-    topic: bytes
-    blocks: tuple[tuple[int, int], ...]
-    is_filter: bool = False
-
-
 Accept: TypeAlias = Callable[[bytes], int]
 """topic -> highest granted QoS of the filters that match, 0 = none. The thread that reads calls it
 once for each topic, so it uses nothing that changes."""
@@ -214,13 +204,40 @@ class Store(Protocol):
         consumer_id of the last one of the page before."""
         ...
 
-    async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
-        """Return how much the history has of each topic: a page from ``limit`` rows of the index,
-        and ``after`` for the next page, b"" = there is none. A topic may be in several pages."""
+    async def backlog(
+        self,
+        client_id: bytes,
+        now_ms: int = 0,
+        *,
+        only: Collection[bytes] = (),
+        through: int | None = None,
+    ) -> ConsumerBacklog:
+        """Count what a consumer is owed; nothing if there is no such consumer.
+
+        now_ms: messages that have expired by then do not count.
+        only: count what is queued for these filters and for no other one, without deliveries.
+        through: count up to this offset, None = the head.
+        """
         ...
 
-    async def backlog(self, client_id: bytes) -> ConsumerBacklog:
-        """Count what is queued for a consumer; nothing if there is no such consumer."""
+    async def backlogs(self, consumer_ids: Sequence[int], now_ms: int) -> list[CountedBacklog]:
+        """Count several backlogs. Consumers that are gone or damaged are left out."""
+        ...
+
+    async def first_candidates(
+        self, order: BacklogOrder, limit: int, *, is_quick: bool = False
+    ) -> list[int]:
+        """Return the ids of the consumers that may be the first ``limit`` in an order, and a few
+        times as many others. Unindexed messages, and those queued for an online consumer, may not
+        be seen.
+
+        is_quick: the cost has a bound, however many deliveries are in flight.
+        """
+        ...
+
+    async def candidates_above(self, messages: int, size: int) -> list[int]:
+        """Return the ids of the consumers that may be owed more messages or bytes. The same
+        messages may not be seen as by ``first_candidates``."""
         ...
 
     async def losses(self) -> list[LostBacklog]:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -23,6 +23,7 @@ from storage.api import (
     Accept,
     Batch,
     ConsumerBacklog,
+    CountedBacklog,
     HistoryRange,
     LogState,
     Loss,
@@ -40,8 +41,9 @@ from storage.disk.thread import StoreThread
 from storage.encryption.database import DatabaseKeys, unlock, with_encryption
 from storage.encryption.keys import Keyring
 from storage.encryption.rekey import RekeyStep, reencrypt
-from storage.engine import backlogs, losses, reading, records
 from storage.engine import batch as engine
+from storage.engine import candidates, losses, reading, records
+from storage.engine.backlogs import Counting, backlog_owners
 from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.check import findings
 from storage.engine.consumers import take_all_offline
@@ -546,20 +548,34 @@ class DurableStore(ABC):
     def _current_journal(self, txn: ReadTxn) -> Journal:
         return self._journal.follow(txn, read_ends(txn))
 
-    async def backlog(self, client_id: bytes) -> ConsumerBacklog:
+    def _counting(self, txn: ReadTxn, now_ms: int) -> Counting:
+        ends = read_ends(txn)
+        return Counting(txn, ends, self._journal.follow(txn, ends), self._unindexed, now_ms)
+
+    async def backlog(
+        self,
+        client_id: bytes,
+        now_ms: int = 0,
+        *,
+        only: Collection[bytes] = (),
+        through: int | None = None,
+    ) -> ConsumerBacklog:
         """See storage.api.Store."""
         return await self._read(
-            lambda txn: backlogs.backlog(
-                txn, self._current_journal(txn), self._unindexed, client_id
-            )
+            lambda txn: self._counting(txn, now_ms).backlog(client_id, only, through)
         )
+
+    async def backlogs(self, consumer_ids: Sequence[int], now_ms: int) -> list[CountedBacklog]:
+        """See storage.api.Store."""
+        return await self._read(lambda txn: self._counting(txn, now_ms).backlogs(consumer_ids))
 
     losses = _reading(losses.read)
     fetch = _reading(reading.fetch)
     newest = _reading(reading.newest)
     stored_ms = _reading(reading.stored_ms)
-    backlog_owners = _with_journal(backlogs.backlog_owners)
-    sizes = _reading(backlogs.sizes)
+    backlog_owners = _with_journal(backlog_owners)
+    first_candidates = _with_journal(candidates.first_candidates)
+    candidates_above = _with_journal(candidates.candidates_above)
     owner = _reading(records.owner)
     snapshot = _with_journal(records.snapshot)
     consumers = _with_journal(records.page)

@@ -9,6 +9,7 @@ from storage.engine import index, marks
 from storage.engine.filter_state import FilterState, start_of
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
+from storage.engine.tasks import CompactionTask
 from storage.rows.kv import U64_U16, U64_U64, Rows, Space, WriteTxn
 from storage.rows.records import encode_claim
 from storage.topics.filters import matches
@@ -45,6 +46,10 @@ def bring_online(
         for filter_state, sub in history.filter_states.of(subs):
             index.watch(txn, filter_state)
             filter_state.join(progress, sub)
+        for offset in progress.in_flight():
+            if offset <= history.ends.cleaned:  # compaction has not watched it meanwhile
+                CompactionTask.PINNED.add(txn, offset)
+    progress.unsent_after = None
     history.journal.begin(progress)
     return is_whole
 
@@ -55,6 +60,7 @@ def take_offline(
     """Move a consumer to its rows. The caller writes its record."""
     if progress.id in history.journal.online:
         history.journal.end(progress)
+    progress.unsent_after = None
     for at, value in _offline_rows(history, progress, subs).items():
         txn.put(*at, value)
     for filter_state, _ in history.filter_states.of(subs):
@@ -75,7 +81,7 @@ def go_back(
         start = start_of(sub, position)
         if start < ends.watermark and start < (slowest := filter_state.slowest(txn)):
             if loss := _loss(txn, filter_state, min(ends.coarse, slowest), start):
-                filter_state.lose(txn, loss)
+                filter_state.lose(txn, ends, loss)
             ends.indexed = min(ends.indexed, start)
             ends.cleaned = min(ends.cleaned, start)
 

@@ -1,32 +1,48 @@
-"""Who needs history, and how much of it. The index knows the sizes, so few blocks are read."""
+"""The backlog of a consumer: the one count of what it is still owed.
+
+A consumer is owed a message, once however many of its filters match, if
+
+* the message is in flight to it, and the client has not acknowledged it; or
+* the message matches a subscription above the position of that subscription, unless it has expired,
+  is superseded, is the consumer's own under No Local, or came through another subscription.
+
+Messages with QoS 0 count only for an offline session. Superseded ones count for a sink, which sends
+them. Copies of retained messages are not in the history, and do not count.
+
+The index has nearly all that this needs, and the summaries of its rows spare a look at most
+entries.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache
 from heapq import merge
-from itertools import groupby, islice, takewhile
-from operator import attrgetter
-from typing import Final
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import NamedTuple
+from zlib import crc32
 
-from storage.api import BacklogOwner, ConsumerBacklog, Subscription, TopicSizes
+from storage.api import (
+    NO_LOCAL,
+    SINK_PREFIX,
+    BacklogOwner,
+    ConsumerBacklog,
+    CountedBacklog,
+    Subscription,
+)
 from storage.engine import index
-from storage.engine.block_ranges import UnindexedBlocks, block_range_at, block_ranges_after
-from storage.engine.filter_state import FilterState, needs, read_filter_state, start_of
-from storage.engine.index import IndexEntry
+from storage.engine.block_ranges import BlockFinder, UnindexedBlocks, block_ranges_after
+from storage.engine.filter_state import needs, read_filter_state, start_of
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.reading import matching
-from storage.engine.records import find, progress_of, subscriptions_of
-from storage.rows.blocks import ONE_MESSAGE, Block
-from storage.rows.kv import U64, ReadTxn, Space
-from storage.rows.meta import Ends, read_ends
+from storage.engine.records import find, load, progress_of, subscriptions_of
+from storage.rows.index import OPEN, QOS0, REPLACEABLE, UNKNOWN, IndexDamaged, IndexEntry, IndexRow
+from storage.rows.kv import MAX_OFFSET, U64, ReadTxn, Space
+from storage.rows.meta import Ends
 from storage.rows.records import ConsumerRow, sound
 from storage.topics.filters import Filters
 from storage.topics.prefilter import Prefilter
-
-EXACT_BLOCKS_MAX: Final = 256
-"""Blocks that a count of one backlog reads because several of its filters have entries there.
-Beyond that, a message counts once for each filter that matches it."""
 
 
 def backlog_owners(
@@ -48,7 +64,8 @@ def backlog_owner_of(
     record: ConsumerRow, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> BacklogOwner | None:
     """Describe what a consumer needs, None = nothing."""
-    in_flight, position = progress.in_flight(), progress.position()
+    in_flight = progress.in_flight()
+    position = min([progress.cursor, *(offset - 1 for offset in in_flight)])
     subs = [sub for sub in subs if needs(sub)]
     starts = [start_of(sub, progress.cursor) for sub in subs] + [one - 1 for one in in_flight]
     if not starts:
@@ -64,102 +81,217 @@ def backlog_owner_of(
     )
 
 
-def sizes(txn: ReadTxn, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
-    """See storage.api.Store.sizes. after: an offset and the key of a filter state. The last page
-    has the tail."""
-    ends = read_ends(txn)
-    page: list[TopicSizes] = []
-    for key, raw in txn.scan(Space.FILTER, after[8:]):
-        if limit <= 0:
-            return page, U64.pack(0) + key
-        filter_state = FilterState.unpack(raw)
-        begin = int.from_bytes(after[:8], "big") if key == after[8:] else 0
-        some = list(islice(_index_entries(txn, ends, filter_state, begin), limit))
-        if some:
-            blocks = tuple((index_entry.lowest, index_entry.size) for index_entry in some)
-            page.append(TopicSizes(filter_state.filter, blocks, is_filter=True))
-        if len(some) == limit:
-            return page, U64.pack(some[-1].last) + key
-        limit -= len(some) + 1
-    unindexed: dict[bytes, list[tuple[int, int]]] = {}
-    for _, _, _, block in block_ranges_after(txn, ends, ends.indexed):
-        if block is not None:
-            for topic, at in block.positions().items():
-                unindexed.setdefault(topic, []).append((block.offsets[at[0]], block.size(at)))
-    return page + [TopicSizes(topic, tuple(found)) for topic, found in unindexed.items()], b""
+class Counting(NamedTuple):
+    """What all counts of one transaction share. now_ms: messages expire by this time."""
+
+    txn: ReadTxn
+    ends: Ends
+    journal: Journal
+    unindexed: UnindexedBlocks
+    now_ms: int
+
+    def backlog(
+        self, client_id: bytes, only: Collection[bytes] = (), through: int | None = None
+    ) -> ConsumerBacklog:
+        """See storage.api.Store.backlog. Raises RecordDamaged."""
+        record = find(self.txn, client_id)
+        return ConsumerBacklog() if record is None else self._of(record, only, through)
+
+    def backlogs(self, consumer_ids: Iterable[int]) -> list[CountedBacklog]:
+        """See storage.api.Store.backlogs."""
+
+        def count(consumer_id: int) -> CountedBacklog | None:
+            record = load(self.txn, consumer_id)
+            if record is None:
+                return None
+            deadline_ms = record.deadline_ms or 0
+            return CountedBacklog(record.client_id, record.id, self._of(record), deadline_ms)
+
+        return list(filter(None, sound(count, consumer_ids)))
+
+    def _of(
+        self, record: ConsumerRow, only: Collection[bytes] = (), through: int | None = None
+    ) -> ConsumerBacklog:
+        progress = progress_of(self.txn, self.journal, record)
+        return self.owed(record, progress, subscriptions_of(self.txn, record.id), only, through)
+
+    def owed(
+        self,
+        record: ConsumerRow,
+        progress: ConsumerProgress,
+        subs: Sequence[Subscription],
+        only: Collection[bytes] = (),
+        through: int | None = None,
+    ) -> ConsumerBacklog:
+        """Count the backlog of a consumer. only, through: see storage.api.Store.backlog."""
+        try:
+            return _Tally(self, record, progress, subs, only, through).count(uses_index=True)
+        except IndexDamaged:
+            return _Tally(self, record, progress, subs, only, through).count(uses_index=False)
 
 
-def _index_entries(
-    txn: ReadTxn, ends: Ends, filter_state: FilterState, after: int
-) -> Iterator[IndexEntry]:
-    return takewhile(
-        lambda index_entry: index_entry.last <= ends.indexed,
-        index.index_entries(txn, filter_state.id, after),
-    )
+class _Range(NamedTuple):
+    """A subscription has had its messages from ``began`` to ``start``, and is owed later ones.
+
+    own: the origin whose messages it does not get, None = it gets all.
+    """
+
+    began: int
+    start: int
+    own: int | None
 
 
-def backlog(
-    txn: ReadTxn, journal: Journal, unindexed: UnindexedBlocks, client_id: bytes
-) -> ConsumerBacklog:
-    """See storage.api.Store.backlog. Raises RecordDamaged."""
-    record = find(txn, client_id)
-    if record is None:
-        return ConsumerBacklog(0, 0)
-    progress, subs = progress_of(txn, journal, record), subscriptions_of(txn, record.id)
-    return queued(txn, read_ends(txn), unindexed, progress, subs)
+class _Tally:
+    """The count of one backlog."""
 
+    def __init__(
+        self,
+        counting: Counting,
+        record: ConsumerRow,
+        progress: ConsumerProgress,
+        subs: Sequence[Subscription],
+        only: Collection[bytes],
+        through: int | None,
+    ) -> None:
+        self._txn, self._ends, _, self._unindexed, self._now_ms = counting
+        self._blocks = BlockFinder(self._txn, self._ends)
+        self._through = self._ends.head if through is None else through
+        self._ranges: Filters[_Range] = Filters()
+        for sub in filter(needs, subs):
+            began = sub.from_offset if sub.subscribed_at is None else sub.subscribed_at
+            start = (
+                MAX_OFFSET if only and sub.filter not in only else start_of(sub, progress.cursor)
+            )
+            own = crc32(record.client_id) if sub.options & NO_LOCAL else None
+            self._ranges[sub.filter] = _Range(began, start, own)
+        self._unacknowledged = [] if only else progress.unacknowledged()
+        self._in_flight = set(progress.in_flight())
+        self._is_sink = record.client_id.startswith(SINK_PREFIX)
+        self._qos0_after = MAX_OFFSET
+        if only or (record.detached_ms and record.client_id[:1] != b"\0"):
+            self._qos0_after = record.qos0_after
+        self._overlaps = self._ranges.may_overlap()
+        self._served_through = 0
+        if self._overlaps:
+            self._served_through = max(one.start for one in self._ranges.values())
+        self._latest: dict[bytes, IndexEntry | None] = {}
+        self._messages = self._bytes = self._qos0_messages = self._qos0_bytes = 0
+        self._oldest = MAX_OFFSET
 
-def queued(
-    txn: ReadTxn,
-    ends: Ends,
-    unindexed: UnindexedBlocks,
-    progress: ConsumerProgress,
-    subs: Sequence[Subscription],
-) -> ConsumerBacklog:
-    """Count the entries that are in flight to a consumer, or match behind its cursor."""
-    starts: Filters[int] = Filters()
-    for sub in filter(needs, subs):
-        starts[sub.filter] = start_of(sub, progress.cursor)
-    size = _size_behind(txn, ends, unindexed, starts) if starts else 0
-    block: Block | None = None
-    for offset in sorted(set(progress.in_flight())):
-        if ends.floor < offset <= ends.head and (block is None or offset > block.last):
-            block = block_range_at(txn, ends, offset, is_shared=True).block
-        if block is not None and offset in block.offsets:
-            position = block.offsets.index(offset)
-            if all(offset <= start for start in starts.match(block.topics[position])):
-                size += block.size([position])
-    return ConsumerBacklog(*divmod(size, ONE_MESSAGE))
+    def count(self, *, uses_index: bool) -> ConsumerBacklog:
+        """Raises IndexDamaged."""
+        for offset in sorted(set(self._unacknowledged)):
+            if found := self._blocks.entry_at(offset):
+                self._add(found.index_entry)
+        wanted = {name: one for name, one in self._ranges.items() if one.start < self._through}
+        if wanted:
+            if uses_index:
+                self._count_indexed(wanted)
+            self._count_blocks(wanted, uses_index=uses_index)
+        for entry in filter(None, self._latest.values()):
+            self._add(entry)
+        oldest = self._oldest if self._messages else 0
+        return ConsumerBacklog(
+            self._messages, self._bytes, self._qos0_messages, self._qos0_bytes, oldest
+        )
 
+    def _count_indexed(self, wanted: dict[bytes, _Range]) -> None:
+        through = min(self._through, self._ends.indexed)
+        plain_after = max([self._served_through, *self._in_flight])
+        sources = [
+            (index.rows(self._txn, filter_state.id, one.start), one)
+            for name, one in wanted.items()
+            if one.start < through and (filter_state := read_filter_state(self._txn, name))
+        ]
+        if self._overlaps and len(sources) > 1:
+            merged = merge(*(_entries(rows, one, through) for rows, one in sources))
+            for _, same in groupby(merged, itemgetter(0)):
+                self._consider(*next(same))  # first comes a filter without No Local
+            return
+        for rows, one in sources:
+            for row in rows:
+                if self._is_plain(row, one, max(plain_after, one.start), through):
+                    self._messages += row.summary.messages
+                    self._bytes += row.summary.bytes
+                    self._oldest = min(self._oldest, row.summary.first)
+                else:
+                    for entry, is_own in _entries([row], one, through):
+                        self._consider(entry, is_own)
 
-def _size_behind(txn: ReadTxn, ends: Ends, unindexed: UnindexedBlocks, starts: Filters[int]) -> int:
-    """Return the size of the entries that match a filter above its start."""
-    sieve, lowest = Prefilter(starts), min(starts.values())
+    def _is_plain(self, row: IndexRow, one: _Range, after: int, through: int) -> bool:
+        """Return whether every entry of a row is owed, so that its summary will do."""
+        summary = row.summary
+        return (
+            row.bound != OPEN
+            and after < summary.first
+            and summary.last <= through
+            and not summary.kinds
+            and not 0 < summary.expires_ms <= self._now_ms
+            and (one.own is None or not row.may_be_from(one.own))
+        )
 
-    def size_in(block: Block | None) -> int:
-        if block is None:
-            return 0
-        found = matching(block, lowest, sieve, cache(lambda topic: len(starts.match(topic))))
-        if block.first <= max(starts.values()):
-            found = [at for at in found if block.offsets[at] > min(starts.match(block.topics[at]))]
-        return block.size(found) if found else 0
-
-    rows = [
-        _index_entries(txn, ends, filter_state, start)
-        for topic_filter, start in starts.items()
-        if (filter_state := read_filter_state(txn, topic_filter))
-    ]
-    size = sum(
-        size_in(block_range.block)
-        for block_range in unindexed.block_ranges(txn, ends, lowest, sieve)
-    )
-    cuts, exact_left = set(starts.values()), EXACT_BLOCKS_MAX
-    for last, group in groupby(merge(*rows), attrgetter("last")):
-        index_entries = list(group)
-        is_cut = any(index_entries[0].lowest <= start < last for start in cuts)
-        if is_cut or (len(index_entries) > 1 and exact_left > 0):
-            exact_left -= 1
-            size += size_in(block_range_at(txn, ends, last, is_shared=True).block)
+    def _count_blocks(self, wanted: dict[bytes, _Range], *, uses_index: bool) -> None:
+        """Count in the unindexed blocks, or in all."""
+        txn, ends, prefilter = self._txn, self._ends, Prefilter(wanted)
+        after = min(one.start for one in wanted.values())
+        ranges_of: Callable[[bytes], list[_Range]] = cache(self._ranges.match)
+        if uses_index:
+            after = max(after, ends.indexed)
+            block_ranges = self._unindexed.block_ranges(txn, ends, after, prefilter)
         else:
-            size += sum(index_entry.size for index_entry in index_entries)
-    return size
+            block_ranges = block_ranges_after(txn, ends, after)
+        for _, _, _, block in block_ranges:
+            if block is None:
+                continue
+            positions = matching(block, after, prefilter, lambda topic: len(ranges_of(topic)))
+            for at, entry in zip(positions, block.index_entries(positions), strict=True):
+                topic = block.topics[at]
+                owns = [one.own for one in ranges_of(topic) if one.start < entry.offset]
+                if owns and entry.offset <= self._through:
+                    self._consider(entry, set(owns) == {entry.origin}, topic)
+
+    def _consider(self, entry: IndexEntry, is_own: bool, topic: bytes | None = None) -> None:
+        """Count an entry that a subscription has not come to, if it is owed.
+
+        is_own: No Local keeps it from the consumer. It still supersedes others.
+        """
+        offset, _, kind, origin, expires_ms = entry
+        is_owed = not (
+            is_own
+            or kind == UNKNOWN
+            or offset in self._in_flight
+            or 0 < expires_ms <= self._now_ms
+            or (kind == QOS0 and offset <= self._qos0_after)
+        )
+        is_replaceable = kind == REPLACEABLE and not self._is_sink
+        if topic is None and (is_replaceable or (is_owed and offset <= self._served_through)):
+            found = self._blocks.entry_at(offset)
+            topic = None if found is None else found.topic
+        if topic is not None and is_owed and offset <= self._served_through:
+            is_owed = not any(
+                one.began < offset <= one.start and one.own != origin
+                for one in self._ranges.match(topic)
+            )
+        if topic is not None and is_replaceable:
+            self._latest[topic] = entry if is_owed else None
+        elif is_owed:
+            self._add(entry)
+
+    def _add(self, entry: IndexEntry) -> None:
+        self._messages += 1
+        self._bytes += entry.bytes
+        self._oldest = min(self._oldest, entry.offset)
+        if entry.kind == QOS0:
+            self._qos0_messages += 1
+            self._qos0_bytes += entry.bytes
+
+
+def _entries(
+    rows: Iterable[IndexRow], one: _Range, through: int
+) -> Iterator[tuple[IndexEntry, bool]]:
+    """Yield the entries of some rows that a subscription has not come to, and whether No Local
+    keeps each from it."""
+    for row in rows:
+        for entry in row.entries():
+            if one.start < entry.offset <= through:
+                yield entry, entry.origin == one.own

@@ -16,7 +16,7 @@ from storage.api.errors import RecordDamaged, StoreRefusal
 from storage.engine import consumers, losses
 from storage.engine.compaction import prune
 from storage.engine.history import WriterState
-from storage.engine.removal import erase
+from storage.engine.removal import drop_qos0, erase
 from storage.engine.retained_copies import keep_lent
 from storage.outbox import operations as writing
 from storage.outbox.tables import Tables
@@ -87,6 +87,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.RecordLoss: _record_loss,
     api.Prune: prune,
     api.Erase: erase,
+    api.DropQos0: drop_qos0,
     api.TakeOver: _take_over,
 }
 
@@ -108,6 +109,7 @@ _FREEING: Final = (
     api.Expire,
     api.Prune,
     api.Erase,
+    api.DropQos0,
     api.Detach,
     outbox.Drop,
     outbox.Purge,

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from storage.rows.blocks import Block, Damage
+from storage.rows.index import IndexEntry
 from storage.rows.kv import U64, ReadTxn, Space
 from storage.rows.meta import Ends
 from storage.rows.names import NameCache
@@ -65,6 +66,33 @@ def block_ranges_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[BlockRa
         block_range = block_range_at(txn, ends, after + 1)
         yield block_range
         after = block_range.last
+
+
+class FoundEntry(NamedTuple):
+    """What a count of backlogs has to know of an entry."""
+
+    topic: bytes
+    index_entry: IndexEntry
+
+
+class BlockFinder:
+    """Finds entries by their offsets, in one transaction. Ascending offsets cost least."""
+
+    def __init__(self, txn: ReadTxn, ends: Ends) -> None:
+        self._txn = txn
+        self._ends = ends
+        self._range = BlockRange(0, 0, b"", None)
+
+    def entry_at(self, offset: int) -> FoundEntry | None:
+        """Describe an entry, None = it is deleted, or its block is damaged."""
+        if not self._ends.floor < offset <= self._ends.head:
+            return None
+        if not self._range.first <= offset <= self._range.last:
+            self._range = block_range_at(self._txn, self._ends, offset, is_shared=True)
+        block = self._range.block
+        if block is None or (position := block.position_of(offset)) is None:
+            return None
+        return FoundEntry(block.topics[position], next(block.index_entries([position])))
 
 
 class UnindexedBlocks:

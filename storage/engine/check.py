@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import cache
 from itertools import islice
 from typing import Final
 
@@ -24,10 +23,10 @@ from storage.api import GROUP, RETAINED_COPY, UNRECORDED, Claim, Subscription
 from storage.api.errors import RecordDamaged
 from storage.encryption.cipher import OVERHEAD_BYTES, is_encrypted
 from storage.encryption.database import key_rows
-from storage.engine import index, losses, marks
+from storage.engine import losses, marks
 from storage.engine.filter_state import FilterState, FilterStates
 from storage.engine.history import WriterState
-from storage.engine.index import CompactionTask, IndexEntry
+from storage.engine.index_check import IndexCheck
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.records import OWN_ROWS, progress_of, rows_of, subscriptions_of
 from storage.engine.retained_copies import lent_faults, whole
@@ -109,18 +108,16 @@ def _history(txn: ReadTxn, ends: Ends, filter_states: FilterStates | None) -> It
         yield from blocks.add(int.from_bytes(key, "big"), raw)
     yield from blocks.totals()
     if filter_states is not None:
-        yield from blocks.index_totals()
+        yield from blocks.index.totals(has_seen_all=blocks.is_sound)
 
 
 class _HistoryCheck:
-    """The check of all blocks. rows: those of the index that they have."""
+    """The check of all blocks."""
 
     def __init__(self, txn: ReadTxn, ends: Ends, filter_states: FilterStates) -> None:
-        self.filter_states = filter_states
-        self.slowest = cache(lambda filter_state: filter_state.slowest(txn))
-        self.txn = txn
+        self.index = IndexCheck(txn, ends, filter_states)
         self.ends = ends
-        self.begin = self.expected = self.blocks = self.rows = self.bytes = self.messages = 0
+        self.begin = self.expected = self.blocks = self.bytes = self.messages = 0
         self.is_sound = True
 
     def add(self, first: int, raw: bytes) -> Iterator[str]:
@@ -146,21 +143,7 @@ class _HistoryCheck:
         if block.last <= self.ends.floor:
             yield f"the block of {first} is below the floor {self.ends.floor}"
         yield from entry_faults(block)
-        yield from self._index(block)
-
-    def _index(self, block: Block) -> Iterator[str]:
-        for filter_state, positions in self.filter_states.in_block(block).items():
-            entry, found = (
-                IndexEntry.of(block, positions),
-                index.index_entry_in(self.txn, filter_state, block.last),
-            )
-            if found is not None:
-                self.rows += 1
-                if found != entry:
-                    yield f"the index of filter {filter_state.id} differs from block {block.first}"
-            elif block.last <= self.ends.indexed and entry.highest > self.slowest(filter_state):
-                number = filter_state.id
-                yield f"the index of filter {number} does not name the block of {block.first}"
+        yield from self.index.add(block)
 
     def totals(self) -> Iterator[str]:
         """Compare the counts."""
@@ -177,20 +160,6 @@ class _HistoryCheck:
             yield f"the blocks have {self.bytes} bytes, {ends.bytes} are counted"
         if self.is_sound and self.messages != ends.messages:
             yield f"there are {self.messages} entries, {ends.messages} are counted"
-
-    def index_totals(self) -> Iterator[str]:
-        """Look for rows of the index that no block has, or that would never be released."""
-        txn = self.txn
-        rows = Counter(int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.FILTER_INDEX))
-        found = 0
-        for number, count in rows.items():
-            filter_state = self.filter_states.by_id.get(number)
-            found += count if filter_state else 0
-            may_move = filter_state is None or filter_state.online
-            if may_move and txn.get(Space.CHORE, CompactionTask.RELEASE.key(number)) is None:
-                yield f"the index rows of filter {number} would never be released"
-        if self.is_sound and found != self.rows:
-            yield f"the index by filter names {found} blocks for {self.rows}"
 
 
 def entry_faults(block: Block) -> Iterator[str]:
@@ -249,7 +218,7 @@ def _consumers(
         if txn.get(Space.CONSUMER, U64.pack(number)) is None:
             yield f"consumer {number} is in the journal, and has no record"
     yield from surplus(
-        txn, (*OWN_ROWS, Space.CLIENT, Space.EXPIRY, Space.ATTACHED), rows, "consumers"
+        txn, (*OWN_ROWS, Space.CLIENT, Space.EXPIRY, Space.ATTACHED, Space.WIDE), rows, "consumers"
     )
     if filter_states is not None:
         yield from surplus(txn, (Space.POSITION, Space.IN_FLIGHT), rows, "consumers")

@@ -1,55 +1,67 @@
-"""Prune: compacts the history, so that its size follows what is still needed.
+"""Prune: compacts the history, so that its size follows what consumers are owed.
 
-A block passes two frontiers. At ``Ends.indexed`` it gets index rows for the filter states that need
-it. At ``Ends.cleaned``, when it is old enough, it loses the entries that nobody needs. Most blocks
-pass both at once and are deleted whole. A block that survives is cleaned again only when a
-subscriber has moved past it, so messages for offline sessions cost nothing while they wait.
+A block passes two frontiers. At ``Ends.indexed`` its needed entries are indexed. At
+``Ends.cleaned``, when it is old enough, it loses the entries that nobody is owed: those that are
+acknowledged, expired or superseded. Most blocks pass both at once and are deleted whole. A block
+that survives is cleaned again only for a task (storage.engine.tasks).
 
-Rule 1. Only the limits of the operation delete an entry that is needed
-        (storage.engine.filter_state).
+Rule 1. Only the limits of the operation delete an entry that is owed, or is in flight.
 Rule 2. One operation does a bounded amount of work, which depends on the rows alone.
+Rule 3. An operation that finds no work changes no row.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import Counter
+from functools import cached_property
 from itertools import islice, takewhile
 from typing import Final
 
-from storage.api import Prune, Pruned
-from storage.engine import index, marks
+from storage.api import SINK_PREFIX, Prune, Pruned
+from storage.api.errors import RecordDamaged
+from storage.engine import index, marks, tasks
 from storage.engine.block_ranges import BlockRange, block_range_at, block_ranges_after
-from storage.engine.filter_state import FilterState
+from storage.engine.filter_state import FilterState, needs, start_of
 from storage.engine.history import WriterState
-from storage.engine.index import CompactionTask, IndexEntry
+from storage.engine.index import FilterIndex
+from storage.engine.records import progress_of, records, subscriptions_of
 from storage.engine.removal import Matches, Removal
-from storage.rows.blocks import ONE_MESSAGE, Block
-from storage.rows.kv import U64, Space, WriteTxn, get_u64
+from storage.engine.tasks import CompactionTask
+from storage.rows.blocks import Block
+from storage.rows.index import UNKNOWN, IndexEntry
+from storage.rows.kv import MAX_OFFSET, Space, WriteTxn
+from storage.topics.filters import Filters
 
 WORK_BYTES_MAX: Final = 4 << 20
 """Blocks that one operation looks at."""
 RELEASE_MAX: Final = 256
-"""Blocks that one operation schedules. It releases as many rows, or ``topics_max``."""
+"""Filters whose index one operation releases."""
+RELEASE_ENTRIES_MIN: Final = 8192
+"""Index entries that one operation releases, or four times ``topics_max``."""
+TASKS_MAX: Final = 2048
+"""Tasks of one kind that one operation looks at."""
 YOUNG_ENTRIES_MAX: Final = 32_768
 YOUNG_BLOCKS_MAX: Final = 256
 YOUNG_BYTES_MAX: Final = 4 << 20
 """How far behind the head a block may still be young, and at most a quarter of the history's limit.
-This bounds the tail that readers search, and the garbage that waits behind a young block."""
-DUE_PART: Final = 4
-"""A block is rewritten at once when one part in so many is released. Of the others, an operation
-rewrites one: 500 sessions that return one by one do not rewrite their block 500 times."""
+This bounds the unindexed blocks that readers search, and the garbage behind a young block."""
+WORTH_PART: Final = 4
+WASTE_ENTRIES_MAX: Final = 2048
+"""A rewrite is worth its cost if it frees one part in WORTH_PART of a block. Beyond that, one
+operation copies so many entries: 500 sessions that return one by one do not rewrite their blocks
+500 times."""
 
 
 def prune(txn: WriteTxn, history: WriterState, op: Prune) -> Pruned:
     """See storage.api.Prune."""
     pruning = _Pruning(txn, history, op)
-    has_more_to_release = pruning.release()
-    more = pruning.force() or pruning.revisit() or pruning.sweep()
-    more = more or has_more_to_release or pruning.unpin()
-    pruning.removal.close()
-    marks.fold(txn, history.ends, op.marks_max)
-    return Pruned(history.ends.floor, pruning.removal.blocks, more)
+    has_tasks = any(txn.scan(Space.CHORE))
+    has_more_tasks = has_tasks and pruning.schedule()
+    more = pruning.force() or (has_tasks and pruning.revisit()) or pruning.sweep()
+    more = pruning.close() or more or has_more_tasks
+    ends = history.ends
+    marks.fold(txn, ends, op.marks_max)
+    return Pruned(ends.floor, pruning.removal.blocks, more, pruning.expired, pruning.superseded)
 
 
 class _Pruning:
@@ -57,12 +69,22 @@ class _Pruning:
 
     def __init__(self, txn: WriteTxn, history: WriterState, op: Prune) -> None:
         self._txn = txn
+        self._history = history
         self._filter_states = history.filter_states
         self._ends = history.ends
         self._op = op
         self._upto = self._ends.head if op.upto is None else op.upto
-        self._topics = self._bytes = 0
+        self._topics = self._bytes = self._waste = 0
+        self._to_revisit: list[int] = []
         self.removal = Removal(txn, history, op.now_ms)
+        self.expired = self.superseded = 0
+
+    def close(self) -> bool:
+        """Write what the steps have collected."""
+        indexed = self._ends.indexed
+        has_scheduled = self._store_revisits()
+        self.removal.close()
+        return has_scheduled or self._ends.indexed < indexed
 
     @property
     def _is_spent(self) -> bool:
@@ -74,16 +96,15 @@ class _Pruning:
         )
 
     @property
-    def _is_pressed(self) -> bool:
+    def _is_near_limit(self) -> bool:
         op, ends = self._op, self._ends
         return 0 < op.fit_bytes < ends.bytes or 0 < op.fit_messages < ends.messages
 
     def _match(self, block: Block) -> Matches:
-        """Return the entries of the filter states that it matters to."""
+        """Return the entries of the filters that the block matters to."""
         topics = set(block.topics)
-        matches = (
-            {} if self.removal.is_passed(block, topics) else self._filter_states.in_block(block)
-        )
+        is_passed = self.removal.is_passed(block, topics)
+        matches = {} if is_passed else self._filter_states.in_block(block)
         self._topics += max(len(topics), len(matches))
         self._bytes += block.raw_bytes
         return matches
@@ -106,8 +127,8 @@ class _Pruning:
                 removal.drop_damaged(block_range)
                 continue
             matches = self._match(block)
-            removal.mark(block, range(count), matches, removal.needed(block, matches))
-            removal.keep_only(block_range, range(count, block.count), matches)
+            removal.lose(block, range(count), matches)
+            removal.keep_only(block_range, block, range(count, block.count), matches)
             if count < block.count:
                 break
         return False
@@ -121,96 +142,147 @@ class _Pruning:
         surplus = ends.messages - op.messages_max if op.messages_max else 0
         return max(bisect_right(offsets, op.through), min(surplus, len(offsets)))
 
+    # ------------------------------------------------------------------------- tasks that are due
+
+    def schedule(self) -> bool:
+        """Turn the tasks whose event has happened into revisits of their blocks."""
+        more = [self._release(), self._unpin(), self._expire(), self._follow_sinks()]
+        self._store_revisits()
+        return any(more)
+
+    def _store_revisits(self) -> bool:
+        """Returns whether there were any. The sweep comes to blocks above ``Ends.cleaned``."""
+        floor, cleaned = self._ends.floor, self._ends.cleaned
+        offsets = [offset for offset in self._to_revisit if floor < offset <= cleaned]
+        self._to_revisit = []
+        tasks.revisit(self._txn, offsets)
+        return bool(offsets)
+
+    def _release(self) -> bool:
+        """Delete the index entries that subscribers have passed."""
+        txn, ends = self._txn, self._ends
+        entries_left = max(4 * self._op.topics_max, RELEASE_ENTRIES_MIN)
+        due = list(islice(CompactionTask.RELEASE.scan(txn, ends.released + 1), TASKS_MAX))
+        changed = 0
+        for number, _ in due:
+            filter_state = self._filter_states.by_id.get(number) or FilterState(number, b"")
+            released = self._release_filter(filter_state, entries_left)
+            self._to_revisit += released
+            entries_left -= len(released)
+            if entries_left <= 0:
+                return True
+            if not (filter_state.online and index.is_indexed(txn, filter_state)):
+                CompactionTask.RELEASE.delete(txn, number)
+            ends.released = number
+            changed += bool(released)
+            if changed >= RELEASE_MAX:
+                return True
+        if len(due) < TASKS_MAX:
+            ends.released = 0
+        return bool(ends.released)
+
+    def _release_filter(self, filter_state: FilterState, limit: int) -> list[int]:
+        with self.removal.repairing(filter_state):
+            indexed = FilterIndex(self._txn, filter_state)
+            if indexed.first > filter_state.slowest_offline(self._txn):
+                return []  # this spares a look at all online subscribers
+            released = indexed.release(self.removal.slowest(filter_state), limit)
+            indexed.save()
+            return released
+        return []
+
+    def _unpin(self) -> bool:
+        """Find the entries that are in flight to no online consumer any more."""
+        txn, ends = self._txn, self._ends
+        pinned = list(islice(CompactionTask.PINNED.scan(txn, ends.unpinned + 1), TASKS_MAX))
+        for offset, _ in pinned:
+            if offset not in self.removal.in_flight_online:
+                CompactionTask.PINNED.delete(txn, offset)
+                self._to_revisit.append(offset)
+        ends.unpinned = pinned[-1][0] if len(pinned) == TASKS_MAX else 0
+        return bool(ends.unpinned)
+
+    def _expire(self) -> bool:
+        """Find the blocks with an entry that has expired."""
+        waiting = CompactionTask.EXPIRE.scan(self._txn)
+        due = list(islice(takewhile(lambda task: task[0] <= self._op.now_ms, waiting), TASKS_MAX))
+        for expires_ms, last in due:
+            CompactionTask.EXPIRE.delete(self._txn, expires_ms, last)
+            self._to_revisit.append(last)
+        return len(due) == TASKS_MAX
+
+    def _follow_sinks(self) -> bool:
+        """Find the blocks with superseded entries that a sink has passed."""
+        txn, sink_id, more = self._txn, 0, False
+        while (found := CompactionTask.SINK.next(txn, sink_id + 1)) is not None:
+            sink_id = found
+            starts = self._sinks.get(sink_id)
+            bound = sink_id, min(starts.values()) if starts else MAX_OFFSET
+            passed = takewhile(bound.__ge__, CompactionTask.SINK.scan(txn, sink_id))
+            due = list(islice(passed, TASKS_MAX))
+            for _, last in due:
+                CompactionTask.SINK.delete(txn, sink_id, last)
+                self._to_revisit.append(last)
+            more |= len(due) == TASKS_MAX
+        return more
+
+    @cached_property
+    def _sinks(self) -> dict[int, Filters[int]]:
+        """Consumer id of each sink -> where it needs each of its filters from."""
+        txn, found = self._txn, {}
+        names = txn.scan(Space.CLIENT, SINK_PREFIX, SINK_PREFIX + b"\xff")
+        for record in records(txn, [packed_id for _, packed_id in names]):
+            starts: Filters[int] = Filters()
+            try:
+                cursor = progress_of(txn, self._history.journal, record).cursor
+                for sub in filter(needs, subscriptions_of(txn, record.id)):
+                    starts[sub.filter] = start_of(sub, cursor)
+            except RecordDamaged:
+                continue  # it cannot resume, and check reports it
+            found[record.id] = starts
+        return found
+
     # ------------------------------------------------------------------- blocks that survived
 
-    def release(self) -> bool:
-        """Delete the index rows that subscribers have passed, and schedule their blocks."""
-        txn, ends = self._txn, self._ends
-        released: Counter[int] = Counter()
-        rows_left = max(self._op.topics_max, RELEASE_MAX)
-        while (number := CompactionTask.RELEASE.next(txn, ends.released)) and (
-            limit := min(rows_left, RELEASE_MAX - len(released))
-        ):
-            filter_state = self._filter_states.by_id.get(number) or FilterState(number, b"")
-            passed = self._passed(filter_state, limit)
-            for index_entry in passed:
-                index.delete(txn, filter_state, index_entry.last)
-                released[index_entry.last] += index_entry.size
-            if len(passed) == limit:
-                break
-            rows_left -= len(passed) + 1
-            if not (filter_state.online and index.is_indexed(txn, filter_state)):
-                txn.delete(Space.CHORE, CompactionTask.RELEASE.key(number))
-            ends.released = number
-        if not number:
-            ends.released = 0
-        for last, size in released.items():
-            if ends.floor < last <= ends.cleaned:
-                self._schedule(last, size)
-        return bool(number)
-
-    def _passed(self, filter_state: FilterState, limit: int) -> list[IndexEntry]:
-        offline_position = filter_state.slowest_offline(
-            self._txn
-        )  # often it spares a look at all online ones
-
-        def is_passed(index_entry: IndexEntry) -> bool:
-            return (
-                index_entry.highest <= offline_position
-                and index_entry.highest <= self.removal.slowest(filter_state)
-            )
-
-        return list(
-            islice(takewhile(is_passed, index.index_entries(self._txn, filter_state.id)), limit)
-        )
-
-    def _schedule(self, last: int, size: int) -> None:
-        txn, key = self._txn, CompactionTask.NOT_DUE.key(last)
-        size += get_u64(txn, Space.CHORE, key) or 0
-        messages, size_bytes = divmod(size * DUE_PART, ONE_MESSAGE)
-        block = block_range_at(txn, self._ends, last).block
-        if block is not None and messages < block.count and size_bytes < block.raw_bytes:
-            txn.put(Space.CHORE, key, U64.pack(size))
-        else:
-            txn.delete(Space.CHORE, key)
-            txn.put(Space.CHORE, CompactionTask.DUE.key(last), b"")
-
     def revisit(self) -> bool:
-        """Clean the scheduled blocks again."""
-        txn = self._txn
-        for task in (CompactionTask.DUE, CompactionTask.NOT_DUE):
-            while last := task.next(txn):
-                if self._is_spent:
-                    return True
-                self._clean_again(task, last)
-                if task is CompactionTask.NOT_DUE and not self._is_pressed:
-                    break
-        return False
-
-    def unpin(self) -> bool:
-        """Clean the next pinned block again; near a limit, all up to the last one."""
+        """Clean blocks again, from where the last operation stopped around to there."""
         txn, ends = self._txn, self._ends
-        if self.removal.blocks >= self._op.blocks_max:
-            return self._is_pressed
-        last = CompactionTask.PINNED.next(txn, ends.revisited) or CompactionTask.PINNED.next(txn)
-        while last:
-            ends.revisited = last
-            self._clean_again(CompactionTask.PINNED, last)
-            last = CompactionTask.PINNED.next(txn, last) if self._is_pressed else 0
+        while True:
+            bucket = CompactionTask.REVISIT.next(txn, ends.revisited)
+            if bucket is None and (bucket := CompactionTask.REVISIT.next(txn)) is None:
+                return False
             if self._is_spent:
-                break
-        return bool(last)
+                return True
+            if self._waste > WASTE_ENTRIES_MAX and not self._is_near_limit:
+                return False
+            offsets = tasks.offsets_to_revisit(txn, bucket)
+            CompactionTask.REVISIT.delete(txn, bucket)
+            ends.revisited = bucket + 1
+            self._topics += 1
+            done = 0
+            for number, offset in enumerate(offsets):
+                if offset <= done:
+                    continue
+                if done and self._is_spent:
+                    tasks.revisit(txn, offsets[number:])
+                    return True
+                done = self._clean_again(offset)
 
-    def _clean_again(self, task: CompactionTask, last: int) -> None:
+    def _clean_again(self, offset: int) -> int:
+        """Clean the block with an offset. Returns its last offset."""
         ends = self._ends
-        self._txn.delete(Space.CHORE, task.key(last))
-        self._topics += 1
-        if ends.floor < last <= ends.cleaned:
-            block_range = block_range_at(self._txn, ends, last)
-            if self._is_old(block_range) and last <= self._upto:
-                self._visit(block_range, cleans=True)
-            else:
-                ends.cleaned = block_range.first - 1
+        if not ends.floor < offset <= ends.cleaned:
+            return offset
+        block_range = block_range_at(self._txn, ends, offset)
+        block = block_range.block
+        if not self._is_old(block_range) or block_range.last > self._upto:
+            ends.cleaned = block_range.first - 1
+            return block_range.last
+        messages, size = ends.messages, ends.bytes
+        self._visit(block_range, cleans=True)
+        if block is not None and (size - ends.bytes) * WORTH_PART < block.raw_bytes:
+            self._waste += max(block.count - (messages - ends.messages) * WORTH_PART, 0)
+        return block_range.last
 
     # ------------------------------------------------------------------------- the frontiers
 
@@ -218,9 +290,8 @@ class _Pruning:
         """Clean the blocks that have become old enough, then index the newer ones."""
         ends = self._ends
         for cleans in (True, False):
-            for block_range in block_ranges_after(
-                self._txn, ends, ends.cleaned if cleans else ends.indexed
-            ):
+            frontier = ends.cleaned if cleans else ends.indexed
+            for block_range in block_ranges_after(self._txn, ends, frontier):
                 if block_range.last > self._upto or (cleans and not self._is_old(block_range)):
                     break
                 if self._is_spent:
@@ -239,7 +310,7 @@ class _Pruning:
             block is None
             or not block.count
             or block.stored_ms < self._op.before_ms
-            or self._is_pressed
+            or self._is_near_limit
         )
 
     def _is_young(self, block: Block) -> bool:
@@ -250,40 +321,90 @@ class _Pruning:
             0 < op.young_ms <= block.stored_ms
             and behind <= min(entries_max, YOUNG_BLOCKS_MAX * block.count)
             and behind * self._ends.bytes <= bytes_max * self._ends.messages
-            and not self._is_pressed
+            and not self._is_near_limit
         )
 
     def _visit(self, block_range: BlockRange, *, cleans: bool) -> bool:
-        """Index a block of the tail, and clean it. False: it is young and needed, so it waits."""
+        """Index a block if it is new, and clean it. False: it is young and in use, so it waits."""
         removal, block = self.removal, block_range.block
         if block is None:
             self._visit_damaged(block_range)
             return True
         matches = self._match(block)
         needed = removal.needed(block, matches)
-        if needed and block_range.last > self._ends.indexed:
-            if self._is_young(block):
-                return False
-            for filter_state in needed:
-                index.put(self._txn, filter_state, IndexEntry.of(block, matches[filter_state]))
         kept: set[int] = set().union(*needed.values())
-        if not cleans or len(kept) == block.count:
+        in_flight = removal.in_flight(block) if cleans else set()
+        is_new = block_range.last > self._ends.indexed
+        if is_new and (kept or in_flight) and self._is_young(block):
+            return False
+        if is_new and kept:
+            self._supersede(block, kept)
+        if cleans:
+            kept = self._owed(block, kept, in_flight)
+        if is_new and needed:
+            entries = dict(zip(kept, block.index_entries(kept), strict=True))
+            for filter_state, positions in needed.items():
+                removal.add_to_index(filter_state, [entries[at] for at in positions if at in kept])
+        if not cleans:
             return True
-        if pinned := removal.in_flight(block) - kept:
-            self._txn.put(Space.CHORE, CompactionTask.PINNED.key(block_range.last), b"")
-            kept |= pinned
         if len(kept) < block.count:
             everything = range(block.count)
             going = [at for at in everything if at not in kept] if kept else everything
-            removal.mark(block, going, matches, {})
-            removal.keep_only(block_range, kept, matches)
+            removal.mark(block, going, matches)
+            removal.keep_only(block_range, block, kept, matches)
+        deadlines = block.deadlines().items() if kept else ()
+        if later := [ms for at, ms in deadlines if at in kept and ms > self._op.now_ms]:
+            CompactionTask.EXPIRE.add(self._txn, min(later), block.last)
         return True
+
+    def _supersede(self, block: Block, needed: set[int]) -> None:
+        """Note the newest message of each topic that has ``keep: latest``."""
+        newest = {block.topics[at]: block.offsets[at] for at in block.replaceable() if at in needed}
+        for topic, offset in newest.items():
+            if before := self.removal.latest.note(topic, offset):
+                self._to_revisit.append(before)
+
+    def _owed(self, block: Block, needed: set[int], in_flight: set[int]) -> set[int]:
+        """Return the entries that stay: needed ones that are not stale, and those in flight."""
+        owed = needed
+        if needed:
+            now_ms = self._op.now_ms
+            expired = {at for at, ms in block.deadlines().items() if ms <= now_ms} & needed
+            superseded = self._superseded(block, needed - expired)
+            self.expired += len(expired - in_flight)
+            self.superseded += len(superseded - in_flight)
+            owed = needed - expired - superseded
+        for at in sorted(in_flight - owed):
+            # one of an offline consumer gets its task when that consumer returns, or is deleted
+            if block.offsets[at] in self.removal.in_flight_online:
+                CompactionTask.PINNED.add(self._txn, block.offsets[at])
+        return owed | in_flight
+
+    def _superseded(self, block: Block, needed: set[int]) -> set[int]:
+        """Return the superseded ones of these entries, but none that a sink still needs."""
+        found: set[int] = set()
+        waiting_sinks: set[int] = set()
+        for at in needed.intersection(block.replaceable()):
+            topic, offset = block.topics[at], block.offsets[at]
+            if self.removal.latest.get(topic) > offset:
+                sinks = [
+                    sink_id
+                    for sink_id, starts in self._sinks.items()
+                    if any(start < offset for start in starts.match(topic))
+                ]
+                waiting_sinks.update(sinks)
+                if not sinks:
+                    found.add(at)
+        for sink_id in sorted(waiting_sinks):
+            CompactionTask.SINK.add(self._txn, sink_id, block.last)
+        return found
 
     def _visit_damaged(self, block_range: BlockRange) -> None:
         """A damaged block stays while somebody may need it, who is told when it reads."""
         self._topics += len(self._filter_states.by_id)
         owners = self.removal.owners_of_damaged(block_range)
-        for filter_state, index_entry in owners:
-            index.put(self._txn, filter_state, index_entry)
         if not owners:
             self.removal.drop_damaged(block_range)
+        elif block_range.last > self._ends.indexed:
+            for filter_state in owners:
+                self.removal.add_to_index(filter_state, [IndexEntry(block_range.last, 0, UNKNOWN)])

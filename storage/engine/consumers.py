@@ -18,7 +18,6 @@ from itertools import islice
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
     INCARNATION_BYTES,
-    RETAINED_COPY,
     UNCHANGED,
     UNCLAIMED,
     Acquire,
@@ -41,7 +40,8 @@ from storage.api import (
 from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
 from storage.engine import index, losses
 from storage.engine.activity import bring_online, go_back, take_offline
-from storage.engine.backlogs import backlog_owner_of, queued
+from storage.engine.backlogs import Counting, backlog_owner_of
+from storage.engine.filter_state import start_of
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
 from storage.engine.records import (
@@ -150,10 +150,10 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
     record.version = op.version
     record.detached_ms, record.expiry_s = 0, op.expiry_s
     progress = progress_of(txn, history.journal, record)
-    found = read_snapshot(txn, record, progress, history.filter_states.get)
+    found = read_snapshot(txn, record, progress, history.filter_states.get, history.ends)
     progress.incarnation = op.incarnation
     if not bring_online(txn, history, progress, found.subscriptions):
-        found = read_snapshot(txn, record, progress, history.filter_states.get)
+        found = read_snapshot(txn, record, progress, history.filter_states.get, history.ends)
     _save(txn, record, before)
     return Acquired(existed, found, log, dropped, dropped_id, lost)
 
@@ -209,31 +209,25 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
     """Apply the part of an Advance that goes into the journal. Raises ClaimNotHeld."""
     claims, settled, claims_stored = op.claims, op.settled, progress.claims
     cursor = progress.cursor if op.cursor is None else op.cursor
-    may_go_back = cursor < progress.cursor
     for number, deliveries, _ in claims:
         assert len(deliveries) <= CLAIM_DELIVERIES_MAX, "a claim is too large"
         if number < progress.next_claim and number not in claims_stored:
             raise ClaimNotHeld(progress.id, number)
-        if deliveries and min(deliveries)[0] <= history.ends.watermark:
-            may_go_back = may_go_back or min(deliveries)[0] <= progress.cursor
     for number in settled:
         if number not in claims_stored:
             raise ClaimNotHeld(progress.id, number)
-    if may_go_back:
-        starts = (
-            d.offset - 1
-            for claim in claims
-            for d in claim.deliveries
-            if not d.state & RETAINED_COPY
-        )
-        if (lowest := min([cursor, *starts])) < progress.position():
-            go_back(txn, history, subscriptions_of(txn, progress.id), lowest)
-    progress.cursor = cursor
-    if op.next_packet_id is not None:
-        progress.next_packet_id = op.next_packet_id
-    progress.change(claims, settled, op.received, op.released)
+    unsent_after, next_packet_id = op.unsent_after, op.next_packet_id
+    position = cursor if unsent_after is None or cursor < unsent_after else unsent_after
+    if position < progress.cursor and position < progress.position():
+        go_back(txn, history, subscriptions_of(txn, progress.id), position)
+    if next_packet_id is None:
+        next_packet_id = progress.next_packet_id
+    progress.cursor, progress.unsent_after = cursor, unsent_after
+    progress.next_packet_id = next_packet_id
+    received, released = op.received, op.released
+    progress.change(claims, settled, received, released)
     history.journal.steps.append(
-        (progress.id, cursor, progress.next_packet_id, claims, settled, op.received, op.released)
+        (progress.id, cursor, next_packet_id, claims, settled, received, released, unsent_after)
     )
 
 
@@ -270,9 +264,17 @@ def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
                 wanted[sub.filter] = sub._replace(
                     from_offset=min(before.from_offset, sub.from_offset)
                 )
-        position, moved = progress.position(), list(wanted.values())
+        was_at = position = progress.position()
         if op.cursor is not None and op.cursor < position:
             position = op.cursor
+        moved = [
+            sub
+            for name, sub in wanted.items()
+            if (old := had[name]) is None
+            or not old.qos
+            or start_of(sub, position) < start_of(old, was_at)
+        ]
+        if position < was_at:
             moved += [sub for sub in subscriptions_of(txn, record.id) if sub.filter not in wanted]
         for sub in wanted.values():
             _replace_subscription(txn, history, progress, had[sub.filter], sub)
@@ -289,8 +291,9 @@ def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
 
 def _count_subscriptions(txn: WriteTxn, record: ConsumerRow, change: int) -> None:
     if change:
+        before = indexes(record)
         record.subscriptions += change
-        _put(txn, record)
+        _save(txn, record, before)
 
 
 def _replace_subscription(
@@ -467,7 +470,8 @@ def _lose(
     subs: Sequence[Subscription],
     why: Cause,
 ) -> LostBacklog | None:
-    messages = queued(txn, history.ends, history.unindexed, progress, subs).messages
+    counting = Counting(txn, history.ends, history.journal, history.unindexed, why.at_ms)
+    messages = counting.owed(record, progress, subs).messages
     if not (messages or why.code):
         return None
     owner = backlog_owner_of(record, progress, subs)

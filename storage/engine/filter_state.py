@@ -1,7 +1,7 @@
 """Filter states: who waits for the messages of each durable filter, and what the filter has lost.
 
-    FILTER     name -> u64 id, u64 subscribers, u64 lost offset, u16 topic_bytes, lost topic,
-                       filter; checksum
+    FILTER     name -> u64 id, u64 subscribers, u64 deleted, u64 lost offset, u16 topic_bytes,
+                       lost topic, filter; checksum
     POSITION   filter id u64, position u64, consumer id u64 -> nothing
     IN_FLIGHT  offset // BUCKET u64, consumer id u64 -> offset % BUCKET u16 of each delivery
 
@@ -12,6 +12,7 @@ Rule 1. An entry is *needed* while it is in flight, or matches a filter above th
         filter's slowest subscriber.
 Rule 2. ``FilterState.lost`` is at least the highest entry that was deleted above that position. So
         a subscriber at or above it has lost nothing, however many topics there were.
+Rule 3. A delivery in flight keeps its own entry, and no later one.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ TOPICS_BYTES_MAX: Final = 2 << 20
 """Topics whose filter states are remembered until a filter comes or goes, and their bytes."""
 NO_LOSS: Final = Loss(b"", 0)
 
-_FILTER_STATE: Final = Struct(">QQQH")
+_FILTER_STATE: Final = Struct(">QQQQH")
 _POSITION: Final = Struct(">QQQ")
 _U16: Final = Struct(">H")
 
@@ -53,16 +54,21 @@ def start_of(sub: Subscription, position: int) -> int:
 
 @dataclass(slots=True, eq=False)
 class FilterState:
-    """A filter with QoS >= 1. online: its online subscribers.
+    """A filter with QoS >= 1.
 
-    offline_position, is_indexed: cache the lowest position of the others, and whether the index has
-    rows of this filter state. None = it must be read.
+    lost: see rule 2.
+    deleted: the highest matching entry that was deleted, needed or not. It is kept only for the
+        filters of ``history_filters``.
+    online: its online subscribers.
+    offline_position: the lowest position of the others, None = it must be read.
+    is_indexed: whether the index has entries of it, None = that must be read.
     """
 
     id: int
     filter: bytes
     subscribers: int = 0
     lost: Loss = NO_LOSS
+    deleted: int = 0
     online: dict[ConsumerProgress, Subscription] | None = None
     offline_position: int | None = None
     is_indexed: bool | None = None
@@ -73,23 +79,28 @@ class FilterState:
         packed = checked(raw, 0, _FILTER_STATE)
         if packed is None:
             raise MetaDamaged("a filter of its sessions is damaged")
-        number, subscribers, offset, topic_bytes = _FILTER_STATE.unpack_from(packed)
+        number, subscribers, deleted, offset, topic_bytes = _FILTER_STATE.unpack_from(packed)
         names = packed[_FILTER_STATE.size :]
         lost = Loss(names[:topic_bytes], offset) if offset else NO_LOSS
-        return cls(number, names[topic_bytes:], subscribers, lost)
+        return cls(number, names[topic_bytes:], subscribers, lost, deleted)
 
     def write(self, txn: WriteTxn) -> None:
         """Put its row."""
         topic, offset = self.lost
-        packed = (
-            _FILTER_STATE.pack(self.id, self.subscribers, offset, len(topic)) + topic + self.filter
-        )
-        txn.put(Space.FILTER, topic_key(txn, self.filter), with_crc(packed))
+        numbers = _FILTER_STATE.pack(self.id, self.subscribers, self.deleted, offset, len(topic))
+        txn.put(Space.FILTER, topic_key(txn, self.filter), with_crc(numbers + topic + self.filter))
 
-    def lose(self, txn: WriteTxn, loss: Loss) -> None:
-        """Note that a matching entry was deleted."""
+    def lose(self, txn: WriteTxn, ends: Ends, loss: Loss) -> None:
+        """Note that an entry was deleted which a subscriber needed."""
         if loss.pruned_through > self.lost.pruned_through:
             self.lost = loss
+            ends.lost = max(ends.lost, loss.pruned_through)
+            self.write(txn)
+
+    def note_deletion(self, txn: WriteTxn, offset: int) -> None:
+        """Note that a matching entry was deleted."""
+        if offset > self.deleted:
+            self.deleted = offset
             self.write(txn)
 
     def join(self, progress: ConsumerProgress, sub: Subscription) -> None:
@@ -226,4 +237,9 @@ class FilterStates:
 def in_flight_offline(txn: ReadTxn, bucket: int) -> set[int]:
     """Return the offsets in a bucket that are in flight to offline consumers."""
     rows = {raw for _, raw in txn.scan(Space.IN_FLIGHT, U64.pack(bucket), U64.pack(bucket + 1))}
-    return {bucket * BUCKET + rest for raw in rows for (rest,) in _U16.iter_unpack(raw)}
+    return {bucket * BUCKET + rest for raw in rows for rest in offsets_in_row(raw)}
+
+
+def offsets_in_row(raw: bytes) -> Iterator[int]:
+    """Decode a row of IN_FLIGHT: offset % BUCKET of each delivery."""
+    return (rest for (rest,) in _U16.iter_unpack(raw))

@@ -1,136 +1,261 @@
-"""The index by filter: which blocks have entries that a subscriber of a filter still needs.
+"""The index by filter: one index entry for each message that a subscriber of the filter needs.
 
-Most messages are acknowledged within seconds and deleted before they are indexed. Retention indexes
-the others (storage.engine.compaction). The blocks above ``Ends.indexed`` are the *tail*.
+Most messages are acknowledged within seconds and deleted before they are indexed. Compaction
+indexes the others, up to ``Ends.indexed``. ``storage.rows.index`` has the layout of the rows.
 
-    FILTER_INDEX  filter id u64, last offset of a block u64 -> ``IndexEntry``; checksum
-    CHORE         ``CompactionTask`` u8, filter id or last offset of a block u64
-                  -> nothing, or size u64
+    RANK  ``Measure`` u8, value u64, filter id u64 -> nothing
 
-Rule 1. Up to ``Ends.indexed``, a block has a row for each filter state that needs one of its
-        entries.
-Rule 2. A filter state with rows has the compaction task RELEASE while its slowest position may have
-        moved.
+Rule 1. Up to ``Ends.indexed``, a filter has an index entry for each message that it needs.
+Rule 2. An index entry is deleted with its message, or when the slowest subscriber has passed it.
+Rule 3. A filter with index entries has the task RELEASE while its slowest position may move.
+Rule 4. A filter with index entries has a RANK row for each measure, so the largest backlogs are
+        found without a look at the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
+from operator import attrgetter
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
 
 from storage.engine.filter_state import FilterState
-from storage.rows.blocks import Block
-from storage.rows.checksum import checked, with_crc
-from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
+from storage.engine.tasks import CompactionTask
+from storage.rows.index import (
+    OPEN,
+    QOS0,
+    IndexDamaged,
+    IndexEntry,
+    IndexRow,
+    IndexSums,
+    count_entries,
+    key_of_row,
+    pack_entries,
+    unpack_entries,
+)
+from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 
-_INDEX_ENTRY: Final = Struct(">HHQ")
-_TASK: Final = Struct(">BQ")
+OPEN_ENTRIES_MAX: Final = 36
+"""The open row is written for each addition, so it stays within what SQLite keeps in one page."""
+ROW_ENTRIES_MAX: Final = 160
+"""Any other row fills a page at most."""
 
-
-class IndexEntry(NamedTuple):
-    """The entries of a filter state in the block that ends at ``last``.
-
-    lowest, highest: their offsets, stored as u16 distances from ``last``.
-    size: u64 (storage.rows.blocks). 0 = unknown, because the block or this row is damaged.
-    """
-
-    last: int
-    lowest: int
-    highest: int
-    size: int
-
-    @classmethod
-    def of(cls, block: Block, positions: Sequence[int]) -> IndexEntry:
-        """Describe these entries of a block."""
-        offsets = block.offsets
-        return cls(block.last, offsets[positions[0]], offsets[positions[-1]], block.size(positions))
-
-    @classmethod
-    def unknown(cls, last: int) -> IndexEntry:
-        """Stand for any entries of a block."""
-        return cls(last, last, last, 0)
+_RANK: Final = Struct(">BQQ")
+_OFFSET: Final = attrgetter("offset")
 
 
-def _unpack(filter_id: int, last: int, raw: bytes) -> IndexEntry:
-    packed = checked(raw, filter_id ^ last, _INDEX_ENTRY)
-    if packed is None:
-        return IndexEntry.unknown(last)
-    lowest, highest, size = _INDEX_ENTRY.unpack_from(packed)
-    return IndexEntry(last, last - lowest, last - highest, size)
+class Measure(IntEnum):
+    """What filters are ranked by. All values but OLDEST are ``rounded``."""
+
+    MESSAGES = 0
+    BYTES = 1
+    QOS0 = 2
+    OLDEST = 3
 
 
-def index_entries(
+def rounded(amount: int) -> int:
+    """Round up by a quarter at most, so that a growing backlog seldom changes its rank."""
+    return amount | (1 << max(amount.bit_length() - 3, 0)) - 1
+
+
+def rank_rows(filter_id: int, total: IndexSums) -> Rows:
+    """Return the RANK rows of a filter with these sums."""
+    values = rounded(total.messages), rounded(total.bytes), rounded(total.qos0), total.first
+    return {
+        (Space.RANK, _RANK.pack(measure, value, filter_id)): b""
+        for measure, value in enumerate(values)
+        if value and total.messages
+    }
+
+
+def ranked(txn: ReadTxn, measure: Measure) -> Iterator[tuple[int, int]]:
+    """Yield (value, filter id): the largest backlogs first, or the oldest."""
+    start, stop = bytes((measure,)), bytes((measure + 1,))
+    for key, _ in txn.scan(Space.RANK, start, stop, reverse=measure is not Measure.OLDEST):
+        yield int.from_bytes(key[1:9], "big"), int.from_bytes(key[9:], "big")
+
+
+def rows(
     txn: ReadTxn, filter_id: int, after: int = 0, *, reverse: bool = False
-) -> Iterator[IndexEntry]:
-    """Yield the index entries of a filter state that have entries above an offset."""
-    start, stop = U64_U64.pack(filter_id, after + 1), U64.pack(filter_id + 1)
+) -> Iterator[IndexRow]:
+    """Yield the rows of a filter that may have entries above an offset. Raises IndexDamaged."""
+    start, stop = key_of_row(filter_id, after + 1), U64.pack(filter_id + 1)
     for key, raw in txn.scan(Space.FILTER_INDEX, start, stop, reverse=reverse):
-        index_entry = _unpack(filter_id, int.from_bytes(key[8:], "big"), raw)
-        if index_entry.highest > after:
-            yield index_entry
+        yield IndexRow.unpack(filter_id, int.from_bytes(key[8:], "big"), raw)
+
+
+def offsets(txn: ReadTxn, filter_id: int, after: int) -> Iterator[int]:
+    """Yield the indexed offsets of a filter above an offset. Raises IndexDamaged."""
+    for row in rows(txn, filter_id, after):
+        yield from (offset for offset in row.offsets() if offset > after)
+
+
+def last_offset(txn: ReadTxn, filter_id: int) -> int:
+    """Return an offset above which a filter has no index entry."""
+    try:
+        return next((row.summary.last for row in rows(txn, filter_id, OPEN - 1)), 0)
+    except IndexDamaged:
+        return OPEN
 
 
 def is_indexed(txn: ReadTxn, filter_state: FilterState) -> bool:
-    """Return whether a filter state has rows."""
+    """Return whether a filter has index entries."""
     if filter_state.is_indexed is None:
-        filter_state.is_indexed = any(index_entries(txn, filter_state.id))
+        open_row = txn.get(Space.FILTER_INDEX, key_of_row(filter_state.id, OPEN))
+        filter_state.is_indexed = open_row is not None
     return filter_state.is_indexed
 
 
-def index_entry_in(txn: ReadTxn, filter_state: FilterState, last: int) -> IndexEntry | None:
-    """Return the share of a filter state in the block that ends at ``last``."""
-    if not is_indexed(txn, filter_state):
-        return None
-    raw = txn.get(Space.FILTER_INDEX, U64_U64.pack(filter_state.id, last))
-    return None if raw is None else _unpack(filter_state.id, last, raw)
-
-
-def put(txn: WriteTxn, filter_state: FilterState, index_entry: IndexEntry) -> None:
-    """Add or replace a row."""
-    if filter_state.online and not is_indexed(txn, filter_state):
-        txn.put(Space.CHORE, CompactionTask.RELEASE.key(filter_state.id), b"")
-    last, lowest, highest, size = index_entry
-    packed = _INDEX_ENTRY.pack(last - lowest, last - highest, size)
-    txn.put(
-        Space.FILTER_INDEX,
-        U64_U64.pack(filter_state.id, last),
-        with_crc(packed, filter_state.id ^ last),
-    )
-    filter_state.is_indexed = True
-
-
-def delete(txn: WriteTxn, filter_state: FilterState, last: int) -> None:
-    """Delete a row."""
-    txn.delete(Space.FILTER_INDEX, U64_U64.pack(filter_state.id, last))
-    filter_state.is_indexed = None
-
-
 def watch(txn: WriteTxn, filter_state: FilterState) -> None:
-    """Keep rule 2 for a filter state that gets an online subscriber."""
+    """Keep rule 3 for a filter that gets an online subscriber."""
     if not filter_state.online and is_indexed(txn, filter_state):
-        txn.put(Space.CHORE, CompactionTask.RELEASE.key(filter_state.id), b"")
+        CompactionTask.RELEASE.add(txn, filter_state.id)
 
 
-class CompactionTask(IntEnum):
-    """Work that retention has yet to do. It is stored, so that it survives a restart."""
+def forget(txn: WriteTxn, filter_state: FilterState) -> None:
+    """Delete all rows of a filter, some of which are damaged."""
+    packed_id = U64.pack(filter_state.id)
+    for key, _ in list(txn.scan(Space.FILTER_INDEX, packed_id, U64.pack(filter_state.id + 1))):
+        txn.delete(Space.FILTER_INDEX, key)
+    for key in [key for key, _ in txn.scan(Space.RANK) if key.endswith(packed_id)]:
+        txn.delete(Space.RANK, key)
+    filter_state.is_indexed = False
 
-    RELEASE = 0
-    """A filter state: delete the rows that its slowest subscriber has passed."""
-    DUE = 1
-    """A block with enough released entries to be worth rewriting."""
-    NOT_DUE = 2
-    """A block with few released entries. The value is their size."""
-    PINNED = 3
-    """A block with an entry that is in flight, and that no filter needs."""
 
-    def key(self, number: int) -> bytes:
-        """Return the key for a filter state or a block."""
-        return _TASK.pack(self, number)
+class FilterIndex:
+    """The index of one filter while it is changed. Call ``save`` at the end.
 
-    def next(self, txn: ReadTxn, after: int = 0) -> int:
-        """Return the first filter state or block above ``after`` with this compaction task, 0 =
-        there is none."""
-        row = next(txn.scan(Space.CHORE, self.key(after + 1), bytes((self + 1,))), None)
-        return 0 if row is None else int.from_bytes(row[0][1:], "big")
+    The constructor and all methods raise IndexDamaged.
+    """
+
+    def __init__(self, txn: WriteTxn, filter_state: FilterState) -> None:
+        self._txn = txn
+        self._state = filter_state
+        self._id = filter_state.id
+        raw = None
+        if filter_state.is_indexed is not False:
+            raw = txn.get(Space.FILTER_INDEX, key_of_row(self._id, OPEN))
+        empty = IndexRow(OPEN, IndexSums(), b"")
+        self._stored = empty if raw is None else IndexRow.unpack(self._id, OPEN, raw)
+        self._open = self._stored.packed
+        self._first, self._last, self._messages, self._bytes, self._qos0, _, _ = (
+            self._stored.summary
+        )
+
+    @property
+    def first(self) -> int:
+        """The lowest indexed offset, 0 = there is none."""
+        return self._first
+
+    def add(self, entries: Sequence[IndexEntry]) -> None:
+        """Add entries, in ascending order. Those that are there already stay as they are."""
+        known = bisect_right(entries, self._last, key=_OFFSET)
+        if known:  # blocks are indexed again after a position has gone back
+            self._change(entries[:known], _merged)
+            entries = entries[known:]
+        if entries:
+            self._open += pack_entries(entries)
+            self._count(entries, 1)
+            self._first = self._first or entries[0].offset
+            self._last = entries[-1].offset
+
+    def remove(self, unwanted: Iterable[int]) -> None:
+        """Remove the entries with these offsets, if they are there."""
+        indexed = sorted(offset for offset in unwanted if self._first <= offset <= self._last)
+        if indexed:
+            self._change([IndexEntry(offset, 0) for offset in indexed], _without)
+
+    def release(self, through: int, limit: int) -> list[int]:
+        """Remove entries up to an offset, about ``limit`` at most. Returns their offsets."""
+        released: list[int] = []
+        while 0 < self._first <= through and len(released) < limit:
+            row = self._row_with(self._first)
+            entries = row.entries()
+            passed = bisect_right(entries, through, key=_OFFSET)
+            released += map(_OFFSET, entries[:passed])
+            self._replace(row, entries, entries[passed:])
+            self._find_first()
+        return released
+
+    def save(self) -> None:
+        """Write the open row and the ranks, if they have changed."""
+        txn, before = self._txn, self._stored
+        if count_entries(self._open) > OPEN_ENTRIES_MAX:
+            self._put_rows(unpack_entries(self._open))
+            self._open = b""
+        total = IndexSums(self._first, self._last, self._messages, self._bytes, self._qos0)
+        self._state.is_indexed = total.messages > 0
+        if (total, self._open) == (before.summary, before.packed):
+            return
+        if total.messages:
+            value = IndexRow(OPEN, total, self._open).pack(self._id)
+            txn.put(Space.FILTER_INDEX, key_of_row(self._id, OPEN), value)
+        else:
+            txn.delete(Space.FILTER_INDEX, key_of_row(self._id, OPEN))
+        replace_rows(txn, rank_rows(self._id, before.summary), rank_rows(self._id, total))
+        if self._state.online and not before.summary.messages:
+            CompactionTask.RELEASE.add(txn, self._id)
+
+    def _change(
+        self,
+        changes: Sequence[IndexEntry],
+        apply: Callable[[list[IndexEntry], Sequence[IndexEntry]], list[IndexEntry]],
+    ) -> None:
+        """Apply to each row the changes that lie in its range."""
+        done = 0
+        while done < len(changes):
+            row = self._row_with(changes[done].offset)
+            end = bisect_right(changes, row.bound, key=_OFFSET)
+            entries = row.entries()
+            changed = apply(entries, changes[done:end])
+            if len(changed) != len(entries):
+                self._replace(row, entries, changed)
+            done = end
+        self._find_first()
+
+    def _row_with(self, offset: int) -> IndexRow:
+        """Return the row that has, or would have, an offset."""
+        start, stop = key_of_row(self._id, offset), key_of_row(self._id, OPEN)
+        for key, raw in self._txn.scan(Space.FILTER_INDEX, start, stop):
+            return IndexRow.unpack(self._id, int.from_bytes(key[8:], "big"), raw)
+        return IndexRow(OPEN, IndexSums(), self._open)
+
+    def _find_first(self) -> None:
+        self._first = next(self._row_with(0).offsets(), 0)
+        if not self._first:  # whatever the sums say, if a row has gone missing
+            self._messages = self._bytes = self._qos0 = 0
+
+    def _replace(self, row: IndexRow, old: list[IndexEntry], new: list[IndexEntry]) -> None:
+        self._count(old, -1)
+        self._count(new, 1)
+        if row.bound == OPEN:
+            self._open = pack_entries(new)
+        else:
+            self._txn.delete(Space.FILTER_INDEX, key_of_row(self._id, row.bound))
+            self._put_rows(new)
+
+    def _put_rows(self, entries: list[IndexEntry]) -> None:
+        for begin in range(0, len(entries), ROW_ENTRIES_MAX):
+            some = entries[begin : begin + ROW_ENTRIES_MAX]
+            row = IndexRow(some[-1].offset, IndexSums.of(some), pack_entries(some))
+            self._txn.put(Space.FILTER_INDEX, key_of_row(self._id, row.bound), row.pack(self._id))
+
+    def _count(self, entries: Sequence[IndexEntry], sign: int) -> None:
+        self._messages += sign * len(entries)
+        for _, size, kind, _, _ in entries:
+            self._bytes += sign * size
+            if kind == QOS0:
+                self._qos0 += sign
+        if min(self._messages, self._bytes, self._qos0) < 0:
+            raise IndexDamaged  # the open row has gone missing
+
+
+def _merged(entries: list[IndexEntry], more: Sequence[IndexEntry]) -> list[IndexEntry]:
+    return sorted({entry.offset: entry for entry in (*more, *entries)}.values())
+
+
+def _without(entries: list[IndexEntry], gone: Sequence[IndexEntry]) -> list[IndexEntry]:
+    unwanted = set(map(_OFFSET, gone))
+    return [entry for entry in entries if entry.offset not in unwanted]

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from storage.api import RETAINED_COPY, Claim
+from storage.api import RECEIVED, RETAINED_COPY, Claim
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, MetaDamaged
@@ -52,6 +52,7 @@ class Step(NamedTuple):
     settled: Sequence[int] = ()
     received: Sequence[int] = ()
     released: Sequence[int] = ()
+    unsent_after: int | None = None
     incarnation: bytes = b""
     next_claim: int = 0
 
@@ -71,6 +72,7 @@ class ConsumerProgress:
     next_packet_id: int
     claims: dict[int, Claim] = field(default_factory=dict)
     inbound: dict[int, None] = field(default_factory=dict)
+    unsent_after: int | None = None
 
     @classmethod
     def of(cls, record: ConsumerRow) -> ConsumerProgress:
@@ -88,10 +90,19 @@ class ConsumerProgress:
             if not state & RETAINED_COPY
         ]
 
+    def unacknowledged(self) -> list[int]:
+        """Return the offsets of those that the client has not answered with PUBREC."""
+        return [
+            offset
+            for claim in self.claims.values()
+            for offset, _, _, state, _ in claim.deliveries
+            if not state & (RETAINED_COPY | RECEIVED)
+        ]
+
     def position(self) -> int:
-        """Return the offset up to which everything is settled."""
-        offsets = self.in_flight() if self.claims else None
-        return min(self.cursor, min(offsets) - 1) if offsets else self.cursor
+        """Return the lowest offset that the cursor may go back to."""
+        unsent_after = self.unsent_after
+        return self.cursor if unsent_after is None else min(self.cursor, unsent_after)
 
     def change(
         self,
@@ -123,6 +134,7 @@ class ConsumerProgress:
             (),
             list(self.inbound),
             (),
+            self.unsent_after,
             self.incarnation,
             self.next_claim,
         )
@@ -161,6 +173,7 @@ class Journal:
             self.online[number] = ConsumerProgress(number, step.incarnation, 0, step.next_claim, 0)
         progress = self.online[number]
         progress.cursor, progress.next_packet_id = step.cursor, step.next_packet_id
+        progress.unsent_after = step.unsent_after
         progress.change(step.claims, step.settled, step.received, step.released)
 
     def begin(self, progress: ConsumerProgress) -> None:
@@ -171,7 +184,9 @@ class Journal:
     def move(self, progress: ConsumerProgress, cursor: int) -> None:
         """Set the cursor of an online consumer."""
         progress.cursor = cursor
-        self.steps.append((progress.id, cursor, progress.next_packet_id))
+        self.steps.append(
+            Step(progress.id, cursor, progress.next_packet_id, unsent_after=progress.unsent_after)
+        )
 
     def end(self, progress: ConsumerProgress) -> None:
         """Forget an online consumer."""

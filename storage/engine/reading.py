@@ -1,7 +1,7 @@
 """Reads of the history.
 
-A subscriber reads the blocks that the index names for its filters, then the tail. So it pays for
-what it has missed, not for what is stored. Any other reader goes through all blocks.
+A subscriber reads the entries that the index names for its filters, then the unindexed blocks. So
+it pays for what it has missed, not for what is stored. Any other reader goes through all blocks.
 
 Rule 1. A read returns every matching entry, or raises EntryDamaged. Only a damaged entry with QoS 0
         is skipped, because nobody was promised it. A damaged block counts as matching.
@@ -11,11 +11,12 @@ Rule 2. A read calls ``accept`` once for each topic.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from functools import cache
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache, partial
 from heapq import merge
-from itertools import chain, compress
-from typing import Final
+from itertools import chain, compress, groupby, islice, repeat, takewhile
+from typing import Final, TypeAlias
 
 from storage.api import HISTORY_CLIENT_ID, Accept, Entry, HistoryRange, Loss, Missed
 from storage.api.errors import EntryDamaged, EntryGone
@@ -28,7 +29,8 @@ from storage.engine.block_ranges import (
 )
 from storage.engine.filter_state import FilterState, read_filter_state
 from storage.engine.records import highest_loss, subscriptions_by_name
-from storage.rows.blocks import Block, Damage
+from storage.rows.blocks import PICK_PART, Block, Damage
+from storage.rows.index import IndexDamaged
 from storage.rows.kv import ReadTxn
 from storage.rows.meta import Ends, read_ends
 from storage.topics.filters import covers, is_shared
@@ -43,6 +45,14 @@ SIFT_BYTES_MIN: Final = 128
 """If the names of a block are shorter, they are so few that each is matched."""
 ROW_BYTES: Final = 1024
 """What finding a block counts for in these limits."""
+MANY_FILTERS: Final = 64
+FILTERS_FOR_BLOCK: Final = 16
+"""To open the index of so many filters costs as much as to search one block. So a subscriber with
+MANY_FILTERS or more searches that many blocks first, which mostly fills its read."""
+OFFSETS_AT_ONCE: Final = 512
+
+Found: TypeAlias = tuple[BlockRange, Sequence[int] | None]
+"""A block, and the offsets in it that the index names; None = the block must be searched."""
 
 
 def read(
@@ -62,34 +72,43 @@ def read(
     ends = read_ends(txn)
     if after >= ends.head:
         return HistoryRange([], ends.head, ends.head, None)
-    grant, sieve = cache(accept), Prefilter(filters)
+    grant, prefilter = cache(accept), Prefilter(filters)
     is_missed = missed or (lambda topic, _: not topic or grant(topic) > 0)
-    filter_states = _filter_states(txn, filters) if subscribed else None
-    block_ranges: Iterable[BlockRange]
-    if filter_states is None:
-        loss = _loss_by_topic(txn, ends, after, filters, is_missed)
-        block_ranges = block_ranges_after(txn, ends, after)
-    else:
-        lost = (filter_state.lost for filter_state in filter_states)
+    filter_states = cache(partial(_filter_states, txn, filters))
+    is_wide = len(filters) >= MANY_FILTERS
+    found: Iterable[Found]
+    if subscribed and ((is_wide and ends.lost <= after) or filter_states() is not None):
+        lost = (one.lost for one in (filter_states() if ends.lost > after else None) or ())
         loss = highest_loss(one for one in lost if one.pruned_through > after and is_missed(*one))
-        block_ranges = chain(
-            _indexed(txn, ends, after, filter_states),
-            (unindexed or UnindexedBlocks()).block_ranges(txn, ends, after, sieve),
+        searched_max = len(filters) // FILTERS_FOR_BLOCK if is_wide else 0
+        newer = (unindexed or UnindexedBlocks()).block_ranges(txn, ends, after, prefilter)
+        found = chain(
+            _indexed(txn, ends, after, filter_states, searched_max), zip(newer, repeat(None))
         )
+    else:
+        loss = _loss_by_topic(txn, ends, after, filters, is_missed)
+        found = zip(block_ranges_after(txn, ends, after), repeat(None))
     taken: list[tuple[Entry, int]] = []
-    read_bytes = 0
+    read_bytes = through = 0
     try:
-        for first, _, raw, block in block_ranges:
+        for (first, last, raw, block), offsets in found:
             if read_bytes > SLICE_BYTES_MAX:
-                return HistoryRange(taken, first - 1, ends.head, loss)
+                return HistoryRange(taken, max(first - 1, through), ends.head, loss)
             if block is None:
                 raise EntryDamaged(max(first, after + 1))  # noqa: TRY301 - as for an entry
             read_bytes += len(raw) + ROW_BYTES
-            for entry in _entries(block, matching(block, after, sieve, grant)):
-                bytes_max -= len(entry.topic) + len(entry.payload)
-                if taken and (len(taken) == entries_max or bytes_max < 0):
-                    return HistoryRange(taken, entry.offset - 1, ends.head, loss)
-                taken.append((entry, grant(entry.topic)))
+            positions = (
+                matching(block, max(after, through), prefilter, grant)
+                if offsets is None
+                else [at for at in map(block.position_of, offsets) if at is not None]
+            )
+            through = last if offsets is None else offsets[-1]
+            for entry in _entries(block, positions):
+                if qos := grant(entry.topic):
+                    bytes_max -= len(entry.topic) + len(entry.payload)
+                    if taken and (len(taken) == entries_max or bytes_max < 0):
+                        return HistoryRange(taken, entry.offset - 1, ends.head, loss)
+                    taken.append((entry, qos))
     except EntryDamaged as damage:
         if not taken:
             raise
@@ -104,17 +123,48 @@ def _filter_states(txn: ReadTxn, filters: Sequence[bytes]) -> list[FilterState] 
 
 
 def _indexed(
-    txn: ReadTxn, ends: Ends, after: int, filter_states: Iterable[FilterState]
-) -> Iterator[BlockRange]:
+    txn: ReadTxn,
+    ends: Ends,
+    after: int,
+    filter_states: Callable[[], list[FilterState] | None],
+    searched_max: int,
+) -> Iterator[Found]:
+    """Yield the indexed blocks with entries for a subscriber. searched_max: see MANY_FILTERS."""
     done = max(after, ends.floor)
-    for index_entry in merge(
-        *[index.index_entries(txn, filter_state.id, done) for filter_state in filter_states]
-    ):
-        if index_entry.last > ends.indexed:
+    for block_range in islice(block_ranges_after(txn, ends, done), searched_max):
+        if block_range.block is None or block_range.last > ends.indexed:
+            break  # the index knows whether a damaged block matters
+        yield block_range, None
+        done = block_range.last
+    if done < ends.indexed and (states := filter_states()) is not None:
+        with suppress(IndexDamaged):
+            for block_range, offsets in _by_index(txn, ends, done, states):
+                yield block_range, offsets
+                done = offsets[-1]
             return
-        if index_entry.last > done:
-            done = index_entry.last
-            yield block_range_at(txn, ends, done, is_shared=True)
+    while done < ends.indexed:  # without the index
+        block_range = block_range_at(txn, ends, done + 1)
+        yield block_range, None
+        done = block_range.last
+
+
+def _by_index(
+    txn: ReadTxn, ends: Ends, after: int, filter_states: Iterable[FilterState]
+) -> Iterator[tuple[BlockRange, list[int]]]:
+    """Raises IndexDamaged."""
+    merged = merge(*[index.offsets(txn, one.id, after) for one in filter_states])
+    wanted = (offset for offset, _ in groupby(takewhile(ends.indexed.__ge__, merged)))
+    block_range = BlockRange(0, 0, b"", None)
+    while offsets := list(islice(wanted, OFFSETS_AT_ONCE)):
+        begin = 0
+        while begin < len(offsets):
+            if offsets[begin] > block_range.last:
+                # a block with much for this subscriber is decoded, and may be for others, too
+                is_dense = bisect_left(offsets, offsets[begin] + PICK_PART) > begin + 1
+                block_range = block_range_at(txn, ends, offsets[begin], is_shared=is_dense)
+            end = bisect_right(offsets, block_range.last, begin + 1)
+            yield block_range, offsets[begin:end]
+            begin = end
 
 
 def _loss_by_topic(
@@ -129,7 +179,7 @@ def _loss_by_topic(
             if sub.from_offset <= after and (filter_state := read_filter_state(txn, sub.filter))
         ]
         coarse = max(
-            min([coarse, *(a.lost.pruned_through for a in followed if covers(a.filter, name))])
+            min([coarse, *(one.deleted for one in followed if covers(one.filter, name))])
             for name in filters
         )
     return marks.loss_after(txn, coarse, after, Prefilter(filters), is_missed)
@@ -150,11 +200,11 @@ def matching(block: Block, after: int, sieve: Prefilter, accept: Accept) -> Sequ
     return positions[bisect_left(positions, begin) :]
 
 
-def _entries(block: Block, positions: Iterable[int]) -> Iterator[Entry]:
-    left = iter(positions)
+def _entries(block: Block, positions: Sequence[int]) -> Iterator[Entry]:
+    left, are_few = iter(positions), len(positions) * PICK_PART < block.count
     while True:
         try:
-            yield from block.entries(left)
+            yield from map(block.pick, left) if are_few else block.entries(left)
         except Damage as damage:
             position = block.offsets.index(damage.offset)
             if block.is_promised(position):
@@ -170,15 +220,15 @@ def fetch(txn: ReadTxn, offsets: Sequence[int]) -> list[Entry]:
     block: Block | None = None
     for offset in sorted(set(offsets)):
         if not ends.floor < offset <= ends.head:
-            raise EntryGone(offset)
+            raise EntryGone(offset, is_loss=not ends.forced < offset <= ends.head)
         if block is None or offset > block.last:
             block = block_range_at(txn, ends, offset, is_shared=True).block
         if block is None:
             raise EntryDamaged(offset)
-        if offset not in block.offsets:
-            raise EntryGone(offset)
+        if (position := block.position_of(offset)) is None:
+            raise EntryGone(offset, is_loss=offset <= ends.forced)
         try:
-            found[offset] = block.entry(block.offsets.index(offset))
+            found[offset] = block.entry(position)
         except Damage:
             raise EntryDamaged(offset) from None
     return [found[offset] for offset in offsets]
@@ -208,14 +258,18 @@ def _backwards(
     while offset > max(ends.floor, ends.indexed if filter_states else 0):
         yield (block_range := block_range_at(txn, ends, offset))
         offset = block_range.first - 1
-    rows = [
-        index.index_entries(txn, filter_state.id, ends.floor, reverse=True)
-        for filter_state in filter_states or ()
-    ]
-    for index_entry in merge(*rows, reverse=True):
-        if index_entry.last <= offset:
-            yield (block_range := block_range_at(txn, ends, index_entry.last))
-            offset = block_range.first - 1
+    indexed = (_offsets_backwards(txn, one.id, ends.floor) for one in filter_states or ())
+    with suppress(IndexDamaged):  # an offset may be missing from the answer
+        for one in merge(*indexed, reverse=True):
+            if one <= offset:
+                yield (block_range := block_range_at(txn, ends, one))
+                offset = block_range.first - 1
+
+
+def _offsets_backwards(txn: ReadTxn, filter_id: int, after: int) -> Iterator[int]:
+    """Yield the indexed offsets of a filter, the highest first. Raises IndexDamaged."""
+    for row in index.rows(txn, filter_id, after, reverse=True):
+        yield from sorted(row.offsets(), reverse=True)
 
 
 def stored_ms(txn: ReadTxn, offset: int) -> int:

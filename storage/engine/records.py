@@ -22,6 +22,7 @@ from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.retained_copies import copies_of
 from storage.rows.blocks import Damage
 from storage.rows.kv import U64, ReadTxn, Space, get_u64
+from storage.rows.meta import Ends, read_ends
 from storage.rows.names import key_of
 from storage.rows.records import (
     ConsumerRow,
@@ -124,6 +125,7 @@ def read_snapshot(
     record: ConsumerRow,
     progress: ConsumerProgress,
     filter_state_of: Callable[[bytes], FilterState | None],
+    ends: Ends,
 ) -> Snapshot:
     """Read everything of a consumer, but for nested shared subscriptions, which nobody can serve.
     Raises RecordDamaged."""
@@ -141,6 +143,9 @@ def read_snapshot(
             raise RecordDamaged(record.id)
         if filter_state.lost.pruned_through > start_of(sub, position):
             lost.append(filter_state.lost)
+    if claims and not lost:
+        deleted_through = min(ends.floor, ends.forced)
+        lost = [Loss(b"", one) for one in progress.unacknowledged() if one <= deleted_through]
     return Snapshot(
         record.consumer,
         tuple(subs),
@@ -169,5 +174,9 @@ def snapshot(txn: ReadTxn, journal: Journal, client_id: bytes) -> Snapshot | Non
     if record is None:
         return None
     return read_snapshot(
-        txn, record, progress_of(txn, journal, record), partial(read_filter_state, txn)
+        txn,
+        record,
+        progress_of(txn, journal, record),
+        partial(read_filter_state, txn),
+        read_ends(txn),
     )

@@ -2,35 +2,46 @@
 
 Rule 1. Index, filter states, marks and floor change in the transaction that deletes.
 Rule 2. An entry that has QoS 0, or has expired, is no loss to anybody.
+Rule 3. A superseded entry is no loss to a subscriber. It leaves a mark for other readers.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
-from itertools import chain
+from itertools import chain, islice
 from operator import itemgetter
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
-from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, Erase, Loss
+from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, DropQos0, Erase, Loss
 from storage.engine import index, marks
 from storage.engine.block_ranges import BlockRange, block_range_at
-from storage.engine.filter_state import BUCKET, FilterState, in_flight_offline
+from storage.engine.filter_state import BUCKET, FilterState, in_flight_offline, start_of
 from storage.engine.history import WriterState
-from storage.engine.index import IndexEntry
-from storage.engine.records import subscriptions_by_name
+from storage.engine.index import FilterIndex, Measure
+from storage.engine.latest import LatestOffsets
+from storage.engine.records import find, progress_of, subscriptions_by_name, subscriptions_of
+from storage.engine.tasks import CompactionTask
 from storage.rows.blocks import Block, encode_sparse
+from storage.rows.index import QOS0, IndexDamaged, IndexEntry
 from storage.rows.kv import U64, Space, WriteTxn
 
+DROP_MAX: Final = 2048
+DROP_BYTES_MAX: Final = 4 << 20
+"""Messages with QoS 0, and their bytes, that one operation drops."""
+
 Matches: TypeAlias = dict[FilterState, list[int]]
-"""The positions in a block of the entries of each filter state."""
+"""The positions in a block of the entries of each filter."""
 
 
 class Removal:
     """The deletions of one operation, during which no consumer moves. Call ``close`` at its end.
 
-    now_ms: entries that have expired by then are no loss. blocks: how many were changed.
+    now_ms: entries that have expired by then are no loss.
+    blocks: how many blocks were changed.
     """
 
     def __init__(self, txn: WriteTxn, history: WriterState, now_ms: int = 0) -> None:
@@ -38,14 +49,41 @@ class Removal:
         self._history = history
         self._ends = history.ends
         self._now_ms = now_ms
+        self._visited_through = history.ends.watermark
         self._slowest: dict[FilterState, int] = {}
-        self._buckets: set[int] = set()
+        self._in_flight_offline: dict[int, set[int]] = {}
         self._marks: marks.Marks = {}
+        self._to_index: dict[FilterState, list[IndexEntry]] = defaultdict(list)
+        self._to_unindex: dict[FilterState, list[int]] = defaultdict(list)
+        self._is_index_damaged = False
+        self.latest = LatestOffsets(txn)
         self.blocks = 0
 
     def close(self) -> None:
-        """Store the marks."""
+        """Store the marks, and the changes of the index: once for each filter."""
         marks.add(self._txn, self._ends, self._marks)
+        self.latest.close()
+        for filter_state in self._to_index | self._to_unindex:
+            with self.repairing(filter_state):
+                changed = FilterIndex(self._txn, filter_state)
+                changed.add(self._to_index.get(filter_state, ()))
+                changed.remove(self._to_unindex.get(filter_state, ()))
+                changed.save()
+        if self._is_index_damaged:
+            self._ends.indexed = self._ends.cleaned = 0
+
+    @contextmanager
+    def repairing(self, filter_state: FilterState) -> Iterator[None]:
+        """Drop the index of a filter if it turns out to be damaged. Compaction builds it again."""
+        try:
+            yield
+        except IndexDamaged:
+            index.forget(self._txn, filter_state)
+            self._is_index_damaged = True
+
+    def add_to_index(self, filter_state: FilterState, entries: Iterable[IndexEntry]) -> None:
+        """Index entries. Their offsets ascend from one call to the next."""
+        self._to_index[filter_state] += entries
 
     # ------------------------------------------------------------------------- who needs what
 
@@ -66,25 +104,28 @@ class Removal:
         }
 
     def is_passed(self, block: Block, topics: set[bytes]) -> bool:
-        """Return whether all subscribers have passed a block, and no filter state keeps track of
-        it. That is the usual case, and needs no look at single entries."""
+        """Return whether all subscribers have passed a block, and no filter keeps track of it.
+        That is the usual case, and needs no look at single entries."""
         filter_states = set(chain.from_iterable(self._history.filter_states.of_topics(topics)))
         return filter_states.isdisjoint(self._followed) and all(
-            self.slowest(filter_state) >= block.last
-            and not index.is_indexed(self._txn, filter_state)
-            for filter_state in filter_states
+            self.slowest(one) >= block.last and not index.is_indexed(self._txn, one)
+            for one in filter_states
         )
 
     def in_flight(self, block: Block) -> set[int]:
         """Return the positions of the entries that are in flight to any consumer."""
-        for bucket in {block.first // BUCKET, block.last // BUCKET} - self._buckets:
-            self._buckets.add(bucket)
-            self._in_flight.update(in_flight_offline(self._txn, bucket))
         offsets = block.offsets
-        return {bisect_left(offsets, offset) for offset in self._in_flight.intersection(offsets)}
+        found = self.in_flight_online.intersection(offsets)
+        for bucket in {block.first // BUCKET, block.last // BUCKET} if block.count else ():
+            if bucket not in self._in_flight_offline:
+                self._in_flight_offline[bucket] = in_flight_offline(self._txn, bucket)
+            if self._in_flight_offline[bucket]:
+                found |= self._in_flight_offline[bucket].intersection(offsets)
+        return {bisect_left(offsets, offset) for offset in found}
 
     @cached_property
-    def _in_flight(self) -> set[int]:
+    def in_flight_online(self) -> set[int]:
+        """The offsets that are in flight to online consumers."""
         return set(self._history.journal.in_flight())
 
     @cached_property
@@ -92,67 +133,116 @@ class Removal:
         subs = subscriptions_by_name(self._txn, HISTORY_CLIENT_ID)
         return {filter_state for filter_state, _ in self._history.filter_states.of(subs)}
 
-    def owners_of_damaged(self, block_range: BlockRange) -> list[tuple[FilterState, IndexEntry]]:
-        """Return the filter states that may need an entry of a damaged block. It looks at all."""
-        found: list[tuple[FilterState, IndexEntry]] = []
+    def owners_of_damaged(self, block_range: BlockRange) -> dict[FilterState, list[int]]:
+        """Return the filters that may need entries of a damaged block, with the offsets. An
+        unindexed block counts as its last offset. This looks at all filters."""
+        found: dict[FilterState, list[int]] = {}
+        first, last, _, _ = block_range
         for filter_state in self._history.filter_states.match(b""):
-            for index_entry in index.index_entries(
-                self._txn, filter_state.id, block_range.first - 1
-            ):
-                if index_entry.last > block_range.last:
-                    break
-                found.append((filter_state, index_entry))
-            if max(self._ends.indexed, self.slowest(filter_state)) < block_range.last:
-                found.append((filter_state, IndexEntry.unknown(block_range.last)))
+            slowest = self.slowest(filter_state)
+            offsets = [last] if max(self._ends.indexed, slowest) < last else []
+            try:
+                for offset in index.offsets(self._txn, filter_state.id, max(first - 1, slowest)):
+                    if offset > last:
+                        break
+                    offsets.append(offset)
+            except IndexDamaged:
+                offsets += [last] if slowest < last else []
+            if offsets:
+                found[filter_state] = offsets
         return found
 
     # ------------------------------------------------------------------------------- deleting
 
-    def mark(self, block: Block, going: Sequence[int], matches: Matches, needed: Matches) -> None:
-        """Note the loss of these entries. needed: those that filter states may have needed."""
+    def mark(self, block: Block, going: Sequence[int], matches: Matches) -> None:
+        """Note the deletion of these entries for readers whose position is not stored."""
         marks.merge_into(self._marks, block.last_promised(going, self._now_ms))
-        losers = needed | {one: matches[one] for one in self._followed if one in matches}
-        is_going = set(going).__contains__ if losers else None
-        for filter_state, positions in losers.items():
-            if lost := block.last_promised(list(filter(is_going, positions)), self._now_ms):
-                filter_state.lose(self._txn, Loss(*max(lost.items(), key=itemgetter(1))))
+        followed = {one: matches[one] for one in self._followed if one in matches}
+        for filter_state, loss in self._highest(block, going, followed):
+            filter_state.note_deletion(self._txn, loss.pruned_through)
 
-    def keep_only(self, block_range: BlockRange, kept: Iterable[int], matches: Matches) -> None:
-        """Delete all other entries of a sound block."""
-        txn, ends, block = self._txn, self._ends, block_range.block
-        assert block is not None, "it is sound"
-        staying = set(kept)
+    def lose(self, block: Block, going: Sequence[int], matches: Matches) -> None:
+        """Note that these entries are deleted whoever needs them."""
+        self.mark(block, going, matches)
+        self._ends.forced = max(self._ends.forced, block.offsets[going[-1]])
+        for filter_state, loss in self._highest(block, going, self.needed(block, matches)):
+            filter_state.lose(self._txn, self._ends, loss)
+
+    def _highest(
+        self, block: Block, going: Sequence[int], matches: Matches
+    ) -> Iterator[tuple[FilterState, Loss]]:
+        """Yield the last promised one of these entries, for each filter that matches one."""
+        is_going = set(going).__contains__ if matches else None
         for filter_state, positions in matches.items():
-            if filter_state.is_indexed is False or staying.issuperset(positions):
-                continue
-            if index.index_entry_in(txn, filter_state, block_range.last) is None:
-                continue
-            if left := [position for position in positions if position in staying]:
-                index.put(txn, filter_state, IndexEntry.of(block, left))
-            else:
-                index.delete(txn, filter_state, block_range.last)
+            if lost := block.last_promised(list(filter(is_going, positions)), self._now_ms):
+                yield filter_state, Loss(*max(lost.items(), key=itemgetter(1)))
+
+    def keep_only(
+        self, block_range: BlockRange, block: Block, kept: Collection[int], matches: Matches
+    ) -> None:
+        """Delete all other entries of a sound block."""
+        staying = set(kept)
+        if block_range.first <= self._visited_through:
+            self._forget(block, staying, matches)
         self._take_out(block_range, block.count - len(staying))
         if not staying:
             self._leave_gap(block_range, block.stored_ms)
             return
-        self._history.put_block(txn, block_range.first, block.keeping(sorted(staying)))
-        if block_range.first <= ends.floor + 1:
-            ends.floor = block.offsets[min(staying)] - 1
+        self._history.put_block(self._txn, block_range.first, block.keeping(sorted(staying)))
+        if block_range.first <= self._ends.floor + 1:
+            self._ends.floor = block.offsets[min(staying)] - 1
+
+    def _forget(self, block: Block, staying: set[int], matches: Matches) -> None:
+        """Delete the rows that lead to the other entries of a block."""
+        txn, offsets = self._txn, block.offsets
+        for filter_state, positions in matches.items():
+            if not staying.issuperset(positions) and index.is_indexed(txn, filter_state):
+                going = (offsets[at] for at in positions if at not in staying)
+                self._to_unindex[filter_state] += going
+        for at in block.replaceable():
+            if at not in staying:
+                self.latest.forget(block.topics[at], offsets[at])
+        if block.last <= self._ends.cleaned:
+            self._move_expiry(block, staying)
+
+    def _move_expiry(self, block: Block, staying: set[int]) -> None:
+        """Keep the task EXPIRE of a block only for an entry that stays."""
+        deadlines = block.deadlines()
+        for expires_ms in sorted(set(deadlines.values())):
+            if CompactionTask.EXPIRE.delete(self._txn, expires_ms, block.last):
+                left = [ms for at, ms in deadlines.items() if at in staying and ms >= expires_ms]
+                if left:
+                    CompactionTask.EXPIRE.add(self._txn, min(left), block.last)
+                return
 
     def drop_damaged(self, block_range: BlockRange) -> None:
         """Delete a damaged block. Nobody knows its topics."""
-        for filter_state, index_entry in self.owners_of_damaged(block_range):
-            filter_state.lose(self._txn, Loss(b"", index_entry.highest))
-            index.delete(self._txn, filter_state, index_entry.last)
+        first, last, _, _ = block_range
+        for filter_state, offsets in self.owners_of_damaged(block_range).items():
+            filter_state.lose(self._txn, self._ends, Loss(b"", max(offsets)))
+            self._to_unindex[filter_state] += offsets
         for filter_state in self._followed:
-            filter_state.lose(
-                self._txn, Loss(b"", min(block_range.last, self.slowest(filter_state)))
-            )
-        self._ends.coarse = max(self._ends.coarse, block_range.last)
-        self._take_out(
-            block_range, min(block_range.last - block_range.first + 1, BLOCK_ENTRIES_MAX)
-        )
+            filter_state.note_deletion(self._txn, last)
+        self._ends.coarse = max(self._ends.coarse, last)
+        self._ends.forced = max(self._ends.forced, last)
+        self._take_out(block_range, min(last - first + 1, BLOCK_ENTRIES_MAX))
         self._leave_gap(block_range, 0)
+
+    def erase(self, offsets: Sequence[int], *, is_loss: bool) -> None:
+        """Delete entries, given in ascending order, unless their block is damaged."""
+        ends, unwanted, done = self._ends, set(offsets), 0
+        for offset in offsets:
+            if not max(done, ends.floor) < offset <= ends.head:
+                continue
+            block_range = block_range_at(self._txn, ends, offset)
+            done, block = block_range.last, block_range.block
+            if block is None or unwanted.isdisjoint(block.offsets):
+                continue
+            going = [at for at, one in enumerate(block.offsets) if one in unwanted]
+            matches = self._history.filter_states.in_block(block)
+            if is_loss:
+                self.lose(block, going, matches)
+            self.keep_only(block_range, block, set(range(block.count)).difference(going), matches)
 
     def _take_out(self, block_range: BlockRange, messages: int) -> None:
         # also before a rewrite: a database merges thin pages only when a row is deleted
@@ -190,20 +280,43 @@ class Removal:
 
 def erase(txn: WriteTxn, history: WriterState, op: Erase) -> int:
     """See storage.api.Erase."""
-    ends, removal = history.ends, Removal(txn, history)
-    unwanted, before = set(op.offsets), ends.messages
-    done = 0
-    for offset in op.offsets:
-        if not max(done, ends.floor) < offset <= ends.head:
-            continue
-        block_range = block_range_at(txn, ends, offset)
-        done, block = block_range.last, block_range.block
-        if block is None or unwanted.isdisjoint(block.offsets):
-            continue
-        going = [position for position, one in enumerate(block.offsets) if one in unwanted]
-        matches = history.filter_states.in_block(block)
-        if op.is_marked:
-            removal.mark(block, going, matches, removal.needed(block, matches))
-        removal.keep_only(block_range, set(range(block.count)).difference(going), matches)
+    before, removal = history.ends.messages, Removal(txn, history)
+    removal.erase(op.offsets, is_loss=op.is_marked)
     removal.close()
-    return before - ends.messages
+    return before - history.ends.messages
+
+
+def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
+    """See storage.api.DropQos0."""
+    before, removal = history.ends.messages, Removal(txn, history)
+    sizes: dict[int, int] = {}
+    size = 0
+    for entry in _queued_qos0(txn, history, op.client_id):
+        is_enough = len(sizes) >= op.messages and size >= op.bytes
+        if is_enough or len(sizes) >= DROP_MAX or size >= DROP_BYTES_MAX:
+            break
+        size += 0 if entry.offset in sizes else entry.bytes
+        sizes[entry.offset] = entry.bytes
+    removal.erase(sorted(sizes), is_loss=False)
+    removal.close()
+    return before - history.ends.messages
+
+
+def _queued_qos0(txn: WriteTxn, history: WriterState, client_id: bytes) -> Iterator[IndexEntry]:
+    """Yield the indexed QoS 0 entries of a session, or of all filters, the fullest first."""
+    if not client_id:
+        fullest = islice(index.ranked(txn, Measure.QOS0), DROP_MAX)
+        starts = [(filter_id, 0) for _, filter_id in fullest]
+    elif (record := find(txn, client_id)) is None:
+        return
+    else:
+        after = progress_of(txn, history.journal, record).cursor
+        subs = history.filter_states.of(subscriptions_of(txn, record.id))
+        starts = [(one.id, max(start_of(sub, after), record.qos0_after)) for one, sub in subs]
+    for filter_id, start in starts:
+        try:
+            for row in index.rows(txn, filter_id, start):
+                if row.summary.qos0:
+                    yield from (e for e in row.entries() if e.kind == QOS0 and e.offset > start)
+        except IndexDamaged:
+            continue  # compaction builds it again

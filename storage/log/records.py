@@ -92,6 +92,7 @@ NUMBERED: Final = (
     "Drop",
     "RecordLoss",
     "Assign",
+    "DropQos0",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)

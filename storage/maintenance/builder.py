@@ -147,15 +147,26 @@ class Builder:
             self.row(Space.OUTBOX_BODY, U64.pack(row.id), body)
         self.defer(put)
 
-    def finish(self, *, through: int = 0, known: Mapping[bytes, Loss] | None = None) -> None:
+    def finish(
+        self,
+        *,
+        through: int = 0,
+        known: Mapping[bytes, Loss] | None = None,
+        deleted: Mapping[bytes, int] | None = None,
+    ) -> None:
         """Derive what each filter has lost, and the index.
 
-        through: delete the entries up to here. known: filter -> its loss, instead of the marks.
+        through: delete the entries up to here.
+        known: filter -> its loss, instead of the marks.
+        deleted: filter -> ``FilterState.deleted``, instead of its loss.
         """
         self._cover(self.ends.head, self.ends.seen_ms)
         self._flush()
-        for topic_filter, loss in (self._losses() | dict(known or {})).items():
-            self.defer(partial(self._lose, topic_filter, loss))
+        self.ends.forced = self.ends.head  # nobody knows why an entry is missing
+        for topic_filter, marked in self._losses().items():
+            loss = (known or {}).get(topic_filter, marked)
+            through_offset = (deleted or {}).get(topic_filter, loss.pruned_through)
+            self.defer(partial(self._lose, topic_filter, loss, through_offset))
         self._flush()
         op = Prune(through, before_ms=0, blocks_max=1000, topics_max=20_000)
 
@@ -192,6 +203,7 @@ class Builder:
         self._database.read(lambda txn: collect(marks.losses(txn)))
         return found
 
-    def _lose(self, topic_filter: bytes, loss: Loss, txn: WriteTxn) -> None:
+    def _lose(self, topic_filter: bytes, loss: Loss, deleted: int, txn: WriteTxn) -> None:
         if filter_state := self._history.filter_states.get(topic_filter):
-            filter_state.lose(txn, loss)
+            filter_state.lose(txn, self.ends, loss)
+            filter_state.note_deletion(txn, deleted)

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -221,7 +222,9 @@ class _Rebuild:
         for packed_id, raw in txn.scan(Space.CONSUMER):
             record = ConsumerRow.unpack(int.from_bytes(packed_id, "big"), raw)
             progress = progress_of(txn, Journal(), record)
-            if loss := read_snapshot(txn, record, progress, partial(read_filter_state, txn)).loss:
+            if loss := read_snapshot(
+                txn, record, progress, partial(read_filter_state, txn), self.builder.ends
+            ).loss:
                 reason = f"messages that it had not received are gone, up to {loss.pruned_through}"
                 resets[_text(record.client_id)] = reason
 
@@ -249,7 +252,15 @@ class _Rebuild:
         for key, raw in self.source.rows(Space.HISTORY, U64.pack(after + 1)):
             if block := _block(key, raw):
                 self.builder.encoded_block(block.first, raw)
-        self.builder.finish(through=damaged, known=self._known_losses(unknown))
+        states = list(self._filter_states())
+        self.builder.finish(
+            through=damaged,
+            known={
+                one.filter: max(one.lost, Loss(b"", unknown), key=attrgetter("pruned_through"))
+                for one in states
+            },
+            deleted={one.filter: max(one.deleted, unknown) for one in states},
+        )
         self.report.lost_through = max(unknown, damaged)
 
     def _head(self) -> int:
@@ -273,16 +284,11 @@ class _Rebuild:
             has_holes = self.old.messages < self.old.head - self.old.floor
             self.builder.lose(b"", self.old.watermark if has_holes else self.old.floor)
 
-    def _known_losses(self, unknown: int) -> dict[bytes, Loss]:
-        """Return what the sound filter states have lost. unknown: any entry up to here may be
-        lost."""
-        found: dict[bytes, Loss] = {}
+    def _filter_states(self) -> Iterator[FilterState]:
+        """Yield the sound filter states. The marks answer for the others."""
         for _, raw in self.source.all(Space.FILTER):
-            with suppress(MetaDamaged):  # the marks answer for it
-                filter_state = FilterState.unpack(raw)
-                is_higher = filter_state.lost.pruned_through >= unknown
-                found[filter_state.filter] = filter_state.lost if is_higher else Loss(b"", unknown)
-        return found
+            with suppress(MetaDamaged):
+                yield FilterState.unpack(raw)
 
     # ------------------------------------------------------------------------ single messages
 
@@ -366,7 +372,7 @@ def _consumer(journal: Journal | None, number: int, raw: bytes, txn: ReadTxn) ->
     progress = progress_of(txn, journal or Journal(), record)
     if any(consumer_faults(txn, record, progress, subscriptions_of(txn, number))):
         return None
-    return read_snapshot(txn, record, progress, partial(FilterState, 0))
+    return read_snapshot(txn, record, progress, partial(FilterState, 0), Ends())
 
 
 def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[MessageRow, bytes | None] | None:

@@ -12,7 +12,7 @@ is its first offset. All numbers are big-endian.
     ...  table, one row of 13 bytes for each entry:
          +0   u32  body_bytes
          +4   u32  crc: CRC-32 of the body
-         +8   u8   bits: 0-1 QoS, 2-3 Entry.flags, 4 has expires_ms, 5 has properties
+         +8   u8   bits: 0-1 QoS, 2, 3 and 6 Entry.flags, 4 has expires_ms, 5 has properties
          +9   u16  topic: number of the name
          +11  u16  origin: number of the name, 0xffff = none
     ...  if it is sparse: u64 how many offsets it covers, then for each entry u16 its distance from
@@ -27,7 +27,9 @@ moved to another offset is damaged, too. The crc of a body is checked when its e
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from itertools import accumulate
 from struct import Struct, pack, unpack_from
@@ -35,7 +37,8 @@ from struct import error as StructError  # noqa: N812 - it is a class
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from storage.api import BLOCK_BYTES_MAX, BLOCK_ENTRIES_MAX, Entry
+from storage.api import BLOCK_BYTES_MAX, BLOCK_ENTRIES_MAX, LATEST, Entry
+from storage.rows.index import QOS0, REPLACEABLE, IndexEntry
 from storage.topics.prefilter import text_of
 
 _HEAD: Final = Struct(">BHQI")
@@ -48,15 +51,16 @@ _NAMES_AT: Final = _HEAD.size + _U32.size
 _SPARSE: Final = 2
 _NONE: Final = 0xFFFF
 _QOS: Final = 0x03
-_FLAGS: Final = 0x0C
+_FLAGS: Final = 0x0C | LATEST
 _HAS_EXPIRY: Final = 0x10
 _HAS_PROPERTIES: Final = 0x20
+_HAS_MORE: Final = _HAS_EXPIRY | _HAS_PROPERTIES
+_BITS_AT: Final = 8
 _MASK: Final = 0xFFFFFFFF
 
 
-ONE_MESSAGE: Final = 1 << 48
-"""A *size* has the number of messages above its lower 48 bits, and their bytes in these. So one
-addition adds both. The bytes of a message are its body and its row of the table."""
+PICK_PART: Final = 32
+"""Entries are read one by one, without decoding the table, if fewer than one in so many are."""
 
 
 class Damage(Exception):
@@ -223,6 +227,7 @@ class Block:
         self._positions: dict[bytes, list[int]] | None = None
         self._parts: _Decoded | None = None
         self._text = b""
+        self._deadlines: dict[int, int] | None = None
 
     def _decoded(self) -> _Decoded:
         if self._parts is None:
@@ -260,9 +265,36 @@ class Block:
             self._positions = found
         return self._positions
 
+    def position_of(self, offset: int) -> int | None:
+        """Return the position of an entry, None = the block does not have it."""
+        position = bisect_left(self.offsets, offset)
+        return position if position < self.count and self.offsets[position] == offset else None
+
     def entry(self, position: int) -> Entry:
         """Decode an entry. Raises Damage with its offset."""
         return next(self.entries([position]))
+
+    def pick(self, position: int) -> Entry:
+        """As ``entry``, but without decoding the others: a device reads one entry of many
+        blocks."""
+        if self._parts is not None:
+            return self.entry(position)
+        raw, offset = self._raw, self.offsets[position]
+        row_at = self._table_at + position * _ROW.size
+        size, crc, bits, topic, origin = _ROW.unpack_from(raw, row_at)
+        start = 0
+        for column in range(_U32.size):  # add up the sizes before it, byte by byte
+            start = (start << 8) + sum(raw[self._table_at + column : row_at : _ROW.size])
+        body = raw[self._bodies_at + start : self._bodies_at + start + size]
+        if crc32(body) != crc or len(body) != size:
+            raise Damage(offset)
+        try:
+            client = b"" if origin == _NONE else _name(self.packed_names, origin)
+            name = _name(self.packed_names, topic)
+            entry = Entry(offset, name, body, bits & _QOS, bits & _FLAGS, client)
+            return _unpack(body, bits, entry) if bits & _HAS_MORE else entry
+        except (IndexError, StructError):  # another program wrote it
+            raise Damage(offset) from None
 
     def entries(self, positions: Iterable[int]) -> Iterator[Entry]:
         """Decode entries. Raises Damage with the offset of the first that is damaged."""
@@ -278,21 +310,54 @@ class Block:
                 client = b"" if origin == _NONE else names[origin]
                 fields = offset, topics[position], body, bits & _QOS, bits & _FLAGS, client, 0, b""
                 entry: Entry = new(Entry, fields)
-                yield entry if bits < _HAS_EXPIRY else _unpack(body, bits, entry)
-            except (IndexError, StructError):  # a stranger wrote it
+                yield _unpack(body, bits, entry) if bits & _HAS_MORE else entry
+            except (IndexError, StructError):  # another program wrote it
                 raise Damage(offset) from None
+
+    @property
+    def _bits(self) -> bytes:
+        """The column ``bits`` of the table."""
+        table_end = self._table_at + self.count * _ROW.size
+        return self._raw[self._table_at + _BITS_AT : table_end : _ROW.size]
+
+    def replaceable(self) -> list[int]:
+        """Return the positions of the entries that a later one of their topic supersedes."""
+        column = self._bits
+        if max(column, default=0) < LATEST:
+            return []
+        return [at for at, bits in enumerate(column) if bits & LATEST and bits & _QOS]
+
+    def deadlines(self) -> dict[int, int]:
+        """Return position -> expires_ms of the entries that expire. A damaged one never does."""
+        if self._deadlines is None:
+            column, found = self._bits, {}
+            if max(column, default=0) >= _HAS_EXPIRY:
+                for position, bits in enumerate(column):
+                    if bits & _HAS_EXPIRY:
+                        with suppress(Damage):
+                            found[position] = self.entry(position).expires_ms
+            self._deadlines = found
+        return self._deadlines
+
+    def index_entries(self, positions: Iterable[int]) -> Iterator[IndexEntry]:
+        """Describe some entries for the index."""
+        names, table, _, _ = self._decoded()
+        offsets, deadlines, new = self.offsets, self.deadlines(), tuple.__new__
+        origins = {_NONE: 0}
+        for position in positions:
+            size, _, bits, _, origin = table[5 * position : 5 * position + 5]
+            if origin not in origins:
+                origins[origin] = crc32(names[origin]) if origin < len(names) else 0
+            kind = (REPLACEABLE if bits & LATEST else 0) if bits & _QOS else QOS0
+            expires_ms = deadlines.get(position, 0)
+            yield new(
+                IndexEntry, (offsets[position], size + _ROW.size, kind, origins[origin], expires_ms)
+            )
 
     def is_promised(self, position: int, now_ms: int = 0) -> bool:
         """Return whether an entry has QoS >= 1, and has not expired at ``now_ms``."""
         bits = self._decoded().table[5 * position + 2]
-        return bits & _QOS > 0 and not (bits & _HAS_EXPIRY and self._is_over(position, now_ms))
-
-    def size(self, positions: Sequence[int]) -> int:
-        """Return the size of some entries."""
-        table = self._decoded().table
-        is_all = len(positions) == self.count
-        bodies = table[::5] if is_all else [table[5 * position] for position in positions]
-        return len(positions) * (ONE_MESSAGE + _ROW.size) + sum(bodies)
+        return bits & _QOS > 0 and not 0 < self.deadlines().get(position, 0) <= now_ms
 
     def last_promised(self, positions: Sequence[int], now_ms: int = 0) -> dict[bytes, int]:
         """Return topic -> the last offset of those of these entries that are promised."""
@@ -318,12 +383,6 @@ class Block:
         offsets = _packed_offsets(self.first, self.last, [self.offsets[at] for at in positions])
         return _joined(self.first, self.stored_ms, names, table, bodies, offsets)
 
-    def _is_over(self, position: int, now_ms: int) -> bool:
-        try:
-            return self.entry(position).expires_ms <= now_ms
-        except Damage:
-            return False
-
     @property
     def raw_bytes(self) -> int:
         """Size of the whole block."""
@@ -339,6 +398,14 @@ def _split(packed: bytes) -> list[bytes]:
         at = start + packed[at] * 256 + packed[at + 1]
         names.append(packed[start:at])
     return names
+
+
+def _name(packed: bytes, number: int) -> bytes:
+    """Return one name. Raises IndexError."""
+    at = 0
+    for _ in range(number):
+        at += packed[at] * 256 + packed[at + 1] + 2
+    return packed[at + 2 : at + 2 + packed[at] * 256 + packed[at + 1]]
 
 
 def _unpack(body: bytes, bits: int, entry: Entry) -> Entry:

@@ -42,7 +42,7 @@ class Space(IntEnum):
     HISTORY = 1
     """first offset u64 -> block (storage.rows.blocks)"""
     FILTER_INDEX = 2
-    """filter id u64, last offset u64 -> its entries in that block (storage.engine.index)"""
+    """filter id u64, offset u64 -> index entries up to there (storage.rows.index)"""
     IN_FLIGHT = 3
     """deliveries of offline consumers, by offset (storage.engine.filter_state)"""
     JOURNAL = 4
@@ -50,7 +50,7 @@ class Space(IntEnum):
     MARK = 5
     """offset u64 -> last deleted offsets of some topics (storage.engine.marks)"""
     CHORE = 6
-    """work that retention has yet to do (storage.engine.index)"""
+    """compaction tasks (storage.engine.tasks). The name is a key in the output of ``check``."""
     CLIENT = 7
     """name -> consumer id u64"""
     CONSUMER = 8
@@ -96,6 +96,12 @@ class Space(IntEnum):
     """payloads of retained messages that held ones need (storage.engine.retained_copies)"""
     LOSS = 28
     """number u64 -> lost backlog (storage.engine.losses)"""
+    LATEST = 29
+    """name -> offset of the newest message of a topic (storage.engine.latest)"""
+    RANK = 30
+    """measure u8, value u64, filter id u64 -> nothing: filters by backlog (storage.engine.index)"""
+    WIDE = 31
+    """subscriptions u64, consumer id u64 -> nothing: consumers with several subscriptions"""
 
 
 MESSAGE_SPACES: Final = frozenset(
@@ -112,7 +118,7 @@ MESSAGE_SPACES: Final = frozenset(
 )
 """Spaces whose rows hold messages, or many topics. These rows are large, and they are encrypted."""
 
-TOPIC_SPACES: Final = {Space.RETAINED: 0, Space.FILTER: 0, Space.SUBSCRIPTION: 8}
+TOPIC_SPACES: Final = {Space.RETAINED: 0, Space.FILTER: 0, Space.SUBSCRIPTION: 8, Space.LATEST: 0}
 """Spaces whose keys are made of a topic or a filter, from this byte on. See ``blinded``."""
 
 NUMBERED_SPACES: Final = frozenset({Space.HISTORY, Space.JOURNAL, Space.MARK, Space.LOSS})

@@ -34,7 +34,7 @@ _FORMAT: Final = Struct(">I")
 _IDENTITY: Final = Struct(">16s16sQ")
 _APPLIED: Final = Struct(">Q16s")
 _HEADROOM: Final = Struct(">4Q")
-_ENDS: Final = Struct(">24Q")
+_ENDS: Final = Struct(">27Q")
 
 
 class MetaDamaged(Exception):
@@ -86,7 +86,9 @@ class Ends:
         queues and audit records.
     blocks, bytes, messages: of the history. journal_...: see storage.engine.journal.
     indexed, cleaned: see storage.engine.compaction. watermark: retention has never touched a later
-        entry. released, revisited: where it continues the compaction tasks RELEASE and PINNED.
+        entry. released, revisited, unpinned: where the tasks RELEASE, REVISIT and PINNED continue.
+    lost: no filter has lost a later entry (``FilterState.lost``).
+    forced: no later entry was deleted without regard to who needed it.
     """
 
     head: int = 0
@@ -113,6 +115,9 @@ class Ends:
     journal_first: int = 1
     journal_next: int = 1
     journal_capacity: int = 0
+    unpinned: int = 0
+    lost: int = 0
+    forced: int = 0
 
     def primary(self) -> Ends:
         """Return the numbers that a rebuilt database cannot derive: those up to next_audit."""
@@ -138,7 +143,7 @@ class Ends:
     def log(self, identity: Identity) -> LogState:
         """Return the state of the history."""
         whose = identity.db_id, identity.generation, identity.boot
-        return LogState(*whose, self.head, self.floor, self.bytes, self.messages)
+        return LogState(*whose, self.head, self.floor, self.bytes, self.messages, self.forced)
 
 
 _VALUES: Final = attrgetter(*(field.name for field in fields(Ends)))

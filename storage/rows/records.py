@@ -8,7 +8,7 @@
                   u8 attempts
     SUBSCRIPTION  u8 qos, u8 options, u32 identifier, u64 from_offset, u64 behind (NONE = no
                   retained message is due), u64 through, u64 denied_ms, u64 subscribed_at (or NONE),
-                  u16 topic_bytes, topic (after), filter
+                  u64 downgraded_at (or NONE), u16 topic_bytes, topic (after), filter
     WILL          u32 delay_s, u64 due_ms, u64 number, u16 client_bytes, u16 user_bytes, client id,
                   user, message (storage.rows.blocks)
 
@@ -51,7 +51,7 @@ NONE: Final = 0xFFFF_FFFF_FFFF_FFFF
 _CONSUMER: Final = Struct(">16sQHH16sQQQHQQBQI")
 _MEMBER: Final = Struct(">Q")
 _DELIVERY: Final = Struct(">QHBBB")
-_SUBSCRIPTION: Final = Struct(">BBIQQQQQH")
+_SUBSCRIPTION: Final = Struct(">BBIQQQQQQH")
 _WILL: Final = Struct(">IQQHH")
 
 
@@ -130,6 +130,8 @@ def indexes(record: ConsumerRow) -> Rows:
         found[Space.EXPIRY, U64.pack(deadline_ms) + packed_id] = b""
     if record.detached_ms == 0:
         found[Space.ATTACHED, packed_id] = b""
+    if record.subscriptions > 1:
+        found[Space.WIDE, U64.pack(record.subscriptions) + packed_id] = b""
     return found
 
 
@@ -172,14 +174,16 @@ def encode_subscription(consumer_id: int, sub: Subscription) -> bytes:
     behind, through, after = sub.retained or (NONE, 0, b"")
     subscribed_at = NONE if sub.subscribed_at is None else sub.subscribed_at
     numbers = sub.qos, sub.options, sub.identifier, sub.from_offset, behind, through
-    packed = _SUBSCRIPTION.pack(*numbers, sub.denied_ms, subscribed_at, len(after))
+    downgraded_at = NONE if sub.downgraded_at is None else sub.downgraded_at
+    packed = _SUBSCRIPTION.pack(*numbers, sub.denied_ms, subscribed_at, downgraded_at, len(after))
     return with_crc(packed + after + sub.filter, consumer_id)
 
 
 def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
     """Raises RecordDamaged."""
     head, names = _opened(_SUBSCRIPTION, raw, consumer_id, consumer_id)
-    qos, options, identifier, from_offset, behind, through, denied_ms, at, topic_bytes = head
+    qos, options, identifier, from_offset, behind, through, denied_ms, *offsets, topic_bytes = head
+    subscribed_at, downgraded_at = (None if offset == NONE else offset for offset in offsets)
     after, topic_filter = names[:topic_bytes], names[topic_bytes:]
     due = None if behind == NONE else RetainedDue(behind, through, after)
     return Subscription(
@@ -190,7 +194,8 @@ def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
         identifier,
         due,
         denied_ms,
-        None if at == NONE else at,
+        subscribed_at,
+        downgraded_at,
     )
 
 

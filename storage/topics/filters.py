@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import combinations, starmap, zip_longest
 from operator import itemgetter
 from typing import Final, NamedTuple, Self, TypeVar
 
@@ -68,6 +69,19 @@ def covers(wide: bytes, narrow: bytes) -> bool:
     # 'a/#' matches 'a' as well, which 'a/+' and 'a' alone do not cover
     return len(wide_levels) == len(narrow_levels)
 
+
+def overlap(one: bytes, other: bytes) -> bool:
+    """Whether some topic may match both filters."""
+    for ours, theirs in zip_longest(one.split(b"/"), other.split(b"/")):
+        if b"#" in (ours, theirs):
+            return True
+        if ours is None or theirs is None or (ours != theirs and b"+" not in (ours, theirs)):
+            return False
+    return True
+
+
+PAIRS_MAX: Final = 4096
+"""Pairs of filters with wildcards that ``Filters.may_overlap`` compares."""
 
 _LITERALS: Final = re.compile(rb"[^/+#]+")
 
@@ -154,6 +168,17 @@ class Filters(dict[bytes, T]):
         dict.update(other, self)
         other.patterns = self.patterns.copy()
         return other
+
+    def may_overlap(self) -> bool:
+        """Return whether some topic may match two of the filters."""
+        if not self.patterns or len(self) < 2:
+            return False
+        wild = list(filter(is_wild, self))
+        if any(len(self.match(name)) > 1 for name in self if not is_wild(name)):
+            return True
+        if len(self.patterns) == 1:  # a topic matches one filter of a pattern at most
+            return False
+        return len(wild) ** 2 > PAIRS_MAX or any(starmap(overlap, combinations(wild, 2)))
 
     def match(self, topic: bytes) -> list[T]:
         """Return the values of all filters that match a topic."""

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from broker_ext.broker import Broker as Core
 from broker_ext.connections.channel import Channel
+from broker_ext.delivery import ledger
 from broker_ext.delivery import window as outbound
 from broker_ext.sessions import subscriber
 from broker_ext.sessions.connect import Registry
@@ -182,7 +183,7 @@ def make_small(window: int) -> None:
     sqlite_store.CHECKPOINT_BYTES = 256 << 10  # type: ignore[misc]
     committer.RECENT_BYTES_MAX = 64 << 10  # type: ignore[misc]
     outbound.PACKET_IDS = 500  # type: ignore[misc]
-    outbound.ROW_FLIGHTS_MAX = 16  # type: ignore[misc]
+    ledger.ROW_MAX = 16  # type: ignore[misc]
     subscriber.AHEAD_MIN = 2 * window  # type: ignore[misc]
     journal.CAPACITY_BYTES_MIN = 4 << 10
     journal.ROW_CONSUMERS = 2
@@ -225,8 +226,8 @@ def _operation(name: str, most: int) -> tuple[str, Point]:
 POINTS: Final[dict[str, Point]] = {
     "append.after": Point(40, _after(WriterState, "append")),
     "journal.after": Point(60, _after(journal.Journal, "save")),
-    "compact.indexed": Point(20, _after(index, "put")),
-    "compact.released": Point(10, _after(index, "delete")),
+    "compact.indexed": Point(20, _after(index.FilterIndex, "add")),
+    "compact.released": Point(10, _after(index.FilterIndex, "release")),
     "compact.rewriting": Point(2, _before(Block, "keeping")),
     "compact.deleted": Point(10, _before(Removal, "_leave_gap")),
     "compact.committing": Point(4, lambda fuse: _wrap(marks, "fold", after=fuse.soon)),

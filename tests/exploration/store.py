@@ -27,7 +27,6 @@ from storage.api import (
     Outcome,
     Snapshot,
     Subscribe,
-    TopicSizes,
     Unsubscribe,
     Will,
 )
@@ -250,11 +249,17 @@ class ControlledStore:
     ) -> list[BacklogOwner]:
         return await self.memory.backlog_owners(after, limit)
 
-    async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
-        return await self.memory.sizes(after, limit)
+    async def backlog(self, client_id, now_ms=0, **which):
+        return await self.memory.backlog(client_id, now_ms, **which)
 
-    async def backlog(self, client_id):
-        return await self.memory.backlog(client_id)
+    async def backlogs(self, consumer_ids, now_ms):
+        return await self.memory.backlogs(consumer_ids, now_ms)
+
+    async def first_candidates(self, order, limit, **how):
+        return await self.memory.first_candidates(order, limit, **how)
+
+    async def candidates_above(self, messages, size):
+        return await self.memory.candidates_above(messages, size)
 
     async def losses(self):
         return await self.memory.losses()

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from broker_ext.retention import limits
+from broker_ext.retention import history_limit
+from broker_ext.retention.compaction import Admission
 from broker_ext.wire import Puback
 from storage.api.errors import EntryDamaged
 from tests.broker_ext.mqtt import running
@@ -106,16 +107,23 @@ async def test_deliveries_of_an_ended_subscription_reset_no_other(backend, ackno
 
 @pytest.mark.parametrize("replies", ["never", "before the grace", "in the grace"])
 async def test_a_subscriber_may_catch_up_at_a_limit(backend, replies, monkeypatch):
-    monkeypatch.setattr(limits, "GRACE_S", 1)
+    monkeypatch.setattr(history_limit, "GRACE_S", 1)
     async with running(backend, max_messages=20) as broker:
         await broker.sleeper(b"device", b"cmd")
         service = await broker.subscriber(b"service", b"a")
         await publish(broker, b"a", 30)
         got = await service.publishes(30, ack=False)
-        in_grace, may_catch_up = asyncio.Event(), broker.core.retention._may_catch_up
-        broker.core.retention._may_catch_up = lambda holder: in_grace.set() or may_catch_up(holder)
+        compaction, in_grace = broker.core.retention.compaction, asyncio.Event()
+        admit = compaction.admit
+
+        def watched(admission):
+            admit(admission)
+            if admission is Admission.SUBSCRIBERS:
+                in_grace.set()
+
+        compaction.admit = watched
         if replies == "before the grace":
-            broker.core.retention._compaction.pause_publishers()
+            admit(Admission.PAUSED)
             await service.deliver(b"cmd", b"reply")
         pruning = asyncio.ensure_future(prune(broker))
         await in_grace.wait()

@@ -191,7 +191,7 @@ async def test_what_nobody_needs_goes_before_anybody_is_reset(backend: Backend) 
         assert await resumes(broker, b"old", 1)
 
 
-async def test_a_group_that_holds_most_loses_the_older_half(
+async def test_a_group_that_holds_most_loses_its_oldest_messages(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It has no client to tell. No session loses anything."""
@@ -202,7 +202,7 @@ async def test_a_group_that_holds_most_loses_the_older_half(
         await publish(broker, b"jobs", 30)
         await prune(broker)
         assert not broker.core.metrics.resets
-        assert "max_messages takes the older half of what waits for [b'jobs']" in caplog.text
+        assert "max_messages takes the oldest 3 messages queued for [b'jobs']" in caplog.text
         (lost,) = broker.core.registry.losses.recent
         assert (lost.kind, lost.reason, lost.after, lost.through) == (
             "skipped",
@@ -210,13 +210,14 @@ async def test_a_group_that_holds_most_loses_the_older_half(
             3,
             6,
         )
+        assert (lost.messages, broker.core.metrics.gaps) == (3, 1)
         await broker.restart(max_messages=32)
         assert await resumes(broker, b"victim", 3)
         worker = await broker.connect(b"worker")
         assert worker.connack.session_present
         jobs = await worker.payloads(27)
         assert [int(job[:3]) for job in jobs] == list(range(3, 30))
-        assert broker.core.metrics.gaps == 1
+        assert list(broker.core.losses.recent) == [lost]
 
 
 @pytest.mark.promise("P11")

@@ -16,6 +16,7 @@ step, from every committed batch; see ``Model.certified``.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
@@ -164,6 +165,7 @@ class Device:
     received: packet id -> offset of what was answered with PUBREC, on any connection.
     acknowledged: offsets for which PUBACK or PUBCOMP was sent, ever. lately: on this connection.
     settled: those of which the broker is known to have it on disk. had: those that came.
+    qos0: filter -> [after, through] of each time that it was subscribed with QoS 0.
     """
 
     client_id: bytes
@@ -174,6 +176,7 @@ class Device:
     lately: set[int] = field(default_factory=set)
     settled: set[int] = field(default_factory=set)
     had: set[int] = field(default_factory=set)
+    qos0: dict[bytes, list[list[float]]] = field(default_factory=dict)
 
 
 class Model:
@@ -289,9 +292,14 @@ class Model:
         assert device.client is not None
         name = self.rng.choice(FILTERS)
         qos = self.rng.choice((0, 1, 1, 1, 2))
+        committer, times = self.broker.core.committer, device.qos0.setdefault(name, [])
+        if not qos:
+            times.append([committer.last, math.inf])
         device.client.send(Subscribe(1, (SubscribeFilter(name, qos),)))
         while not any(type(p) is Suback for p in await self.look(device)):  # noqa: ASYNC110
             await asyncio.sleep(0)
+        for time in times if qos else ():
+            time[1] = min(time[1], committer.last)
 
     async def unsubscribe(self, device: Device) -> None:
         if device.client is not None:
@@ -351,7 +359,7 @@ class Model:
             claimed = {d.offset for claim in snapshot.claims for d in claim.deliveries}
             assert all(offset > floor for offset in claimed)
             for offset, entry in self.log.items():
-                if not wants(snapshot, entry):
+                if not wants(device, snapshot, entry):
                     continue
                 if offset <= snapshot.consumer.cursor:
                     assert offset in claimed or offset in device.acknowledged, offset
@@ -373,7 +381,9 @@ class Model:
         for device in self.devices:
             snapshot = await self.broker.snapshot(device.client_id)
             assert snapshot is not None
-            wanted = {offset for offset, entry in self.log.items() if wants(snapshot, entry)}
+            wanted = {
+                offset for offset, entry in self.log.items() if wants(device, snapshot, entry)
+            }
             assert wanted <= device.had, f"{sorted(wanted - device.had)} never came"
             assert wanted <= device.acknowledged
         self.broker.core._checkpoint()
@@ -383,9 +393,12 @@ class Model:
         assert log.floor == log.head == max(self.log, default=0)
 
 
-def wants(snapshot: Snapshot, entry: Entry) -> bool:
+def wants(device: Device, snapshot: Snapshot, entry: Entry) -> bool:
     return any(
-        sub.qos and sub.from_offset < entry.offset and matches(sub.filter, entry.topic)
+        sub.qos
+        and sub.from_offset < entry.offset
+        and matches(sub.filter, entry.topic)
+        and not any(after < entry.offset <= through for after, through in device.qos0[sub.filter])
         for sub in snapshot.subscriptions
     )
 

@@ -30,7 +30,6 @@ from storage.api import (
     Pruned,
     Snapshot,
     Store,
-    TopicSizes,
     Will,
 )
 from storage.api.errors import StoreFull
@@ -272,12 +271,17 @@ class FaultyStore:
         """As Store.backlog_owners, unless it was told to fail or to hang."""
         return await self._read(self.inner.backlog_owners(after, limit))
 
-    async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
-        """As Store.sizes, unless it was told to fail or to hang."""
-        return await self._read(self.inner.sizes(after, limit))
+    async def backlog(self, client_id, now_ms=0, **which):
+        return await self._read(self.inner.backlog(client_id, now_ms, **which))
 
-    async def backlog(self, client_id):
-        return await self._read(self.inner.backlog(client_id))
+    async def backlogs(self, consumer_ids, now_ms):
+        return await self._read(self.inner.backlogs(consumer_ids, now_ms))
+
+    async def first_candidates(self, order, limit, **how):
+        return await self._read(self.inner.first_candidates(order, limit, **how))
+
+    async def candidates_above(self, messages, size):
+        return await self._read(self.inner.candidates_above(messages, size))
 
     async def losses(self):
         return await self.inner.losses()

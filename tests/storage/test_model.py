@@ -80,7 +80,7 @@ from tests.storage.harness import (
     message,
     scratch,
 )
-from tests.storage.model.memory import _needing, _position, _start
+from tests.storage.model.memory import _needing, _start
 
 pytestmark = pytest.mark.campaign
 
@@ -128,6 +128,7 @@ subscriptions = st.builds(
     | st.builds(RetainedDue, st.integers(0, 12), st.just(9), st.sampled_from([b"", b"a"])),
     st.sampled_from([0, 0, 0, NOW_MS]),
     st.sampled_from([None, 3]),
+    st.sampled_from([None, 2]),
 )
 packet_ids = st.sampled_from([1, 2, 3, 255, 256, 65_535])
 
@@ -249,6 +250,7 @@ class Machine(RuleBasedStateMachine):
                 claims=[made],
                 next_packet_id=self.packet_id % 65_535 + 1,
                 checkpoint=checkpoint,
+                unsent_after=data.draw(st.none() | st.sampled_from([at - 1 for at in offsets])),
             )
         )
 
@@ -471,14 +473,15 @@ class Machine(RuleBasedStateMachine):
             older_than_ms=older_than_ms,
             now_ms=self.now_ms,
         )
-        allowed = set(self.model.store._prunable(op))
+        allowed = dict(self.model.store._prunable(op))
         (outcome,) = {self.run(database.do(op)) for database in self.others.values()}
         assert outcome.blocks <= blocks_max
         assert outcome.more or outcome.floor >= min(op.through, self.appended)
         gone = set(self.run(self.model.history())) - set(self.run(self.others["lmdb"].history()))
-        assert gone <= allowed
+        assert gone <= allowed.keys()
         for entry in gone:
-            self.run(self.model.do(Erase([entry.offset], is_marked=not entry.expires_ms)))
+            self.model.store.prune_one(entry, self.now_ms, is_forced=allowed[entry])
+        self.model.store._undo.clear()
         self.compare()
 
     @rule(offsets=st.sets(st.integers(1, 20), min_size=1), is_marked=st.booleans())
@@ -569,7 +572,7 @@ async def _queue(database, snapshot):
     found = []
     for sub in _needing(snapshot):
         chunk = await database.store.read(
-            _start(sub, _position(snapshot)),
+            _start(sub, snapshot.consumer.cursor),
             matching(sub.filter),
             filters=[sub.filter],
             entries_max=1,
@@ -577,7 +580,7 @@ async def _queue(database, snapshot):
             subscribed=True,
         )
         found.append((chunk.entries, chunk.loss))
-    return found, (await database.store.backlog(snapshot.consumer.client_id)).messages
+    return found, await database.store.backlog(snapshot.consumer.client_id, NOW_MS)
 
 
 def _ends(log: LogState) -> tuple[int, int, int]:
@@ -613,6 +616,8 @@ SMALL: Final = {
     "storage.engine.journal.CAPACITY_BYTES_MIN": 1000,
     "storage.engine.journal.ROW_CONSUMERS": 1,
     "storage.engine.compaction.RELEASE_MAX": 2,
+    "storage.engine.index.OPEN_ENTRIES_MAX": 1,
+    "storage.engine.index.ROW_ENTRIES_MAX": 2,
     "storage.engine.marks.ROW_MARKS": 1,
     "storage.engine.marks.MERGE_MARKS": 1,
     "storage.engine.marks.OPEN_BYTES": 10,

@@ -11,7 +11,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker_ext.admin.metrics import COUNTERS, LABELLED, SINKS, exposition
 from broker_ext.metrics.counters import Metrics, SinkFigures
-from storage.api import BacklogOwner
 from tests.broker_ext.admin.test_cluster import FakeCluster
 from tests.broker_ext.admin.test_listener import admin_listener_of
 from tests.broker_ext.mqtt import Broker
@@ -80,19 +79,10 @@ class Owners(dict[bytes, Any]):
 async def test_no_turn_of_the_loop_is_for_all_sessions(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, pages = broker.store.backlog_owners, []
-
-    async def backlog_owners(
-        after: tuple[int, int] = (0, -1), limit: int = 1000
-    ) -> list[BacklogOwner]:
-        pages.append(limit)
-        return await read(after, limit)
-
     with monkeypatch.context() as patched:
         patched.setattr(broker.core.registry, "owners", Owners())
-        patched.setattr(broker.store, "backlog_owners", backlog_owners)
+        patched.delattr(type(broker.store), "backlog_owners")
         assert (await samples(broker))["sessions_connected",] == 100_000
-    assert max(pages) <= 200
 
 
 async def test_the_sessions_that_hold_most_are_named(broker: Broker) -> None:

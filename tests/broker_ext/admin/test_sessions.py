@@ -36,7 +36,7 @@ async def test_what_waits_is_counted_by_topic(durable_broker: Broker) -> None:
     publisher.publish(b"a/1", b"at most once", qos=0)
     await publisher.quiet()
     row = await told(broker, "dev")
-    assert (row["connected"], row["waits"], row["holds"]) == (False, 4, 3 * 5 + 12)
+    assert (row["connected"], row["waits"], row["holds"]) == (False, 4, 3 * 5 + 12 + 4 * 13)
     assert row["topics"] == [{"topic": "a/1", "waits": 3}, {"topic": "a/2", "waits": 1}]
     assert row["oldest_ms"] == row["since_ms"] + 5_000
     assert [s["filter"] for s in row["subscriptions"]] == ["a/#", "b"]
@@ -60,15 +60,17 @@ async def test_deliveries_that_are_not_acknowledged_are_listed(broker: Broker) -
     assert (await told(broker, "dev"))["waits"] == 0
 
 
-async def test_more_than_is_counted_is_told_as_the_most(
-    broker: Broker, monkeypatch: pytest.MonkeyPatch
+async def test_a_large_backlog_is_counted_whole(
+    durable_broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker_ext.admin.session_backlog.WAITS_MAX", 10)
-    monkeypatch.setattr("broker_ext.admin.sessions.WAITS_MAX", 10)
+    broker = durable_broker
+    monkeypatch.setattr("broker_ext.admin.session_backlog.READ_MAX", 10)
     await broker.sleeper(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
-    await publisher.deliver(b"a", *(b"%d" % n for n in range(15)))
-    assert (await told(broker, "dev"))["waits"] == 10
+    await publisher.deliver(b"a", *(b"%d" % n for n in range(1500)))
+    row = await told(broker, "dev")
+    assert row["waits"] == 1500
+    assert row["topics"][0]["waits"] < 1500
 
 
 async def test_the_most_urgent_come_first(durable_broker: Broker) -> None:

@@ -35,7 +35,7 @@ async def test_publishers_wait_at_max_bytes_while_retention_is_behind(backend, m
     async with running(backend, max_bytes=45_000) as broker:
         reader = await broker.subscriber(b"backend", b"a")
         gateway = await broker.connect(b"gateway")
-        async with broker.core.retention._pruning:
+        async with broker.core.retention.compaction._running:
             for _ in range(5):
                 await gateway.deliver(b"a", bytes(10_000))
                 await reader.payloads(1)
@@ -49,25 +49,24 @@ async def test_publishers_wait_at_max_bytes_while_retention_is_behind(backend, m
 
 
 @pytest.mark.parametrize("option", ["max_messages", "max_held_messages"])
-async def test_a_session_that_caught_up_since_the_backlog_scan_is_not_reset(backend, option):
+async def test_a_session_that_caught_up_since_it_was_counted_is_not_reset(backend, option):
     async with running(backend, **{option: 20}) as broker:
         await broker.sleeper(b"hog", b"b")
         await broker.sleeper(b"backend", b"a")
         await publish(broker, b"a", 60)
         await publish(broker, b"b", 25)
-        retention = broker.core.retention
-        scan_backlogs, left = retention._scan_backlogs, 1 if option == "max_messages" else 2
+        backlogs, has_caught_up = broker.store.backlogs, False
 
-        async def overtaken(skipped):
-            nonlocal left
-            found = await scan_backlogs(skipped)
-            left -= 1
-            if not left:  # it is the backlog scan that decides
+        async def overtaken(*arguments):
+            nonlocal has_caught_up
+            found = await backlogs(*arguments)
+            if not has_caught_up:
+                has_caught_up = True
                 assert await resumes(broker, b"backend", 60)
                 await broker.core.committer.drain()
             return found
 
-        retention._scan_backlogs = overtaken
+        broker.store.backlogs = overtaken
         await prune(broker)
         assert broker.core.metrics.resets == {option: 1}
         assert await resumes(broker, b"backend", 0)

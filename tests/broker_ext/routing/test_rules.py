@@ -195,12 +195,11 @@ async def test_the_cursor_never_passes_what_is_not_claimed_or_superseded(latest:
 
 
 async def test_a_last_value_that_was_pruned_is_told(disk: Backend) -> None:
-    async with running(disk, filters=LATEST, max_messages=5) as broker:
+    async with running(disk, filters=LATEST, max_age_s=60.0) as broker:
         await broker.sleeper(b"dash", b"dash/#")
-        await broker.sleeper(b"log", b"log")
         await values(broker, b"dash/1", 1, 20)
-        await values(broker, b"log", 1, 20)
         await broker.core.committer.drain()
+        broker.clock.advance(ms=61_000)
         await broker.core.retention.prune()
         client = await broker.connect(b"dash")
         assert not client.connack.session_present

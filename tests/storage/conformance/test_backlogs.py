@@ -6,43 +6,11 @@ import pytest
 
 from storage.api import Advance, BacklogOwner, Claim, Delivery, Erase, Loss
 from storage.api.errors import EntryGone
-from storage.rows.blocks import ONE_MESSAGE
 from tests.storage.harness import A, Database, matching, message
 
 
 async def payloads(db: Database, topic: bytes) -> list[bytes]:
     return [entry.payload for entry in await db.read_all(0, matching(topic))]
-
-
-async def amounts(db: Database, limit: int = 1000) -> dict[bytes, dict[int, tuple[int, int]]]:
-    """Topic -> first offset of a block -> messages and bytes of the topic in it."""
-    found: dict[bytes, dict[int, tuple[int, int]]] = {}
-    after = b""
-    while True:
-        page, after = await db.store.sizes(after, limit)
-        for topic, blocks, _ in page:
-            sizes = {first: divmod(size, ONE_MESSAGE) for first, size in blocks}
-            found.setdefault(topic, {}).update(sizes)
-        if not after:
-            return found
-
-
-# -------------------------------------------------------------------------------- how much
-
-
-@pytest.mark.parametrize("limit", [1, 2, 1000])
-async def test_sizes_are_told_by_topic_and_block(db: Database, limit: int) -> None:
-    await db.subscriber(b"dev", b"a", b"b")
-    await db.append_each(message(b"a", bytes(10)), message(b"b"), message(b"a", bytes(20)))
-    expected = {b"a": {1: (1, 23), 3: (1, 33)}, b"b": {2: (1, 14)}}
-    assert await amounts(db, limit) == expected
-    await db.do(Erase([]))
-    await db.prune(through=1)  # the index is brought up to date for that
-    del expected[b"a"][1]
-    assert await amounts(db, limit) == expected
-    await db.append_each(message(b"a", bytes(30)))
-    expected[b"a"][4] = (1, 43)
-    assert await amounts(db, limit) == expected
 
 
 async def test_holders_are_told_in_the_order_of_their_ids(db: Database) -> None:
@@ -90,7 +58,7 @@ async def test_what_is_erased_is_gone_and_the_others_keep_their_offsets(db: Data
 async def test_a_topic_that_is_erased_whole_leaves_nothing(db: Database) -> None:
     await db.append_each(message(b"a"), message(b"flood", bytes(1000)), message(b"a"))
     await db.do(Erase((2,)))
-    assert b"flood" not in await amounts(db)
+    assert [entry.topic for entry in await db.history()] == [b"a", b"a"]
     await db.reopen()
     assert await payloads(db, b"flood") == []
     await db.append(message(b"flood", b"again"))

@@ -250,12 +250,12 @@ async def test_what_is_forced_goes_though_it_is_young_and_what_nobody_needs_goes
 async def test_one_call_touches_a_bounded_number_of_topics(db: Database) -> None:
     for n in range(6):
         await db.append(message(b"t/%d" % n))
-    assert await db.prune(through=6, topics_max=2) == (3, 3, True)
-    assert await db.prune(through=6, topics_max=0) == (4, 1, True)
-    assert await db.prune(through=6, topics_max=2) == (6, 2, False)
+    assert await db.prune(through=6, topics_max=2) == Pruned(3, 3, True)
+    assert await db.prune(through=6, topics_max=0) == Pruned(4, 1, True)
+    assert await db.prune(through=6, topics_max=2) == Pruned(6, 2, False)
     for _ in range(3):
         await db.append(message(b"t/1"))
-    assert await db.prune(through=9, topics_max=1) == (8, 2, True)
+    assert await db.prune(through=9, topics_max=1) == Pruned(8, 2, True)
 
 
 async def test_what_is_older_than_a_time_is_forced_though_it_is_needed(db: Database) -> None:
@@ -263,8 +263,8 @@ async def test_what_is_older_than_a_time_is_forced_though_it_is_needed(db: Datab
     for n in range(5):
         await db.append(message(), stored_ms=NOW_MS + n)
     assert (await db.prune(older_than_ms=NOW_MS)).floor == 0
-    assert (await db.prune(older_than_ms=NOW_MS + 3, blocks_max=2)) == (2, 2, True)
-    assert (await db.prune(older_than_ms=NOW_MS + 3)) == (3, 1, False)
+    assert (await db.prune(older_than_ms=NOW_MS + 3, blocks_max=2)) == Pruned(2, 2, True)
+    assert (await db.prune(older_than_ms=NOW_MS + 3)) == Pruned(3, 1, False)
     assert await loss(db, b"dev") == Loss(b"t", 3)
     assert (await db.prune(through=4, older_than_ms=NOW_MS + 1)).floor == 4
     assert (await db.prune(through=1, older_than_ms=NOW_MS + 100)).floor == 5
@@ -302,12 +302,12 @@ async def test_one_call_prunes_a_bounded_number_of_blocks_and_says_if_there_is_m
     db: Database,
 ) -> None:
     await ten(db)
-    assert await db.prune(through=7, blocks_max=3) == (3, 3, True)
-    assert await db.prune(through=7, blocks_max=3) == (6, 3, True)
-    assert await db.prune(through=7, blocks_max=3) == (7, 1, False)
-    assert await db.prune(before_ms=LATER_MS, blocks_max=1) == (8, 1, True)
-    assert await db.prune(before_ms=LATER_MS, blocks_max=2) == (10, 2, False)
-    assert await db.prune(before_ms=LATER_MS, blocks_max=2) == (10, 0, False)
+    assert await db.prune(through=7, blocks_max=3) == Pruned(3, 3, True)
+    assert await db.prune(through=7, blocks_max=3) == Pruned(6, 3, True)
+    assert await db.prune(through=7, blocks_max=3) == Pruned(7, 1, False)
+    assert await db.prune(before_ms=LATER_MS, blocks_max=1) == Pruned(8, 1, True)
+    assert await db.prune(before_ms=LATER_MS, blocks_max=2) == Pruned(10, 2, False)
+    assert await db.prune(before_ms=LATER_MS, blocks_max=2) == Pruned(10, 0, False)
 
 
 async def test_floors_only_rise(db: Database) -> None:
@@ -422,7 +422,7 @@ async def test_what_was_pruned_below_the_position_is_no_loss(db: Database) -> No
     assert await loss(db, b"dev") is None
 
 
-async def test_the_position_is_just_before_the_oldest_unsettled_delivery(db: Database) -> None:
+async def test_a_deleted_delivery_is_a_loss_until_it_is_settled(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await ten(db)
     claims = [Claim(1, (Delivery(6, 1, 1),)), Claim(2, (Delivery(4, 2, 1), Delivery(7, 3, 1)))]
@@ -430,7 +430,7 @@ async def test_the_position_is_just_before_the_oldest_unsettled_delivery(db: Dat
     await db.prune(through=3)
     assert await loss(db, b"dev") is None
     await db.prune(through=4)
-    assert await loss(db, b"dev") == Loss(b"t", 4)
+    assert await loss(db, b"dev") == Loss(b"", 4)
     await db.do(Advance(consumer.id, A, settled=[2]))
     assert await loss(db, b"dev") is None
 

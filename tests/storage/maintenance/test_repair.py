@@ -119,6 +119,7 @@ def put(space: Space, key: bytes, value: bytes) -> Callable[[Files], None]:
 
 BEHIND = frozenset({b"behind"})
 FLYING = frozenset({b"flying"})
+SHARING = frozenset({b"\x00share/g/b"})
 BELOW = frozenset({b"behind", b"never"})
 """All that are below the oldest blocks: nothing tells whose entries were in a damaged block."""
 
@@ -127,18 +128,18 @@ CASES = {
     "the body of an entry that one has not had": Case(flip(10, -1), BEHIND, 10),
     "the body of an entry, below which are others": Case(flip(12, -1), BEHIND, 12),
     "the body of an entry under way": Case(flip(91, -1), BEHIND | FLYING, 91),
-    "the body of an entry that was received": Case(flip(86, -1), BEHIND | FLYING, 86),
+    "the body of an entry that was received": Case(flip(86, -1), BEHIND, 86),
     "the bodies of two entries": Case(
         lambda f: (f.flip_block(3, -1), f.flip_block(9, -1)), BEHIND, 9
     ),
     "a block that is indexed": Case(flip(10, 3), BELOW, 10),
-    "a block that is not indexed": Case(flip(99, 3), BELOW | FLYING, 99),
+    "a block that is not indexed": Case(flip(99, 3), BELOW | FLYING | SHARING, 99),
     "the names of a block": Case(flip(13, 27), BELOW, 13),
     "the table of a block": Case(flip(13, -8), BELOW, 13),
     "a missing block": Case(drop(*blocks(12)), BELOW, 12),
     "missing blocks": Case(drop(*blocks(10, 11, 12)), BELOW, 12),
     "the oldest blocks": Case(drop(*blocks(1, 2)), BELOW, 2),
-    "the newest block": Case(drop(*blocks(ENTRIES)), BELOW | FLYING, ENTRIES),
+    "the newest block": Case(drop(*blocks(ENTRIES)), BELOW | FLYING | SHARING, ENTRIES),
     "a record": Case(flip_own(Space.CONSUMER, b"behind"), BEHIND),
     "a subscription": Case(flip_own(Space.SUBSCRIPTION, b"behind"), BEHIND),
     "a claim": Case(flip_own(Space.CLAIM, b"flying"), FLYING),

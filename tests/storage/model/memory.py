@@ -22,8 +22,12 @@ from typing import TypeVar
 from storage.api import (
     GROUP,
     INCARNATION_BYTES,
+    LATEST,
     LOSSES_MAX,
+    NO_LOCAL,
+    RECEIVED,
     RETAINED_COPY,
+    SINK_PREFIX,
     UNCHANGED,
     UNCLAIMED,
     UNRECORDED,
@@ -38,9 +42,11 @@ from storage.api import (
     Cause,
     Consumer,
     ConsumerBacklog,
+    CountedBacklog,
     DelayWill,
     Detach,
     Discard,
+    DropQos0,
     DropWill,
     Entry,
     Erase,
@@ -62,7 +68,6 @@ from storage.api import (
     StoreWill,
     Subscribe,
     Subscription,
-    TopicSizes,
     Unsubscribe,
     Will,
     may_own,
@@ -93,7 +98,6 @@ from storage.api.outbox import (
     Settle,
     Trim,
 )
-from storage.rows.blocks import ONE_MESSAGE
 from tests.storage.model.outbox import OutboxModel, OutboxTables
 
 ROW_BYTES = 13
@@ -118,6 +122,7 @@ class _Ends:
     head: int = 0
     floor: int = 0
     coarse: int = 0
+    forced: int = 0
     next_consumer: int = 1
 
 
@@ -130,6 +135,7 @@ class _Tables:
     deleted: the same, but never forgotten. Subscribers are judged by it.
     consumers: client id -> everything that is stored for it (its loss is computed when asked).
     names: consumer id -> client id. wills: by incarnation.
+    unsent_after: incarnation -> what its last Advance has said. It counts while that is attached.
     """
 
     history: dict[int, _Stored] = field(default_factory=dict)
@@ -137,6 +143,7 @@ class _Tables:
     deleted: dict[bytes, int] = field(default_factory=dict)
     consumers: dict[bytes, Snapshot] = field(default_factory=dict)
     names: dict[int, bytes] = field(default_factory=dict)
+    unsent_after: dict[bytes, int] = field(default_factory=dict)
     retained: dict[bytes, Entry] = field(default_factory=dict)
     wills: dict[bytes, Will] = field(default_factory=dict)
     losses: dict[int, LostBacklog] = field(default_factory=dict)
@@ -315,6 +322,7 @@ class MemoryStore:
             qos0_after=found.consumer.qos0_after if left else self._tables.ends.head,
         )
         self._save(replace(found, consumer=owned))
+        self._put(self._tables.unsent_after, op.incarnation, None)
         snapshot = self._snapshot(op.client_id)
         return Acquired(existed, snapshot, self._log(), dropped, dropped_id, lost)
 
@@ -332,7 +340,7 @@ class MemoryStore:
     def _lose(self, snapshot, why):
         if why is None:
             return None
-        messages = self._queued(snapshot).messages
+        messages = self._queued(snapshot, why.at_ms).messages
         if not (messages or why.code):
             return None
         lost = LostBacklog(
@@ -349,14 +357,43 @@ class MemoryStore:
         self._record_loss(RecordLoss(lost))
         return lost
 
-    def _queued(self, snapshot):
+    def _queued(self, snapshot, now_ms, only=(), through=None):
+        """The definition of a backlog, entry by entry."""
+        consumer, subs = snapshot.consumer, _needing(snapshot)
         in_flight = {position + 1 for position in _before_unsettled(snapshot)}
-        sizes = [
-            ROW_BYTES + len(stored.entry.payload)
-            for offset, stored in self._tables.history.items()
-            if offset in in_flight or _wants(snapshot, snapshot.consumer.cursor, stored.entry)
-        ]
-        return ConsumerBacklog(len(sizes), sum(sizes))
+        unacknowledged = set() if only else set(_unacknowledged(snapshot))
+        is_offline = consumer.detached_ms and not consumer.client_id.startswith(b"\0")
+        superseded = set() if consumer.client_id.startswith(SINK_PREFIX) else self._superseded()
+
+        names = only or [sub.filter for sub in subs]
+
+        def is_queued(entry):
+            gets = [
+                (sub, entry.offset > _start(sub, consumer.cursor) and sub.filter in names)
+                for sub in subs
+                if _matches(sub.filter, entry.topic)
+                and not (sub.options & NO_LOCAL and entry.origin == consumer.client_id)
+            ]
+            return (
+                any(is_due for _, is_due in gets)
+                and not any(_began(sub) < entry.offset for sub, is_due in gets if not is_due)
+                and entry.offset not in in_flight | superseded
+                and not 0 < entry.expires_ms <= now_ms
+                and (entry.qos or ((only or is_offline) and entry.offset > consumer.qos0_after))
+                and (through is None or entry.offset <= through)
+            )
+
+        history = (stored.entry for _, stored in sorted(self._tables.history.items()))
+        owed = [one for one in history if one.offset in unacknowledged or is_queued(one)]
+        qos0 = [_size(entry) for entry in owed if not entry.qos]
+        oldest = owed[0].offset if owed else 0
+        return ConsumerBacklog(len(owed), sum(map(_size, owed)), len(qos0), sum(qos0), oldest)
+
+    def _superseded(self):
+        history = (stored.entry for _, stored in sorted(self._tables.history.items()))
+        flagged = [entry for entry in history if entry.qos and entry.flags & LATEST]
+        newest = {entry.topic: entry.offset for entry in flagged}
+        return {entry.offset for entry in flagged if entry.offset < newest[entry.topic]}
 
     def _create(self, client_id: bytes, now_ms: int) -> Snapshot:
         ends = self._tables.ends
@@ -422,6 +459,7 @@ class MemoryStore:
                 inbound=(snapshot.inbound | set(op.received)) - set(op.released),
             )
         )
+        self._put(self._tables.unsent_after, op.incarnation, op.unsent_after)
         for message in op.enqueue:
             self._outbox.enqueue(message)
         for letter in op.dead:
@@ -529,18 +567,28 @@ class MemoryStore:
 
     @_apply.register
     def _prune(self, op: Prune) -> Pruned:
-        blocks, more = 0, False
-        for entry in self._prunable(op):
+        blocks, more, expired, superseded = 0, False, 0, 0
+        for entry, is_forced in self._prunable(op):
             if blocks == op.blocks_max or blocks > op.topics_max:
                 more = True
                 break
             blocks += 1
-            self._remove(entry, is_marked=not 0 < entry.expires_ms <= op.now_ms)
+            if not is_forced and self._wanted_by(entry):
+                has_expired = 0 < entry.expires_ms <= op.now_ms
+                expired, superseded = expired + has_expired, superseded + (not has_expired)
+            self.prune_one(entry, op.now_ms, is_forced=is_forced)
         self._fold_marks(op.marks_max)
-        return Pruned(self._tables.ends.floor, blocks, more)
+        return Pruned(self._tables.ends.floor, blocks, more, expired, superseded)
+
+    def prune_one(self, entry, now_ms, *, is_forced):
+        """Delete an entry that ``_prunable`` has named."""
+        is_stale = not is_forced and bool(self._wanted_by(entry))
+        is_marked = not 0 < entry.expires_ms <= now_ms
+        self._remove(entry, is_marked=is_marked, is_stale=is_stale, is_forced=is_forced)
 
     def _prunable(self, op):
-        """All that a Prune without bounds deletes."""
+        """All that a Prune without bounds deletes, and whether a limit says so."""
+        superseded = self._superseded()
         log = self._log()
         size, messages = log.bytes, log.messages
         is_forced = True
@@ -556,16 +604,19 @@ class MemoryStore:
                 is_old = stored.stored_ms < op.before_ms or is_pressed
                 if not is_old or (op.upto is not None and offset > op.upto):
                     return
-                if self._is_needed(stored.entry):
+                if self._is_needed(stored.entry, op.now_ms, is_superseded=offset in superseded):
                     continue
             size -= len(stored.entry.payload)
             messages -= 1
-            yield stored.entry
+            yield stored.entry, is_forced
 
-    def _remove(self, entry, *, is_marked):
+    def _remove(self, entry, *, is_marked, is_forced, is_stale=False):
         tables = self._tables
-        for marks in (tables.marks, tables.deleted) if is_marked and entry.qos else ():
+        noted = (tables.marks,) if is_stale else (tables.marks, tables.deleted)
+        for marks in noted if is_marked and entry.qos else ():
             self._put(marks, entry.topic, max(entry.offset, marks.get(entry.topic, 0)))
+        if is_forced:
+            tables.ends = replace(tables.ends, forced=max(tables.ends.forced, entry.offset))
         self._put(tables.history, entry.offset, None)
         floor = tables.ends.floor
         while floor < tables.ends.head and floor + 1 not in tables.history:
@@ -577,8 +628,20 @@ class MemoryStore:
         history = self._tables.history
         there = [history[offset].entry for offset in op.offsets if offset in history]
         for entry in there:
-            self._remove(entry, is_marked=op.is_marked)
+            self._remove(entry, is_marked=op.is_marked, is_forced=op.is_marked)
         return len(there)
+
+    @_apply.register
+    def _drop_qos0(self, op: DropQos0) -> int:
+        dropped = size = 0
+        for entry in sorted(stored.entry for stored in self._tables.history.values()):
+            if dropped >= op.messages and size >= op.bytes:
+                break
+            wanted_by = self._wanted_by(entry)
+            if not entry.qos and (op.client_id in wanted_by if op.client_id else wanted_by):
+                self._remove(entry, is_marked=False, is_forced=False)
+                dropped, size = dropped + 1, size + _size(entry)
+        return dropped
 
     @_apply.register
     def _enqueue(self, op: Enqueue) -> Outcome:
@@ -655,22 +718,35 @@ class MemoryStore:
             for name in _durable_filters(snapshot)
         )
 
-    def _is_needed(self, entry):
-        return any(
-            entry.offset - 1 in _before_unsettled(snapshot)
-            or _wants(snapshot, _position(snapshot), entry)
-            for snapshot in self._tables.consumers.values()
+    def _rewind_to(self, snapshot):
+        """The lowest offset that the cursor of a consumer may go back to."""
+        consumer = snapshot.consumer
+        unsent_after = self._tables.unsent_after.get(consumer.incarnation, consumer.cursor)
+        return consumer.cursor if consumer.detached_ms else min(consumer.cursor, unsent_after)
+
+    def _wanted_by(self, entry):
+        """The client ids of the consumers that have not come to an entry."""
+        consumers = self._tables.consumers.items()
+        return [name for name, one in consumers if _wants(one, self._rewind_to(one), entry)]
+
+    def _is_needed(self, entry, now_ms, *, is_superseded):
+        consumers = self._tables.consumers.values()
+        if any(entry.offset - 1 in _before_unsettled(snapshot) for snapshot in consumers):
+            return True
+        return not 0 < entry.expires_ms <= now_ms and any(
+            not is_superseded or name.startswith(SINK_PREFIX) for name in self._wanted_by(entry)
         )
 
     def _loss(self, snapshot: Snapshot) -> Loss | None:
-        position = _position(snapshot)
+        position, ends = self._rewind_to(snapshot), self._tables.ends
+        gone = [one for one in _unacknowledged(snapshot) if one <= min(ends.floor, ends.forced)]
         lost = [
             Loss(topic, pruned_through)
             for topic, pruned_through in self._tables.deleted.items()
             for sub in _needing(snapshot)
             if pruned_through > _start(sub, position)
             if _matches(sub.filter, topic)
-        ]
+        ] or [Loss(b"", offset) for offset in gone]
         return max(lost, key=lambda loss: loss.pruned_through, default=None)
 
     def _marks(self) -> Iterator[tuple[bytes, int]]:
@@ -732,10 +808,11 @@ class MemoryStore:
     async def fetch(self, offsets: Sequence[int]) -> list[Entry]:
         """The entries at these offsets, in the order asked. Raises EntryGone."""
         self._must_be_open()
+        ends = self._tables.ends
         for offset in offsets:
             stored = self._tables.history.get(offset)
             if stored is None:
-                raise EntryGone(offset)
+                raise EntryGone(offset, is_loss=not ends.forced < offset <= ends.head)
         return [self._tables.history[offset].entry for offset in offsets]
 
     async def newest(self, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:  # noqa: ARG002
@@ -776,21 +853,30 @@ class MemoryStore:
             :limit
         ]
 
-    async def sizes(self, after: bytes = b"", limit: int = 1000) -> tuple[list[TopicSizes], bytes]:
-        """How much there is of each topic: each entry is a block."""
-        self._must_be_open()
-        begin, row = int(after or b"0"), ONE_MESSAGE + ROW_BYTES
-        page = [
-            TopicSizes(stored.entry.topic, ((offset, row + len(stored.entry.payload)),))
-            for offset, stored in sorted(self._tables.history.items())
-            if offset >= begin
-        ]
-        return page[:limit], b"%d" % page[limit].blocks[0][0] if len(page) > limit else b""
-
-    async def backlog(self, client_id):
+    async def backlog(self, client_id, now_ms=0, *, only=(), through=None):
         self._must_be_open()
         found = self._tables.consumers.get(client_id)
-        return ConsumerBacklog(0, 0) if found is None else self._queued(found)
+        return ConsumerBacklog() if found is None else self._queued(found, now_ms, only, through)
+
+    async def backlogs(self, consumer_ids, now_ms):
+        self._must_be_open()
+        names = filter(None, map(self._tables.names.get, consumer_ids))
+        return [
+            CountedBacklog(
+                one.consumer.client_id,
+                one.consumer.id,
+                self._queued(one, now_ms),
+                _deadline_ms(one.consumer) or 0,
+            )
+            for one in map(self._tables.consumers.__getitem__, names)
+        ]
+
+    async def first_candidates(self, *_, **__):
+        """Every consumer is one."""
+        self._must_be_open()
+        return list(self._tables.names)
+
+    candidates_above = first_candidates
 
     async def losses(self):
         self._must_be_open()
@@ -851,6 +937,7 @@ class MemoryStore:
             ends.floor,
             stored_bytes,
             messages,
+            ends.forced,
         )
 
     async def check(self) -> list[str]:
@@ -953,6 +1040,25 @@ def _before_unsettled(snapshot: Snapshot) -> list[int]:
         for delivery in claim.deliveries
         if not delivery.state & RETAINED_COPY
     ]
+
+
+def _unacknowledged(snapshot):
+    return [
+        delivery.offset
+        for claim in snapshot.claims
+        for delivery in claim.deliveries
+        if not delivery.state & (RETAINED_COPY | RECEIVED)
+    ]
+
+
+def _size(entry):
+    expiry = 8 if entry.expires_ms else 0
+    properties = 4 + len(entry.properties) if entry.properties else 0
+    return ROW_BYTES + expiry + properties + len(entry.payload)
+
+
+def _began(sub):
+    return sub.from_offset if sub.subscribed_at is None else sub.subscribed_at
 
 
 def _needs(snapshot: Snapshot) -> list[int]:

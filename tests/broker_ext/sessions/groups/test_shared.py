@@ -942,9 +942,9 @@ async def test_a_group_that_lost_history_goes_on_with_what_is_left(
         await publisher.deliver(b"t", b"%d" % n)
     await broker.restart(max_messages=5)
     await broker.core.retention.prune()
-    await broker.restart()
-    assert broker.core.metrics.gaps == 1
+    assert broker.core.metrics.dropped_retention == 15
     assert "skipped client=" in caplog.text
+    await broker.restart()
     only = await broker.connect(b"member-0")
     assert only.connack.session_present
     assert await only.payloads(5) == numbered(5, 15)

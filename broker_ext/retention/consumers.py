@@ -1,0 +1,95 @@
+"""The consumers as retention sees them: who may have a large backlog, and what each is owed.
+
+``storage.engine.backlogs`` has the one definition of a backlog. Everything here only chooses whose
+backlog is counted, so that the cost does not grow with the sessions that have none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from broker_ext.history.record import Record
+from broker_ext.history.resume import Finding, Verdict
+from broker_ext.history.subscription import History
+from storage.api import HISTORY_CLIENT_ID, ConsumerBacklog, CountedBacklog
+from storage.api.errors import ResumeHistoryUnavailable
+from storage.commit.committer import Committer
+
+PAGE: Final = 32
+"""Backlogs that one read counts. Sessions that resume have their reads in between."""
+
+
+def is_session(client_id: bytes) -> bool:
+    """Return whether a consumer is a session, and not a group or a sink."""
+    return client_id[:1] != b"\0"
+
+
+class Sessions(Protocol):
+    """What retention needs of the sessions, which stand above it."""
+
+    @property
+    def owners(self) -> Container[bytes]:
+        """The client ids of the online sessions."""
+        ...
+
+    def lagging(self) -> list[int]:
+        """Return the consumer ids of the online sessions that have not come to the head."""
+        ...
+
+    def paused(self) -> list[int]:
+        """Return the consumer ids of the online sessions with a subscription that is denied."""
+        ...
+
+    def checkpoint(self) -> None:
+        """Store the cursor of each online session."""
+        ...
+
+    async def reset(self, client_id: bytes, finding: Finding) -> None:
+        """Delete a session and record its loss. Raises StoreError."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Consumers:
+    """All consumers of a broker. Its coroutines raise StoreError.
+
+    others: returns the records of the groups and sinks.
+    """
+
+    committer: Committer
+    history: History
+    sessions: Sessions
+    others: Callable[[], Iterable[Record]]
+
+    async def save_positions(self) -> None:
+        """Store the cursors that have passed messages without a delivery (No Local, QoS 0)."""
+        self.sessions.checkpoint()
+        if not self.committer.full:
+            await self.history.checkpoint()
+        await self.committer.barrier()
+
+    def online(self) -> list[int]:
+        """Return the ids of the online consumers that may have a backlog."""
+        others = (record.consumer_id for record in self.others() if record.consumer_id)
+        return [*self.sessions.lagging(), *self.sessions.paused(), *others]
+
+    async def count(self, consumer_ids: Iterable[int]) -> list[CountedBacklog]:
+        """Count the backlogs of these consumers. Empty ones are left out."""
+        numbers, counted = sorted(set(consumer_ids)), []
+        for begin in range(0, len(numbers), PAGE):
+            now_ms = self.committer.clock.now_ms()
+            counted += await self.committer.store.backlogs(numbers[begin : begin + PAGE], now_ms)
+        return [one for one in counted if one.owed.messages and one.client_id != HISTORY_CLIENT_ID]
+
+    async def recount(self, counted: CountedBacklog) -> ConsumerBacklog:
+        """Return what a consumer is owed now."""
+        return next(
+            (one.owed for one in await self.count([counted.consumer_id])), ConsumerBacklog()
+        )
+
+    async def reset(self, client_id: bytes, after: int, through: int, option: str) -> None:
+        """Reset a session that loses the messages between two offsets to a limit."""
+        error = ResumeHistoryUnavailable(after, through)
+        await self.sessions.reset(client_id, Finding(Verdict.RESET, option, error))

@@ -1,0 +1,149 @@
+"""The limits that concern single sessions. No publisher waits for these searches.
+
+* A session that is owed more than ``max_held_messages`` or ``max_held_bytes`` first loses its
+  oldest queued messages with QoS 0. It is reset only if the others alone exceed the limit.
+* An offline session is reset as soon as a message that it was owed is deleted, as by ``max_age``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Final
+
+from broker_ext.config.settings import Settings
+from broker_ext.history.losses import Losses
+from broker_ext.metrics.counters import Metrics
+from broker_ext.retention.compaction import Compaction
+from broker_ext.retention.consumers import Consumers, is_session
+from broker_ext.retention.history_limit import drop_qos0, surplus
+from storage.api import BacklogOwner, ConsumerBacklog, CountedBacklog, LogState
+from storage.api.errors import RecordDamaged
+
+PAGE: Final = 200
+"""Consumers that are read without a pause: a few ms."""
+REST: Final = 20
+"""After a search there is a pause, so many times as long as the search took."""
+
+
+class SessionLimits:
+    """Finds the sessions that are beyond a limit, and resets them."""
+
+    def __init__(
+        self,
+        consumers: Consumers,
+        compaction: Compaction,
+        settings: Settings,
+        losses: Losses,
+        metrics: Metrics,
+    ) -> None:
+        self._consumers = consumers
+        self._committer = consumers.committer
+        self._store = consumers.committer.store
+        self._compaction = compaction
+        self._settings = settings
+        self._losses = losses
+        self._metrics = metrics
+        self._searching = asyncio.Lock()
+        self._searched_through = 0
+        self._is_skipping = False
+        self._rests_until_s = 0.0
+
+    def is_due(self, state: LogState) -> bool:
+        """Return whether a search may find something, and has rested enough."""
+        may_find = state.forced > self._searched_through or self._may_be_exceeded(state)
+        return may_find and self._committer.clock.monotonic() >= self._rests_until_s
+
+    def _may_be_exceeded(self, state: LogState) -> bool:
+        settings = self._settings
+        is_large = (
+            state.messages > settings.max_held_messages or state.bytes > settings.max_held_bytes
+        )
+        return is_large and not self._committer.full
+
+    async def enforce(self, state: LogState, forced_by: str) -> None:
+        """forced_by: the option that has deleted the oldest messages. Raises StoreError."""
+        async with self._searching:
+            clock = self._committer.clock
+            begun_s = clock.monotonic()
+            if state.forced > self._searched_through:
+                await self._reset_losers(state.floor, forced_by)
+                self._searched_through = state.forced
+            busy_s = clock.monotonic() - begun_s
+            if self._may_be_exceeded(state):
+                await self._consumers.save_positions()
+                await self._compaction.run(indexes_all=True)
+                begun_s = clock.monotonic()
+                beyond = await self._find_beyond()
+                busy_s += clock.monotonic() - begun_s
+                for counted in beyond:
+                    await self._bound(counted)
+            self._rests_until_s = clock.monotonic() + REST * busy_s
+
+    # ------------------------------------------------------------------------ large backlogs
+
+    async def _find_beyond(self) -> list[CountedBacklog]:
+        settings = self._settings
+        stored = await self._store.candidates_above(
+            settings.max_held_messages, settings.max_held_bytes
+        )
+        counted = await self._consumers.count([*stored, *self._consumers.online()])
+        return [
+            one
+            for one in counted
+            if is_session(one.client_id) and self._exceeded(one.owed.messages, one.owed.bytes)
+        ]
+
+    def _exceeded(self, messages: int, size: int) -> str:
+        """Return the option that a backlog exceeds, "" = none."""
+        if messages > self._settings.max_held_messages:
+            return "max_held_messages"
+        return "max_held_bytes" if size > self._settings.max_held_bytes else ""
+
+    async def _bound(self, counted: CountedBacklog) -> None:
+        """Bring a session within its limits, by what it is owed now."""
+        while True:
+            owed = await self._consumers.recount(counted)
+            promised = owed.messages - owed.qos0_messages, owed.bytes - owed.qos0_bytes
+            if option := self._exceeded(*promised):
+                head = self._committer.head
+                await self._consumers.reset(counted.client_id, owed.oldest - 1, head, option)
+                return
+            if not await self._drop_qos0(counted.client_id, owed):
+                return
+
+    async def _drop_qos0(self, client_id: bytes, owed: ConsumerBacklog) -> bool:
+        messages = surplus(owed.messages, self._settings.max_held_messages)
+        size = surplus(owed.bytes, self._settings.max_held_bytes)
+        if not (messages or size):
+            return False
+        return await drop_qos0(self._committer, self._metrics, client_id, messages, size)
+
+    # ---------------------------------------------------------------------- deleted messages
+
+    async def _reset_losers(self, floor: int, option: str) -> None:
+        """Reset the offline sessions that were owed deleted messages. Other consumers notice when
+        they read."""
+        was_skipping, self._is_skipping = self._is_skipping, False
+        async for owner, lost_through in self._losers(floor):
+            if self._settings.on_history_pruned == "skip":
+                self._is_skipping = True
+                break
+            await self._consumers.reset(owner.client_id, owner.after, lost_through, option)
+        if self._is_skipping and not was_skipping:
+            why = f"{option} deletes messages that sessions need: they will skip a gap"
+            self._losses.events.add("capped", why=why)
+
+    async def _losers(self, floor: int) -> AsyncIterator[tuple[BacklogOwner, int]]:
+        """Yield each of them, and the last offset that it has lost."""
+        online, after = self._consumers.sessions.owners, (0, -1)
+        while page := await self._store.backlog_owners(after, PAGE):
+            after = page[-1][:2]
+            for owner in page:
+                client_id, snapshot = owner.client_id, None
+                if owner.position < floor and is_session(client_id) and client_id not in online:
+                    with suppress(RecordDamaged):  # its CONNECT reports that
+                        snapshot = await self._store.snapshot(client_id)
+                if snapshot is not None and snapshot.loss is not None:
+                    yield owner, snapshot.loss.pruned_through

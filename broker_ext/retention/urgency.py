@@ -1,0 +1,96 @@
+"""The sessions that an operator should look at first, and what each is owed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from broker_ext.config.settings import Settings
+from broker_ext.retention.compaction import Compaction
+from broker_ext.retention.consumers import Consumers, is_session
+from storage.api import BacklogOrder, CountedBacklog
+from storage.api.errors import StoreError
+
+URGENT_MAX: Final = 100
+"""The first so many sessions are counted in each order: about a page of a list."""
+URGENT_REST: Final = 50
+"""The last answer is given again for so many times as long as it took: a page may be open all
+day."""
+INDEX_S_MAX: Final = 1.0
+"""How long the count waits for compaction to index the newest messages."""
+NEAR: Final = 0.8
+"""A session whose backlog has this share of its limit is the most urgent."""
+DAY_MS: Final = 86_400_000
+
+
+class BacklogSize(NamedTuple):
+    """What a session is owed.
+
+    messages, bytes: see ``ConsumerBacklog``.
+    loses_ms: when the session will lose some of it, 0 = not within a day.
+    """
+
+    messages: int
+    bytes: int
+    loses_ms: int = 0
+
+
+class Urgency:
+    """Counts the most urgent sessions. counted_ms: when the last answer was counted."""
+
+    def __init__(self, consumers: Consumers, compaction: Compaction, settings: Settings) -> None:
+        self._consumers = consumers
+        self._committer = consumers.committer
+        self._compaction = compaction
+        self._settings = settings
+        self._asking = asyncio.Lock()
+        self._answer: dict[bytes, BacklogSize] = {}
+        self._valid_until_s = 0.0
+        self.counted_ms = 0
+
+    async def sessions(self) -> dict[bytes, BacklogSize]:
+        """Return the sessions near their limit, then those that lose messages within a day, then
+        those with the largest backlogs. Raises StoreError."""
+        clock = self._committer.clock
+        async with self._asking:
+            if clock.monotonic() >= self._valid_until_s:
+                if self._committer.failing_since is None:
+                    with suppress(StoreError, TimeoutError):  # the newest messages are left out
+                        async with asyncio.timeout(INDEX_S_MAX):
+                            await self._compaction.run(indexes_all=True)
+                begun_s = clock.monotonic()
+                self._answer = await self._count()
+                self.counted_ms, ended_s = clock.now_ms(), clock.monotonic()
+                self._valid_until_s = ended_s + URGENT_REST * (ended_s - begun_s)
+        return self._answer
+
+    async def _count(self) -> dict[bytes, BacklogSize]:
+        settings, store = self._settings, self._committer.store
+        orders = [BacklogOrder.MESSAGES, BacklogOrder.BYTES, BacklogOrder.EXPIRY]
+        if settings.max_age_s is not None:
+            orders.append(BacklogOrder.AGE)
+        candidates = self._consumers.sessions.paused()[:URGENT_MAX]
+        for order in orders:
+            candidates += await store.first_candidates(order, URGENT_MAX, is_quick=True)
+        soon_ms = self._committer.clock.now_ms() + DAY_MS
+        found = {
+            one.client_id: BacklogSize(*one.owed[:2], await self._loses_ms(one, soon_ms))
+            for one in await self._consumers.count(candidates)
+            if is_session(one.client_id)
+        }
+
+        def urgency(item: tuple[bytes, BacklogSize]) -> tuple[int, float]:
+            messages, size, loses_ms = item[1]
+            share = max(messages / settings.max_held_messages, size / settings.max_held_bytes)
+            return 0 if share >= NEAR else loses_ms or soon_ms, -share
+
+        return dict(sorted(found.items(), key=urgency))
+
+    async def _loses_ms(self, counted: CountedBacklog, soon_ms: int) -> int:
+        """Return when a session expires, or ``max_age`` deletes its oldest message; 0 = later."""
+        loses_ms = counted.deadline_ms or soon_ms
+        if self._settings.max_age_s is not None:
+            stored_ms = await self._committer.store.stored_ms(counted.owed.oldest)
+            loses_ms = min(loses_ms, stored_ms + int(self._settings.max_age_s * 1000))
+        return loses_ms if loses_ms < soon_ms else 0

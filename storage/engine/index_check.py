@@ -1,0 +1,109 @@
+"""The part of ``check`` that compares the index by filter with the blocks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from functools import cache, lru_cache
+from itertools import groupby
+from typing import Final
+
+from storage.engine import index
+from storage.engine.filter_state import FilterStates
+from storage.engine.tasks import CompactionTask
+from storage.outbox.check import missing, surplus
+from storage.rows.blocks import Block
+from storage.rows.index import OPEN, IndexDamaged, IndexEntry, IndexSums
+from storage.rows.kv import ReadTxn, Space
+from storage.rows.meta import Ends
+
+ROWS_MAX: Final = 2048
+"""Decoded rows of the index that stay in memory: one for each filter of interleaved backlogs."""
+
+
+class IndexCheck:
+    """Call ``add`` for each sound block, then ``totals``."""
+
+    def __init__(self, txn: ReadTxn, ends: Ends, filter_states: FilterStates) -> None:
+        self._txn = txn
+        self._ends = ends
+        self._filter_states = filter_states
+        self._slowest = cache(lambda filter_state: filter_state.slowest(txn))
+        self._row = lru_cache(maxsize=ROWS_MAX)(self._decode)
+        self._bounds: dict[int, int] = {}
+        self._found: Counter[int] = Counter()
+
+    def add(self, block: Block) -> Iterator[str]:
+        """Check that the index has the needed entries of a block, as they are."""
+        if block.first > self._ends.watermark:
+            return
+        for filter_state, positions in self._filter_states.in_block(block).items():
+            number = filter_state.id
+            try:
+                pairs = [
+                    (entry, self._look_up(number, entry.offset))
+                    for entry in block.index_entries(positions)
+                ]
+            except IndexDamaged:
+                continue  # ``totals`` reports it
+            self._found[number] += sum(found is not None for _, found in pairs)
+            absent = [entry.offset for entry, found in pairs if found is None]
+            if any(found is not None and not _agree(entry, found) for entry, found in pairs):
+                yield f"the index of filter {number} differs from block {block.first}"
+            elif absent and self._slowest(filter_state) < absent[-1] <= self._ends.indexed:
+                yield f"the index of filter {number} does not name the block of {block.first}"
+
+    def _look_up(self, filter_id: int, offset: int) -> IndexEntry | None:
+        """The offsets of one filter ascend from call to call. Raises IndexDamaged."""
+        if offset > self._bounds.get(filter_id, 0):
+            row = next(index.rows(self._txn, filter_id, offset - 1), None)
+            self._bounds[filter_id] = OPEN if row is None else row.bound
+        return self._row(filter_id, self._bounds[filter_id]).get(offset)
+
+    def _decode(self, filter_id: int, bound: int) -> dict[int, IndexEntry]:
+        row = next(index.rows(self._txn, filter_id, bound - 1), None)
+        return {} if row is None else {entry.offset: entry for entry in row.entries()}
+
+    def totals(self, *, has_seen_all: bool) -> Iterator[str]:
+        """Check the sums and ranks of each filter. has_seen_all: no block was left out."""
+        txn, ranks = self._txn, Counter[Space]()
+        keys = (int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.FILTER_INDEX))
+        for number in [number for number, _ in groupby(keys)]:
+            filter_state = self._filter_states.by_id.get(number)
+            may_move = filter_state is None or filter_state.online
+            if may_move and txn.get(Space.CHORE, CompactionTask.RELEASE.key(number)) is None:
+                yield f"the index rows of filter {number} would never be released"
+            try:
+                total = _total(txn, number)
+            except IndexDamaged:
+                has_seen_all = False
+                yield f"the index of filter {number} is damaged"
+                continue
+            if has_seen_all and filter_state and total.messages != self._found[number]:
+                found = self._found[number]
+                yield f"the index of filter {number} names {total.messages} entries for {found}"
+            rows = index.rank_rows(number, total)
+            ranks[Space.RANK] += len(rows)
+            yield from (f"filter {number}: {fault}" for fault in missing(txn, rows))
+        if has_seen_all:
+            yield from surplus(txn, (Space.RANK,), ranks, "filters")
+
+
+def _agree(entry: IndexEntry, indexed: IndexEntry) -> bool:
+    """A damaged body has no known expiry, and is reported by itself."""
+    return entry[:4] == indexed[:4] and entry.expires_ms in {0, indexed.expires_ms}
+
+
+def _total(txn: ReadTxn, filter_id: int) -> IndexSums:
+    """Return the sums of a filter. Raises IndexDamaged if they are not those of its entries."""
+    first = messages = size = qos0 = 0
+    for row in index.rows(txn, filter_id):
+        if entries := row.entries():
+            own = IndexSums.of(entries)
+            first = first or own.first
+            messages, size, qos0 = messages + own.messages, size + own.bytes, qos0 + own.qos0
+        if row.bound == OPEN and row.summary == IndexSums(
+            first, row.summary.last, messages, size, qos0
+        ):
+            return row.summary
+    raise IndexDamaged

@@ -1,0 +1,140 @@
+"""Only what a session is owed can reset it, and only that stays on disk."""
+
+import asyncio
+
+import pytest
+
+from broker_ext.admin.sessions import session
+from broker_ext.config.filters import FilterRule
+from broker_ext.wire import Puback, Publish
+from storage.rows.meta import read_ends
+from tests.broker_ext.admin.test_metrics import samples
+from tests.broker_ext.mqtt import running
+from tests.resume.test_caps import backend, prune  # noqa: F401
+
+# ruff: noqa: F811 - the fixture is imported
+
+LATEST = {"filters": (FilterRule(b"dash/#", keep_latest=True),)}
+
+
+def numbers(count):
+    return [b"%d" % number for number in range(count)]
+
+
+@pytest.mark.parametrize("option", ["max_held_messages", "max_messages"])
+async def test_qos0_yields_before_a_session_is_reset(backend, option):
+    async with running(backend, **{option: 100}) as broker:
+        await broker.sleeper(b"device", b"t/#")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"t/cmd", *numbers(90))
+        for _ in range(3):
+            await publisher.deliver(b"t/telemetry", *numbers(200), qos=0)
+            await publisher.quiet()
+            await prune(broker)
+        assert not broker.core.metrics.resets
+        kept = (await broker.store.backlog(b"device")).qos0_messages
+        assert 0 < kept <= 10
+        await broker.restart(**{option: 100})
+        device = await broker.connect(b"device")
+        assert await device.payloads(90 + kept) == numbers(90) + numbers(200)[-kept:]
+
+
+@pytest.mark.parametrize("option", ["max_held_messages", "max_messages"])
+@pytest.mark.parametrize("retain_for_s", [0.0, 3600.0])
+async def test_superseded_messages_reset_no_session(backend, option, retain_for_s):
+    async with running(backend, **LATEST, **{option: 20}, retain_for_s=retain_for_s) as broker:
+        await broker.sleeper(b"device", b"dash/#", b"cmd")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"cmd", b"open")
+        await publisher.deliver(b"dash/x", *numbers(50))
+        await prune(broker)
+        device = await broker.connect(b"device")
+        assert await device.payloads(2) == [b"open", b"49"]
+        await device.quiet()
+
+
+async def test_overlapping_filters_count_a_message_once_wherever_it_is_shown(backend):
+    async with running(backend, max_held_messages=20) as broker:
+        await broker.sleeper(b"device", b"a/#", b"+/b", b"a/b")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"a/b", *numbers(20))
+        await prune(broker)
+        assert (await session(broker.core, client_id="device"))["waits"] == 20
+        assert (await samples(broker))["session_waiting_messages", "device"] == 20
+        await publisher.deliver(b"a/b", b"one too many")
+        broker.clock.advance(ms=60_000)
+        await prune(broker)
+        (lost,) = broker.core.losses.recent
+        assert (lost.reason, lost.messages) == ("max_held_messages", 21)
+
+
+@pytest.mark.parametrize("topic_filter", [b"jobs", b"$share/g/jobs"])
+@pytest.mark.parametrize("limits", [{}, {"max_messages": 30}, {"max_held_messages": 30}])
+async def test_one_unacknowledged_message_keeps_no_later_ones(backend, topic_filter, limits):
+    async with running(backend, **limits) as broker:
+        worker = await broker.subscriber(b"worker", topic_filter)
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"jobs", b"first")
+        await worker.next(Publish)
+        for _ in range(5):
+            await publisher.deliver(b"jobs", *numbers(20))
+            await worker.payloads(20)
+            await worker.quiet()
+            broker.clock.advance(ms=6000)
+            await prune(broker)
+            assert (await broker.store.log()).messages == 1
+        await worker.cut()
+        await broker.crash_and_restart(**limits)
+        worker = await broker.connect(b"worker")
+        assert await worker.payloads(1) == [b"first"]
+        await worker.quiet()
+        await prune(broker)
+        assert (await broker.store.log()).messages == 0
+        assert not broker.core.losses.recent
+
+
+async def test_a_search_for_backlogs_holds_up_no_compaction(backend):
+    async with running(backend, max_held_messages=5) as broker:
+        await broker.sleeper(b"device", b"t")
+        reader = await broker.subscriber(b"reader", b"live")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"t", *numbers(10))
+        searches = asyncio.Event()
+
+        async def for_ever(*_):
+            searches.set()
+            await asyncio.Event().wait()
+
+        broker.store.candidates_above = for_ever
+        broker.core.retention.wake()
+        await searches.wait()
+        await publisher.deliver(b"live", *numbers(10))
+        await reader.payloads(10)
+        await reader.quiet()
+        await broker.core.committer.drain()
+        broker.clock.advance(ms=1)
+        broker.core.retention.wake()
+        compaction = broker.core.retention.compaction
+        await broker.turns(lambda: compaction.state.head == 20)
+        assert compaction.state.messages == 10
+
+
+async def test_the_end_of_a_denial_with_acknowledgements_pending_is_no_loss(backend):
+    async with running(backend) as broker:
+        broker.core.router.checks_acl = True
+        device = await broker.subscriber(b"device", b"cmd", b"answers")
+        publisher = await broker.connect(b"publisher", clean=True)
+        denials = broker.session(b"device").denials
+        await denials.deny([b"cmd"])
+        await publisher.deliver(b"cmd", *numbers(3))
+        await publisher.deliver(b"answers", *numbers(5))
+        await device.payloads(5)
+        await device.quiet()
+        await prune(broker)
+        await publisher.deliver(b"answers", b"last")
+        device.send(Puback((await device.next(Publish)).packet_id))
+        device.send_subscribe(b"cmd")
+        got = [await device.any() for _ in range(4)]
+        assert [one.payload for one in got if isinstance(one, Publish)] == numbers(3)
+        assert (await broker.snapshot(b"device")).loss is None
+        assert (await broker.store.inner._read(lambda txn: read_ends(txn).lost)) == 0

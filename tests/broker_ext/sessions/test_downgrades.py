@@ -1,0 +1,77 @@
+"""A subscription that is made again with QoS 0 keeps its backlog [MQTT-3.8.4-3]."""
+
+import pytest
+
+from broker_ext.sessions import subscriber
+from broker_ext.wire import Suback
+from tests.broker_ext.mqtt import running
+from tests.resume.test_caps import prune
+
+COUNT = 40
+
+
+@pytest.fixture(autouse=True)
+def _few_claims(monkeypatch):
+    monkeypatch.setattr(subscriber, "AHEAD_MIN", 4)
+
+
+async def downgraded(broker):
+    """A device with two messages in flight and a backlog, which has subscribed with QoS 0."""
+    await broker.sleeper(b"device", b"t")
+    publisher = await broker.connect(b"publisher", clean=True)
+    await publisher.deliver(b"t", *(b"%d" % number for number in range(COUNT)))
+    device = await broker.connect(b"device")
+    await device.publishes(2, ack=False)
+    device.send_subscribe((b"t", 0))
+    assert (await device.next(Suback)).reasons == b"\0"
+    return device, publisher
+
+
+@pytest.mark.parametrize("queue_qos0", [True, False])
+@pytest.mark.parametrize("then", ["reconnect", "restart", "crash"])
+async def test_the_backlog_comes_whole_and_later_messages_with_qos0(disk, then, queue_qos0):
+    options = {"max_inflight": 2, "queue_qos0": queue_qos0}
+    async with running(disk, **options) as broker:
+        device, publisher = await downgraded(broker)
+        await publisher.deliver(b"t", b"later")
+        await prune(broker)
+        if then == "crash":
+            await broker.crash_and_restart(**options)
+        else:
+            await device.cut()
+            if then == "restart":
+                await broker.restart(**options)
+        device = await broker.connect(b"device")
+        got = await device.publishes(COUNT)
+        assert [(one.payload, one.qos) for one in got] == [(b"%d" % n, 1) for n in range(COUNT)]
+        rest = [(one.payload, one.qos) for one in await device.until_ping()]
+        assert rest == ([] if then == "crash" else [(b"later", 0)])
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"t", b"live")
+        assert [(one.payload, one.qos) for one in await device.until_ping()] == [(b"live", 0)]
+        await device.disconnect()
+        (stored,) = (await broker.snapshot(b"device")).subscriptions
+        assert (stored.qos, stored.downgraded_at) == (0, None)
+        await publisher.deliver(b"t", b"not queued")
+        assert (await broker.store.backlog(b"device")).messages == 0
+
+
+async def test_subscribing_with_qos1_again_loses_and_repeats_nothing(disk):
+    async with running(disk, max_inflight=2) as broker:
+        device, publisher = await downgraded(broker)
+        await publisher.deliver(b"t", b"between")
+        assert await device.subscribe((b"t", 1)) == b"\1"
+        await publisher.deliver(b"t", b"after")
+        await device.cut()
+        device = await broker.connect(b"device")
+        expected = [*(b"%d" % n for n in range(COUNT)), b"between", b"after"]
+        assert await device.payloads(COUNT + 2) == expected
+        await device.quiet()
+
+
+async def test_an_unsubscribe_ends_a_downgrade(disk):
+    async with running(disk, max_inflight=2) as broker:
+        device, _ = await downgraded(broker)
+        await device.unsubscribe(b"t")
+        await device.disconnect()
+        assert (await broker.snapshot(b"device")).subscriptions == ()
