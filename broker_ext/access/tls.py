@@ -1,4 +1,10 @@
-"""Client certificates: which are accepted, which are revoked, and whom they name."""
+"""Client certificates: which are accepted, which are revoked, and whom they name.
+
+Rule 1. A listener asks for a certificate only if something needs one. Chromium gives up a WebSocket
+        whose server asks, and a device would send a certificate that is meant for another server.
+Rule 2. Every Python verifies as OpenSSL and Mosquitto do by default: a chain ends at a root in the
+        listener's CAs, and a certificate may lack extensions that RFC 5280 demands.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +15,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from cryptography import x509
-from cryptography.x509.oid import NameOID
 
+from broker_ext.access.subjects import subject_of
 from broker_ext.config.access import ListenerAccess
 from broker_ext.config.text_files import read_text
 from storage.system.clock import SystemClock
@@ -19,16 +25,6 @@ log = logging.getLogger("amqtt_durable.access")
 
 _CRL: Final = re.compile(r"-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----")
 _SAN_KINDS: Final = {"san_dns": "DNS", "san_email": "email", "san_uri": "URI"}
-_OPENSSL_NAMES: Final = {
-    NameOID.EMAIL_ADDRESS: "emailAddress",
-    NameOID.SERIAL_NUMBER: "serialNumber",
-    NameOID.STREET_ADDRESS: "street",
-    NameOID.POSTAL_CODE: "postalCode",
-    NameOID.GIVEN_NAME: "GN",
-    NameOID.SURNAME: "SN",
-    NameOID.TITLE: "title",
-    NameOID.DN_QUALIFIER: "dnQualifier",
-}
 
 
 class Tls:
@@ -38,20 +34,41 @@ class Tls:
 
     context: has the broker's certificate and the CAs.
     options: the listener's access options, which are applied to the context.
+    requests_certificate: whether clients are asked for a certificate that is not required.
     Raises ValueError.
     """
 
-    def __init__(self, context: ssl.SSLContext, options: ListenerAccess) -> None:
+    def __init__(
+        self, context: ssl.SSLContext, options: ListenerAccess, *, requests_certificate: bool
+    ) -> None:
         self.context = context
         self._revoked: set[tuple[x509.Name, int]] = set()
         if options.require_certificate:
             context.verify_mode = ssl.CERT_REQUIRED
-            # Python 3.13 turns this on, and refuses the certificates of many private CAs
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        elif context.verify_mode != ssl.CERT_REQUIRED:  # a subclass of amqtt's Broker may require
+            context.verify_mode = ssl.CERT_OPTIONAL if requests_certificate else ssl.CERT_NONE
+        # Python 3.13 turns both on
+        context.verify_flags &= ~(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
+        if options.ciphers:
+            self._set_ciphers(options.ciphers)
         if options.min_tls_version == "1.3":
             context.minimum_version = ssl.TLSVersion.TLSv1_3
         if options.crl_file:
             self._load_crls(Path(options.crl_file).expanduser())
+
+    @property
+    def asks_for_certificate(self) -> bool:
+        """Whether clients are asked for a certificate, required or not."""
+        return self.context.verify_mode != ssl.CERT_NONE
+
+    def _set_ciphers(self, ciphers: str) -> None:
+        try:
+            self.context.set_ciphers(f"{ciphers}:!aNULL:!eNULL")
+        except (ssl.SSLError, ValueError):
+            raise ValueError(
+                f"ciphers {ciphers!r} selects no suite of TLS 1.2 that authenticates and encrypts:"
+                " try the list with `openssl ciphers -s -tls1_2`"
+            ) from None
 
     def _load_crls(self, file: Path) -> None:
         trusted = self.context.cert_store_stats()["x509"]
@@ -94,7 +111,7 @@ def user_of(peer: ssl.SSLObject, field: str) -> str:
     Raises ValueError for a subject that cannot be parsed.
     """
     if field == "subject":
-        return _subject(peer.getpeercert(binary_form=True) or b"")
+        return subject_of(peer.getpeercert(binary_form=True) or b"")
     certificate: dict[str, Any] = peer.getpeercert() or {}
     if field == "cn":
         wanted, names = "commonName", [n for part in certificate.get("subject", ()) for n in part]
@@ -103,17 +120,13 @@ def user_of(peer: ssl.SSLObject, field: str) -> str:
     return next((name for kind, name in names if kind == wanted), "")
 
 
-def _subject(der: bytes) -> str:
-    """Format a subject as `openssl x509 -nameopt RFC2253` does."""
-    text = x509.load_der_x509_certificate(der).subject.rfc4514_string(_OPENSSL_NAMES)
-    return "".join(chr(byte) if byte < 0x80 else f"\\{byte:02X}" for byte in text.encode())
-
-
 def handshake_problem(error: OSError) -> str:
     """Return a short reason why a TLS handshake failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"client certificate refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:
+        if error.reason == "NO_SHARED_CIPHER":
+            return "no shared cipher: see the option ciphers"
         if error.reason in {"WRONG_VERSION_NUMBER", "HTTP_REQUEST"}:
             return "the client does not use TLS"
         return error.reason.lower().replace("_", " ")

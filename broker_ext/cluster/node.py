@@ -17,6 +17,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from broker_ext.access.client_tls import client_context
 from broker_ext.broker import Broker
 from broker_ext.cluster import address, transfer
 from broker_ext.cluster.forwarded import serve_tunnel
@@ -72,6 +73,7 @@ def _login(settings: ClusterSettings) -> Login:
         file(settings.cert_file),
         file(settings.key_file),
         settings.handshake_first,
+        client_context,
     )
 
 

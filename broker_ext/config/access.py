@@ -18,10 +18,13 @@ class ListenerAccess:
     acl_file: the ACL.
     allow_anonymous: whether a client may connect without a user name, None = not configured.
     require_certificate: whether a client needs a certificate from the listener's CAs.
+    request_certificate: whether a client is asked for a certificate that is not required, None =
+        only if a plugin may read the certificate.
     user_from: the name in the client certificate that is the user name, None = CONNECT has it.
     crl_file: the certificate revocation lists.
     key_password_file: the pass phrase of the listener's key.
     min_tls_version: the oldest TLS version that is accepted, None = 1.2.
+    ciphers: the cipher suites of TLS 1.2 as an OpenSSL cipher list, "" = Python's default.
     proxy_from: the networks of load balancers, which must send a PROXY header.
     """
 
@@ -29,16 +32,20 @@ class ListenerAccess:
     acl_file: str = ""
     allow_anonymous: bool | None = None
     require_certificate: bool = False
+    request_certificate: bool | None = None
     user_from: Literal["cn", "subject", "san_dns", "san_email", "san_uri"] | None = None
     crl_file: str = ""
     key_password_file: str = ""
     min_tls_version: Literal["1.2", "1.3"] | None = None
+    ciphers: str = ""
     proxy_from: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
         if self.user_from and not self.require_certificate:
             raise ValueError("user_from needs require_certificate: true")
+        if self.require_certificate and self.request_certificate is False:
+            raise ValueError("request_certificate: false contradicts require_certificate: true")
         for network in self.proxy_from:
             try:
                 ip_network(network)

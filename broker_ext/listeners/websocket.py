@@ -6,17 +6,19 @@ Rule 2. Messages are not compressed, because a client could send 256 kB that unp
 Rule 3. Pings keep proxies from closing an idle connection. A client need not answer them: only
         the keep alive of MQTT ends a connection.
 Rule 4. A failed handshake, such as that of a port scanner, is one line in the log.
+Rule 5. An upgrade request may say ``Content-Length: 0``, as those of some devices and proxies do.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable
 from typing import Final
 
 from websockets.frames import CloseCode, Frame, Opcode
-from websockets.http11 import Request
+from websockets.http11 import MAX_LINE_LENGTH, Request
 from websockets.protocol import CONNECTING, OPEN, SEND_EOF
 from websockets.server import ServerProtocol
 from websockets.typing import Subprotocol
@@ -34,6 +36,36 @@ SPARE_BYTES: Final = 1 << 20
 """A message may be this much larger than ``max_packet_bytes``."""
 PING_S: Final = 20.0
 
+_NO_BODY: Final = re.compile(rb"content-length:[ \t]*0+[ \t]*\r\n", re.IGNORECASE)
+
+
+class _UpgradeRequest:
+    """Takes ``Content-Length: 0`` out of an upgrade request, which websockets would refuse."""
+
+    __slots__ = ("_line", "is_complete")
+
+    def __init__(self) -> None:
+        self._line = b""
+        self.is_complete = False
+
+    def filter(self, data: bytes) -> bytes:
+        """Return the bytes to pass on. An incomplete line waits for its end."""
+        data, self._line = self._line + data, b""
+        lines = []
+        at = 0
+        while not self.is_complete and (end := data.find(b"\n", at) + 1):
+            line, at = data[at:end], end
+            self.is_complete = line == b"\r\n"
+            if not _NO_BODY.fullmatch(line):
+                lines.append(line)
+        if len(data) - at > MAX_LINE_LENGTH:
+            self.is_complete = True  # websockets refuses the request
+        if self.is_complete:
+            lines.append(data[at:])
+        else:
+            self._line = data[at:]
+        return b"".join(lines)
+
 
 class WebSocket(asyncio.Protocol):
     """The protocol of a socket, and the transport of its connection.
@@ -42,10 +74,11 @@ class WebSocket(asyncio.Protocol):
     make: makes the connection, given this WebSocket as its transport.
     """
 
-    __slots__ = ("_connection", "_ping", "_protocol", "_socket")
+    __slots__ = ("_connection", "_ping", "_protocol", "_request", "_socket")
 
     def __init__(self, socket: Transport, make: Callable[[Transport], Connection]) -> None:
         self._socket = socket
+        self._request = _UpgradeRequest()
         connection = make(self)
         self._connection: Connection | None = connection
         """The connection is None after the socket has closed."""
@@ -70,7 +103,7 @@ class WebSocket(asyncio.Protocol):
     def _receive(self, connection: Connection, data: bytes) -> list[bytes]:
         """Pass the payload of frames to the connection. Returns WebSocket's own responses."""
         protocol = self._protocol
-        protocol.receive_data(data)
+        protocol.receive_data(data if self._request.is_complete else self._request.filter(data))
         events = protocol.events_received()
         payloads: list[bytes] = []
         for event in events:

@@ -20,7 +20,7 @@ from broker_ext.access.passwords import PasswordFile
 from broker_ext.access.tls import Tls
 from broker_ext.config.access import AccessSettings
 from broker_ext.plugin.amqtt_plugins import Plugins
-from broker_ext.plugin.certificates import check_options, load_tls
+from broker_ext.plugin.certificates import certificate_reader, check_options, load_tls
 from broker_ext.plugin.file_plugins import AclFilePlugin, PasswordFilePlugin, permissions_of
 from broker_ext.plugin.passwords import Users, file_of
 from broker_ext.plugin.views import SessionView
@@ -40,6 +40,7 @@ class AccessControl:
         self._create_context = amqtt_broker._create_ssl_context
         self.options = {name: settings.of(name) for name in self._listeners}
         self._check_listeners(settings)
+        self._certificate_reader = certificate_reader(plugins.all)
         self.tls = {name: self._tls(name) for name, one in self._listeners.items() if one.ssl}
         self._plugins_verify = any(
             type(plugin) is not AnonymousAuthPlugin for plugin in plugins.authenticators
@@ -63,7 +64,12 @@ class AccessControl:
                 raise ValueError(f"access.listeners.{name}: {error}") from None
 
     def _tls(self, name: str) -> Tls:
-        return load_tls(self._create_context, self._listeners[name], self.options[name])
+        return load_tls(
+            self._create_context,
+            self._listeners[name],
+            self.options[name],
+            self._certificate_reader,
+        )
 
     def _load_users(self, plugins: Plugins) -> Iterator[Users]:
         for index, plugin in enumerate(plugins.authenticators):

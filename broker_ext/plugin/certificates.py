@@ -1,10 +1,12 @@
-"""Loads the TLS files of a listener."""
+"""Loads the TLS files of a listener, and decides whether the listener asks for certificates."""
 
 from __future__ import annotations
 
+import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Final
 
 from amqtt.contexts import ListenerConfig, ListenerType
 from amqtt.errors import BrokerError
@@ -13,17 +15,30 @@ from broker_ext.access.tls import Tls
 from broker_ext.config.access import ListenerAccess
 from broker_ext.config.text_files import read_text
 
+log = logging.getLogger("amqtt_durable.access")
+
+_OF_TLS: Final = (
+    "require_certificate",
+    "request_certificate",
+    "crl_file",
+    "key_password_file",
+    "min_tls_version",
+    "ciphers",
+)
+_NEED_A_CA: Final = ("require_certificate", "request_certificate", "crl_file")
+_KNOWN_PACKAGES: Final = ("amqtt.", "broker_ext.")
+_CERTIFICATE_PLUGINS: Final = "amqtt.contrib.cert"
+"""The only module of the known packages whose plugins read a client certificate."""
+
 
 def check_options(listener: ListenerConfig, options: ListenerAccess) -> None:
     """Raise ValueError for an access option that cannot take effect on its listener."""
-    of_tls = ("require_certificate", "crl_file", "key_password_file", "min_tls_version")
-    given = [option for option in of_tls if getattr(options, option)]
+    given = [option for option in _OF_TLS if getattr(options, option)]
     if listener.type == ListenerType.EXTERNAL:
         if given or options.proxy_from:
             raise ValueError("an external listener leaves TLS and proxies to the host program")
     elif listener.ssl:
-        has_ca = listener.cafile or listener.capath or listener.cadata
-        if (options.require_certificate or options.crl_file) and not has_ca:
+        if given and given[0] in _NEED_A_CA and not _has_ca(listener):
             raise ValueError(f"{given[0]} needs a cafile or capath on the listener")
     else:
         for option in given:
@@ -33,10 +48,27 @@ def check_options(listener: ListenerConfig, options: ListenerAccess) -> None:
             raise ValueError("a PROXY header carries only the common name: use user_from: cn")
 
 
+def _has_ca(listener: ListenerConfig) -> bool:
+    return bool(listener.cafile or listener.capath or listener.cadata)
+
+
+def certificate_reader(plugins: Iterable[object]) -> str:
+    """Return the name of a plugin that may read client certificates, "" = there is none.
+
+    A plugin does not declare what it reads, so every plugin of an unknown package counts.
+    """
+    for plugin in plugins:
+        module = type(plugin).__module__
+        if module == _CERTIFICATE_PLUGINS or not module.startswith(_KNOWN_PACKAGES):
+            return type(plugin).__name__
+    return ""
+
+
 def load_tls(
     create: Callable[[ListenerConfig], ssl.SSLContext],
     listener: ListenerConfig,
     options: ListenerAccess,
+    reader: str,
 ) -> Tls:
     """Read the certificate, key, CAs and CRL of a listener.
 
@@ -46,6 +78,7 @@ def load_tls(
     create: amqtt's function that makes a context, which a subclass of its Broker may override.
     listener: amqtt's options of the listener.
     options: the listener's access options.
+    reader: a plugin that may read client certificates, "" = there is none.
     Raises ValueError, which names the file.
     """
     certfile, keyfile = listener.certfile, listener.keyfile
@@ -63,13 +96,44 @@ def load_tls(
 
     try:
         context.load_cert_chain(certfile, keyfile, pass_phrase)
-        return Tls(context if is_encrypted else create(listener), options)
+        if not is_encrypted:
+            context = create(listener)
     except ssl.SSLError as error:
         if is_encrypted and error.reason != "KEY_VALUES_MISMATCH":
             raise ValueError(f"{options.key_password_file} does not decrypt {keyfile}") from None
         raise ValueError(f"{certfile}, {keyfile}: no certificate and its key, in PEM") from None
     except (OSError, BrokerError) as error:
         raise ValueError(f"{certfile}, {keyfile}: {getattr(error, 'strerror', error)}") from None
+    requests = options.request_certificate
+    if requests is None:
+        # without a CA, asking could only refuse clients
+        requests = bool(reader) and (_has_ca(listener) or bool(context.get_ca_certs()))
+    tls = Tls(context, options, requests_certificate=requests)
+    _warn_of_surprises(tls, listener, options, reader)
+    return tls
+
+
+def _warn_of_surprises(
+    tls: Tls, listener: ListenerConfig, options: ListenerAccess, reader: str
+) -> None:
+    if not tls.asks_for_certificate:
+        if options.crl_file:
+            log.warning("%s has no effect without require_certificate", options.crl_file)
+        return
+    cas = tls.context.get_ca_certs()
+    if cas and not listener.capath and not any(ca["subject"] == ca["issuer"] for ca in cas):
+        log.warning(
+            "%s has no root CA, so no client certificate can be verified: add the root",
+            listener.cafile or "cadata",
+        )
+    is_by_default = options.request_certificate is None and not options.require_certificate
+    if listener.type == ListenerType.WS and reader and is_by_default:
+        log.warning(
+            "the listener on %s asks for client certificates, which the plugin %s may read."
+            " Browsers may then fail to connect: set request_certificate to false or true",
+            listener.bind,
+            reader,
+        )
 
 
 def _trusting(listener: ListenerConfig) -> ssl.SSLContext:
@@ -86,5 +150,4 @@ def _trusting(listener: ListenerConfig) -> ssl.SSLContext:
         raise ValueError(f"{where}: expected CA certificates in PEM") from None
     except OSError as error:
         raise ValueError(f"{where}: {error.strerror}") from None
-    context.verify_mode = ssl.CERT_OPTIONAL
     return context

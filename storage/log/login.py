@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 from base64 import b32decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,12 +17,22 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from storage.api.errors import StoreUnusable
 
 
+def _default_tls(*, ca_file: str) -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=ca_file or None)
+
+
 @dataclass(frozen=True, slots=True)
 class Login:
-    """credentials: a file as `nsc` writes it. ca_file: signs the servers' certificates. cert_file,
-    key_file: the client certificate. handshake_first: the servers expect TLS before they greet.
+    """What a node shows to NATS, and whom the node trusts.
 
     With any TLS option, nothing is sent without TLS, whatever the scheme of an address says.
+
+    credentials: a file as `nsc` writes it.
+    ca_file: the CA that signs the servers' certificates.
+    cert_file: the client certificate.
+    key_file: the key of the client certificate.
+    handshake_first: whether the servers expect TLS before they greet.
+    make_tls: makes a context that trusts the keyword argument ``ca_file``, "" = the system's CAs.
     """
 
     credentials: Path | None = None
@@ -30,6 +40,7 @@ class Login:
     cert_file: Path | None = None
     key_file: Path | None = None
     handshake_first: bool = False
+    make_tls: Callable[..., ssl.SSLContext] = _default_tls
 
     def options(self, server: str) -> dict[str, Any]:
         """Read the files, and return options for nats-py. A user and password in ``server`` count
@@ -46,7 +57,7 @@ class Login:
                 options |= _credentials(self.credentials)
         if self.ca_file or self.cert_file or address.scheme == "tls":
             with _reading(self.ca_file, "a CA certificate in PEM"):
-                tls = options["tls"] = ssl.create_default_context(cafile=self.ca_file)
+                tls = options["tls"] = self.make_tls(ca_file=str(self.ca_file or ""))
             if self.cert_file is not None:
                 both = f"{self.cert_file}, {self.key_file}"
                 with _reading(both, "a certificate and its unencrypted key in PEM"):

@@ -1,0 +1,67 @@
+"""The TLS context for connections that the broker opens: webhooks, bridges, and a cluster's NATS.
+
+``ssl.create_default_context`` verifies differently since Python 3.13, so the rules are stated here.
+
+Rule 1. A certificate may lack extensions that RFC 5280 demands. Many private CAs have no key usage,
+        for example one that was made as mosquitto-tls(7) says.
+Rule 2. Every certificate in the CA file is a trust anchor, an intermediate CA too.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Sequence
+from pathlib import Path
+
+
+def client_context(
+    *,
+    ca_file: str = "",
+    ca_path: str = "",
+    cert_file: str = "",
+    key_file: str = "",
+    check_hostname: bool = True,
+    alpn: Sequence[str] = (),
+) -> ssl.SSLContext:
+    """Make a context that verifies the server, with TLS 1.2 or newer.
+
+    ca_file: the CAs to trust, in PEM. Without it and ca_path, the system's CAs are trusted.
+    ca_path: a directory of CAs to trust, as `openssl rehash` prepares it.
+    cert_file: the client certificate in PEM, "" = none.
+    key_file: the certificate's key without a pass phrase, "" = the key is in cert_file.
+    check_hostname: whether the server's certificate must name the host that was dialled.
+    alpn: the protocol names to offer.
+    Raises ValueError, which names the option and the file that cannot be used.
+    """
+    context = _trusting(ca_file, ca_path)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.check_hostname = check_hostname
+    if cert_file:
+        _load_certificate(context, cert_file, key_file)
+    if alpn:
+        context.set_alpn_protocols(alpn)
+    return context
+
+
+def _trusting(ca_file: str, ca_path: str) -> ssl.SSLContext:
+    if ca_path and not Path(ca_path).is_dir():  # OpenSSL would only notice at the handshake
+        raise ValueError(f"tls: ca_path {ca_path}: it is not a directory")
+    try:
+        return ssl.create_default_context(cafile=ca_file or None, capath=ca_path or None)
+    except ssl.SSLError:
+        raise ValueError(f"tls: ca_file {ca_file}: no certificate in it") from None
+    except OSError as error:
+        raise ValueError(f"tls: ca_file {ca_file}: {error.strerror}") from None
+
+
+def _load_certificate(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
+    where = "tls: cert_file, key_file " + ", ".join(filter(None, (cert_file, key_file)))
+    try:
+        # without a password OpenSSL would ask the terminal for one
+        context.load_cert_chain(cert_file, key_file or None, password="")
+    except ssl.SSLError:
+        reason = "no certificate and its key, in PEM, without a pass phrase"
+        raise ValueError(f"{where}: {reason}") from None
+    except OSError as error:
+        raise ValueError(f"{where}: {error.strerror}") from None
