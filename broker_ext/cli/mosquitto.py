@@ -14,7 +14,7 @@ app = typer.Typer()
 
 @app.command()
 @at_store
-def import_mosquitto(  # noqa: PLR0917 - each is an option
+def import_mosquitto(  # noqa: PLR0913, PLR0917 - each is an option
     store: StoreOptions,
     conf: Annotated[Path, typer.Argument(metavar="CONF", help="Mosquitto's configuration file.")],
     output: Annotated[Path, typer.Option(help="The YAML file to write.")] = Path("broker.yaml"),
@@ -23,6 +23,12 @@ def import_mosquitto(  # noqa: PLR0917 - each is an option
     ] = "sqlite",
     db: Annotated[
         Path | None, typer.Option(help="The mosquitto.db, if it is not where CONF says.")
+    ] = None,
+    volume: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="HOST:CONTAINER", help="A volume of Mosquitto's container, as in `docker run`."
+        ),
     ] = None,
     defaults: Annotated[
         Literal["1.6", "2"], typer.Option(help="The Mosquitto version whose defaults apply.")
@@ -50,6 +56,14 @@ def import_mosquitto(  # noqa: PLR0917 - each is an option
 
     if db and config_only:
         raise typer.BadParameter("--db and --config-only do not go together")
-    job = Import(conf, store, kind, output, is_version_1=defaults == "1.6", is_dry=dry_run)
+    job = Import(
+        conf,
+        store,
+        kind,
+        output,
+        volumes=volume or [],
+        is_version_1=defaults == "1.6",
+        is_dry=dry_run,
+    )
     job.check_config(accepted=drop or [])
     job.run(None if config_only else db or job.translation.database, allow_stale=allow_stale)

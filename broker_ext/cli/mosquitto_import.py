@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import errno
+import os
 import shlex
 import socket
 import sqlite3
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 import typer
 import yaml
@@ -24,6 +27,7 @@ from broker_ext.mosquitto.conf import read_conf
 from broker_ext.mosquitto.database import MosquittoDatabase
 from broker_ext.mosquitto.plan import Plan
 from broker_ext.mosquitto.translate import translate
+from broker_ext.mosquitto.volumes import HINT, IN_THE_IMAGE, Volumes
 from broker_ext.mosquitto.writing import must_be_empty, write_store
 from storage.api import UNCLAIMED
 from storage.maintenance.files import Kind
@@ -41,6 +45,13 @@ def _reported() -> Iterator[None]:
         raise CannotOperate(f"the temporary index in $TMPDIR failed: {error}") from error
 
 
+def _replaced(config: Any, paths: dict[str, str]) -> Any:
+    """Return a configuration with other paths in the place of some."""
+    if isinstance(config, dict):
+        return {name: _replaced(value, paths) for name, value in config.items()}
+    return paths.get(config, config) if isinstance(config, str) else config
+
+
 class Import:
     """One run of the command.
 
@@ -48,6 +59,7 @@ class Import:
     store: the data directory and the keys of the new store.
     kind: the storage backend of the new store.
     output: the YAML file to write.
+    volumes: the volumes of Mosquitto's container, as HOST:CONTAINER.
     is_version_1: whether the defaults of Mosquitto 1.6 apply.
     is_dry: whether nothing is written.
     """
@@ -59,6 +71,7 @@ class Import:
         kind: Kind,
         output: Path,
         *,
+        volumes: Sequence[str],
         is_version_1: bool,
         is_dry: bool,
     ) -> None:
@@ -67,7 +80,15 @@ class Import:
         self._output = output
         self._is_dry = is_dry
         with _reported():
-            self.translation = translate(read_conf(conf), is_version_1=is_version_1)
+            directives = read_conf(conf, Volumes.parse(volumes))
+            self.translation = translate(directives, is_version_1=is_version_1, output=output)
+        if volumes:
+            self.translation.note(
+                "listeners keep the addresses and ports that they had in the container. If Docker"
+                f" published others, or only on loopback, change `bind` in {output}"
+            )
+        elif any(directive.value.startswith(IN_THE_IMAGE) for directive in directives):
+            self.translation.note(HINT)
         options = {"data": str(store.data.absolute()), "store": kind}
         if store.keys.file:
             options["seal_key_file"] = str(store.keys.file.absolute())
@@ -81,6 +102,8 @@ class Import:
         for one in dropped:
             label = "WIDENS ACCESS" if one.widens else "not carried over"
             typer.echo(f"{label}: {one.directive}: {one.reason}")
+        for note in self.translation.notes:
+            typer.echo(f"note: {note}")
         if names := sorted({one.directive.name for one in dropped if one.widens} - {*accepted}):
             flags = " ".join(f"--drop {name}" for name in names)
             raise CannotOperate(f"the import would widen access; to accept that, pass {flags}")
@@ -89,7 +112,13 @@ class Import:
                 f"the listener on {closed[0]} admits no client: it needs a password_file or"
                 " `allow_anonymous true`. For a file of Mosquitto 1.6, pass `--defaults 1.6`"
             )
-        running.check(configuration.serving_config(self.translation.config()))
+        with _reported(), tempfile.TemporaryDirectory() as folder:
+            stand_ins = {}
+            for path, content in self.translation.files.items():
+                stand_ins[str(path)] = str(Path(folder, path.name))
+                write_file(Path(folder, path.name), content)
+            config = _replaced(self.translation.config(), stand_ins)
+            running.check(configuration.serving_config(config))
 
     def run(self, database: Path | None, *, allow_stale: bool) -> None:
         """Import a database, if there is one, and write the YAML."""
@@ -124,7 +153,7 @@ class Import:
             with closing(Plan(source, translation.verifies, translation.expiry_s, now_ms)) as plan:
                 plan.make(show_step)
                 self._summarize(plan)
-                self._yaml()  # refuses another file before the long part
+                self._yaml()  # refuses other files before the long part
                 if not self._is_dry:
                     write_store(
                         plan,
@@ -181,13 +210,21 @@ class Import:
             typer.echo(f"{option} is raised to {needed}")
 
     def _yaml(self) -> str:
-        """Return the text of the YAML. Raises ValueError if another file is in its place."""
+        """Return the text of the YAML. Raises ValueError if a file would be replaced."""
         text = yaml.safe_dump(self.translation.config(), sort_keys=False)
-        if self._output.exists() and self._output.read_bytes() != text.encode():
-            raise ValueError(f"{self._output} exists: name another file with --output")
+        for path, content in {self._output: text, **self.translation.files}.items():
+            if path.exists() and path.read_bytes() != content.encode():
+                raise ValueError(f"{path} exists: name another file with --output")
         return text
 
     def _write_yaml(self) -> None:
+        """Write the YAML, after the files that it names."""
+        text = self._yaml()
         make_directory(self._output.parent, 0o755)
-        write_file(self._output, self._yaml())
+        for path, content in self.translation.files.items():
+            write_file(path, content)
+            if os.geteuid() == 0 and self._store.data.exists():  # only the broker may read it
+                owner = self._store.data.stat()
+                os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        write_file(self._output, text)
         self._output.chmod(0o644)  # it has no secret, and the broker may run as another user

@@ -1,5 +1,5 @@
 """Reads the text files that operators edit. A byte order mark, CRLF and spaces around a line make
-no difference."""
+no difference, and neither does the encoding of a comment."""
 
 from __future__ import annotations
 
@@ -15,10 +15,28 @@ BLANKS: Final = " \t\ufeff"
 """Files that were concatenated have byte order marks in the middle."""
 
 _LINE_END: Final = re.compile(r"\r\n|\r|\n")
+_UNDECODED: Final = re.compile("[\udc80-\udcff]")
 
 
 def read_text(file: Path) -> str:
     """Read UTF-8, or UTF-16 with a byte order mark. Raises ValueError, which names the file."""
+    text = _decoded(file)
+    if found := _UNDECODED.search(text):
+        raise _not_utf8(file, text.count("\n", 0, found.start()) + 1)
+    return text
+
+
+def is_text(text: str) -> bool:
+    """Whether all bytes of a line, or of a part of a line, could be decoded."""
+    return not _UNDECODED.search(text)
+
+
+def _not_utf8(file: Path, line: int) -> ValueError:
+    return ValueError(f"{file}:{line}: the line is not UTF-8 text")
+
+
+def _decoded(file: Path) -> str:
+    """Read a file. Bytes that are not UTF-8 become lone surrogates. Raises ValueError."""
     try:
         with file.expanduser().open("rb") as opened:
             data = opened.read(FILE_BYTES_MAX + 1)
@@ -26,17 +44,24 @@ def read_text(file: Path) -> str:
         raise ValueError(f"{file}: {error.strerror}") from None
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(f"{file}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if not data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return data.decode("utf-8-sig", "surrogateescape")
     try:
-        return data.decode("utf-16" if is_utf16 else "utf-8").removeprefix("\ufeff")
+        return data.decode("utf-16").removeprefix("\ufeff")
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"{file}:{line}: the line is not UTF-8 text") from None
+        raise _not_utf8(file, data.count(b"\n", 0, error.start) + 1) from None
 
 
-def read_lines(file: Path) -> Iterator[tuple[int, str]]:
-    """Yield number and text of each line that is neither blank nor a comment. Raises ValueError."""
-    for number, raw in enumerate(_LINE_END.split(read_text(file)), start=1):
+def read_lines(file: Path, *, has_trailing_comments: bool = False) -> Iterator[tuple[int, str]]:
+    """Yield number and text of each line that is neither blank nor a comment.
+
+    has_trailing_comments: whether " #" may begin a comment. The lines keep that part, which may
+        fail ``is_text``.
+    Raises ValueError.
+    """
+    for number, raw in enumerate(_LINE_END.split(_decoded(file)), start=1):
         line = raw.strip(BLANKS)
         if line and not line.startswith("#"):
+            if not is_text(re.split(r"\s#", line)[0] if has_trailing_comments else line):
+                raise _not_utf8(file, number)
             yield number, line

@@ -1,9 +1,15 @@
 """The import from Mosquitto.
 
-conf        reads the directives of mosquitto.conf
-directives  says which of them carry over
-translate   turns those into our YAML, and lists the others
-database    reads mosquitto.db
-plan        turns a queue per client into one history with a position per session
-writing     writes the plan to a new store
+conf         reads the directives of mosquitto.conf
+volumes      maps the paths of a container to those of its host
+directives   says which directives carry over
+sections     sorts directives to the broker, its listeners and its plugins
+translation  is the result: our YAML, its files, and what is not carried over
+translate    makes that result
+security     finds the password file and the ACL of each listener
+dynsec       reads dynamic-security.json
+roles        turns the rules of its roles into an ACL file
+database     reads mosquitto.db
+plan         turns a queue per client into one history with a position per session
+writing      writes the plan to a new store
 """

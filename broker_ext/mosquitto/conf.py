@@ -9,10 +9,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from broker_ext.config.text_files import read_lines
+from broker_ext.config.text_files import is_text, read_lines
+from broker_ext.mosquitto.volumes import HINT, Volumes
 
 DIRECTIVES_MAX: Final = 100_000
 
+_NO_VOLUMES: Final = Volumes()
 _NAME: Final = re.compile(r"[a-z][\w.-]{0,99}", re.ASCII)
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 _UNITS_S: Final = {"s": 1, "h": 3600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 31_536_000}
@@ -25,18 +27,20 @@ class Directive:
     The methods raise ValueError. No error quotes the value, which may be a password.
 
     file: the file that has the line.
-    line: the number of the line.
+    line: the number of the line, 0 = the file is JSON.
     name: the first word of the line.
     value: the rest of the line.
+    volumes: the volumes of Mosquitto's container, by which paths are mapped.
     """
 
     file: Path
     line: int
     name: str
     value: str = field(repr=False)
+    volumes: Volumes = _NO_VOLUMES
 
     def __str__(self) -> str:
-        return f"{self.file}:{self.line}: {self.name}"
+        return f"{self.file}:{self.line}: {self.name}" if self.line else f"{self.file}: {self.name}"
 
     def words(self) -> list[str]:
         """Return the words before a trailing comment, at least one."""
@@ -68,38 +72,46 @@ class Directive:
             raise ValueError(f"{self} must be a number followed by h, d, w, m or y")
         return int(found[1]) * _UNITS_S[found[2]]
 
+    def text(self) -> str:
+        """Return the rest of the line. As in Mosquitto, a # is part of it."""
+        if not self.value:
+            raise ValueError(f"{self} has no value")
+        if not is_text(self.value):
+            raise ValueError(f"{self} is not UTF-8 text")
+        return self.value
+
     def path(self) -> Path:
-        """Return the rest of the line as a path. As in Mosquitto, a relative one starts from the
-        working directory."""
+        """Return the rest of the line as a path on this machine."""
         self.words()
-        return Path(self.value).absolute()
+        return self.volumes.on_host(self.text())
 
 
-def read_conf(file: Path) -> list[Directive]:
+def read_conf(file: Path, volumes: Volumes = _NO_VOLUMES) -> list[Directive]:
     """Read a configuration with the files of its `include_dir`. Raises ValueError."""
-    directives = list(islice(_with_includes(file), DIRECTIVES_MAX + 1))
+    directives = list(islice(_with_includes(file, volumes), DIRECTIVES_MAX + 1))
     if len(directives) > DIRECTIVES_MAX:
         raise ValueError(f"{file}: it has more than {DIRECTIVES_MAX} directives")
     return directives
 
 
-def _with_includes(file: Path) -> Iterator[Directive]:
-    for directive in _directives(file):
+def _with_includes(file: Path, volumes: Volumes) -> Iterator[Directive]:
+    for directive in _directives(file, volumes):
         if directive.name != "include_dir":
             yield directive
             continue
         try:
             files = [path for path in directive.path().iterdir() if path.suffix == ".conf"]
         except OSError as error:
-            raise ValueError(f"{directive}: {error.filename}: {error.strerror}") from None
+            raise ValueError(f"{directive}: {error.filename}: {error.strerror}. {HINT}") from None
         # Mosquitto's order is A, a, B, b
         for included in sorted(files, key=lambda path: [(c.upper(), c) for c in path.name]):
-            yield from _directives(included)
+            # a single file may be a volume of its own
+            yield from _directives(volumes.on_host(f"{directive.text()}/{included.name}"), volumes)
 
 
-def _directives(file: Path) -> Iterator[Directive]:
-    for number, line in read_lines(file):
+def _directives(file: Path, volumes: Volumes) -> Iterator[Directive]:
+    for number, line in read_lines(file, has_trailing_comments=True):
         name, *value = re.split(r"\s+", line, maxsplit=1)
         if not _NAME.fullmatch(name) or "\0" in line:
             raise ValueError(f"{file}:{number}: the line is not a directive and its value")
-        yield Directive(file, number, name, "".join(value))
+        yield Directive(file, number, name, "".join(value), volumes)

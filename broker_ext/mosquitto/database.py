@@ -12,13 +12,24 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from struct import calcsize, unpack
 from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
-from broker_ext.wire import MalformedPacket, Properties, kinds, valid_filter
+from broker_ext.wire import MalformedPacket, Properties, valid_filter
 from broker_ext.wire.fields import REMAINING_BYTES_MAX, Fields, variable_length
 from broker_ext.wire.names import check_text, check_topic
-from broker_ext.wire.properties import Property, read_properties
+from broker_ext.wire.properties import (
+    FLAG,
+    FOUR,
+    PAIR,
+    PROPERTIES_MAX,
+    TWO,
+    VARIABLE,
+    Property,
+    PropertyValue,
+    read_forwarded,
+)
 from storage.api import RETAINED, Entry, Subscription
 
 MAGIC: Final = b"\x00\xb5\x00mosquitto db"
@@ -27,6 +38,7 @@ HEADER_BYTES: Final = len(MAGIC) + 8
 CHUNK_BYTES_MAX: Final = REMAINING_BYTES_MAX + (1 << 18)
 """The largest MQTT packet, and the names of its publisher."""
 TIME_MAX: Final = 1 << 40
+_PROPERTIES: Final = {one.value: one for one in Property}
 
 QUEUED: Final = 11
 AWAITS_PUBCOMP: Final = (6, 9)
@@ -47,10 +59,12 @@ class MosquittoMessage(NamedTuple):
 
     id: Mosquitto's number of the message. Ids grow in the order of arrival.
     entry: the message, without an offset.
+    invalid_properties: the number of properties that are left out, because MQTT forbids them.
     """
 
     id: int
     entry: Entry
+    invalid_properties: int
 
 
 class MosquittoClient(NamedTuple):
@@ -206,10 +220,44 @@ def _last_strings(fields: Fields, first_bytes: int, second_bytes: int) -> tuple[
     return strings
 
 
-def _properties(fields: Fields) -> Properties:
-    found = read_properties(fields, kinds.PUBLISH) if fields else None
+def _properties(fields: Fields) -> tuple[Properties, int]:
+    """Return the valid properties that end a chunk, and the number of the others.
+
+    Mosquitto stores some values that this broker refuses, such as a Response Topic with a wildcard.
+    """
+    raw = fields.take(fields.variable()) if fields else b""
     _require(not fields, "the length of the chunk")
-    return found or Properties(())
+    try:
+        return read_forwarded(raw) or Properties(()), 0
+    except MalformedPacket:
+        encoded = list(_split_properties(raw))
+    pairs: list[tuple[int, PropertyValue]] = []
+    seen: set[int] = set()
+    for one in encoded[:PROPERTIES_MAX]:
+        with suppress(MalformedPacket):
+            if one[0] not in seen and (valid := read_forwarded(one)):
+                pairs += valid.pairs
+                if not _PROPERTIES[one[0]].repeats:
+                    seen.add(one[0])
+    return Properties(tuple(pairs)), len(encoded) - len(pairs)
+
+
+def _split_properties(raw: bytes) -> Iterator[bytes]:
+    """Yield each encoded property, whatever its value is. Raises MalformedPacket, ValueError."""
+    fields = Fields(raw)
+    while fields:
+        start = fields.at
+        identifier = fields.byte()
+        _require(identifier in _PROPERTIES, "the identifier of a property")
+        value_type = _PROPERTIES[identifier].type
+        if value_type is FLAG:
+            fields.byte()
+        elif value_type in (TWO, FOUR, VARIABLE):
+            value_type.read(fields)
+        else:
+            for _ in range(2 if value_type is PAIR else 1):
+                fields.binary()
+        yield raw[start : fields.at]
 
 
 def _settings(fields: Fields) -> MosquittoSettings:
@@ -225,10 +273,10 @@ def _message(fields: Fields) -> MosquittoMessage:
     payload = fields.take(payload_bytes)
     check_topic(topic)
     _require(qos <= 2 and 0 <= expires_at < TIME_MAX, "the QoS or expiry of a message")
-    properties = _properties(fields).forwarded()
+    properties, invalid = _properties(fields)
     flags = RETAINED if retain else 0
-    entry = Entry(0, topic, payload, qos, flags, origin, expires_at * 1000, properties)
-    return MosquittoMessage(message_id, entry)
+    entry = Entry(0, topic, payload, qos, flags, origin, expires_at * 1000, properties.forwarded())
+    return MosquittoMessage(message_id, entry, invalid)
 
 
 def _queued(fields: Fields) -> MosquittoQueued:
@@ -238,7 +286,7 @@ def _queued(fields: Fields) -> MosquittoQueued:
     client_id = fields.take(id_bytes)
     identifiers = b"".join(
         bytes((Property.SUBSCRIPTION_IDENTIFIER,)) + variable_length(identifier)
-        for identifier in _properties(fields).all(Property.SUBSCRIPTION_IDENTIFIER)
+        for identifier in _properties(fields)[0].all(Property.SUBSCRIPTION_IDENTIFIER)
     )
     is_out, retain, dup = bool(direction), bool(flags & 0xF0), bool(flags & 0x0F)
     return MosquittoQueued(

@@ -29,12 +29,10 @@ HARMLESS: Final = _by_name(
             websockets_log_level
         """,
         "set this in the service manager": "memory_limit pid_file user",
-        "a backlog is never cut short; max_held_messages and max_held_bytes reset a session": """
-            max_queued_bytes max_queued_messages
-        """,
         "max_packet_bytes limits whole packets instead": "message_size_limit",
         "set max_connections on each listener": "global_max_clients global_max_connections",
-        "the defaults of Python's ssl module apply": "ciphers ciphers_tls1.3 dhparamfile",
+        "OpenSSL's default suites of TLS 1.3 apply": "ciphers_tls1.3",
+        "DHE suites are not offered": "dhparamfile",
         "Mosquitto ignores it in an included file": "include_dir",
         "there is no such option": """
             allow_duplicate_messages auth_plugin_deny_special_chars auto_id_prefix
@@ -49,7 +47,6 @@ HARMLESS_PREFIXES: Final = {"bridge_": BRIDGE, "auth_opt_": PLUGIN, "plugin_opt_
 
 RESTRICTING: Final = _by_name(
     {
-        PLUGIN: "auth_plugin global_plugin plugin plugin_load plugin_use",
         "TLS-PSK is not supported": "psk_file psk_hint",
         "its clients would see the topics of all others": "mount_point",
         "clients could choose any client id": """
@@ -76,7 +73,7 @@ NO_RESTRICTION: Final = {
 
 OF_LISTENER: Final = frozenset(
     """
-    bind_address cafile capath certfile crlfile keyfile listener listener_allow_anonymous
+    bind_address cafile capath certfile ciphers crlfile keyfile listener listener_allow_anonymous
     max_connections max_qos max_topic_alias port protocol require_certificate socket_domain
     tls_version use_identity_as_username use_subject_as_username
     """.split()  # noqa: SIM905
@@ -85,9 +82,15 @@ OF_SECURITY: Final = frozenset({"acl_file", "allow_anonymous", "password_file"})
 """Of a listener with `per_listener_settings true`, else of the broker."""
 OF_BROKER: Final = frozenset(
     """
-    max_inflight_messages max_keepalive max_packet_size per_listener_settings persistence
-    persistence_file persistence_location persistent_client_expiration queue_qos0_messages
-    retain_available sys_interval
+    max_inflight_messages max_keepalive max_packet_size max_queued_bytes max_queued_messages
+    per_listener_settings persistence persistence_file persistence_location
+    persistent_client_expiration queue_qos0_messages retain_available sys_interval
     """.split()  # noqa: SIM905
 )
-ALIASES: Final = {"maximum_qos": "max_qos", "retained_persistence": "persistence"}
+OF_PLUGINS: Final = frozenset({"global_plugin", "plugin", "plugin_load", "plugin_use"})
+PLUGIN_OPTIONS: Final = ("auth_opt_", "plugin_opt_")
+ALIASES: Final = {
+    "auth_plugin": "plugin",
+    "maximum_qos": "max_qos",
+    "retained_persistence": "persistence",
+}

@@ -8,6 +8,9 @@ cursor is put at the last difference, and the queue up to there is stored as del
 Mosquitto routes a QoS 2 message at its PUBREL, and this broker at its PUBLISH. So messages that are
 not released yet go to the end of the history, for all subscribers.
 
+Mosquitto may queue a message once for each matching subscription, and this broker delivers it once.
+So such rows are merged, except those that were sent: the client knows their packet ids.
+
 Sessions and subscriptions are in memory. Queues are indexed in a temporary SQLite file, which has
 no topics or payloads.
 """
@@ -60,6 +63,15 @@ _SCHEMA: Final = """
 _EXPIRE: Final = """
     DELETE FROM queued WHERE NOT EXISTS
     (SELECT 1 FROM message WHERE id = queued.id AND (is_sent OR NOT is_expired))
+"""
+_MERGE: Final = """
+    DELETE FROM queued WHERE rowid IN (
+        SELECT row FROM (
+            SELECT rowid AS row, is_sent, row_number() OVER (
+                PARTITION BY client, id, retain ORDER BY is_sent DESC, qos DESC, rowid
+            ) AS rank FROM queued
+        ) WHERE rank > 1 AND NOT is_sent
+    )
 """
 _ORDER: Final = """
     CREATE INDEX by_message ON queued (id);
@@ -146,6 +158,8 @@ class Plan:
         self._read(step)
         step("placing sessions")
         self.left_out["expired messages"] += self._index.execute(_EXPIRE).rowcount
+        merged = self._index.execute(_MERGE).rowcount
+        self.left_out["duplicates from overlapping subscriptions"] += merged
         self._index.executescript(_ORDER)
         (self.head,) = self._index.execute("SELECT count(*) FROM history").fetchone()
         (self.queued,) = self._index.execute("SELECT count(*) FROM queued").fetchone()
@@ -159,7 +173,8 @@ class Plan:
         shown = -1
         for place, chunk in self.source.chunks():
             match chunk:
-                case MosquittoMessage(number, entry):
+                case MosquittoMessage(number, entry, invalid_properties):
+                    self.left_out["invalid properties of messages"] += invalid_properties
                     row = number, place, 0 < entry.expires_ms <= self.now_ms
                     self._index.execute("REPLACE INTO message VALUES (?, ?, ?)", row)
                 case Retained():
@@ -271,21 +286,25 @@ class Plan:
     def in_flight(self, session: PlannedSession) -> Iterator[tuple[Delivery, Entry | None]]:
         """Return the deliveries up to the cursor, in order.
 
-        A delivery with RETAIN set comes with its retained copy.
+        A delivery with RETAIN set comes with its retained copy. So does a second delivery of one
+        message, because the store knows a delivery by its offset.
         """
         rows = self._index.execute(_QUEUE, (session.client_id, session.cursor)).fetchall()
         taken = {packet_id for *_, packet_id, _ in rows}
         free = (number for number in range(1, PACKET_IDS + 1) if number not in taken)
         used = {0}
+        offsets = set()
         for number, (offset, place, qos, retain, state, wanted, identifiers) in enumerate(rows, 1):
             # ids wrap around in a long queue; what was really sent comes first, and keeps its id
             packet_id = next(free) if wanted in used else wanted
             used.add(packet_id)
-            if retain:
+            if retain or offset in offsets:
                 entry = self._entry(place)
-                copy = entry._replace(flags=RETAINED, properties=identifiers + entry.properties)
+                flags = RETAINED if retain else 0
+                copy = entry._replace(flags=flags, properties=identifiers + entry.properties)
                 yield Delivery(number, packet_id, qos, state | RETAINED_COPY), copy
             else:
+                offsets.add(offset)
                 yield Delivery(offset, packet_id, qos, state), None
 
 

@@ -2,184 +2,119 @@
 
 Rule 1. Every directive is carried over or listed.
 Rule 2. Where Mosquitto's versions differ, the reading that admits fewer clients is taken.
+Rule 3. A default of Mosquitto that clients rely on is written out, or the difference is named.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from broker_ext.config.settings import Settings
 from broker_ext.config.validation import MQTT_PORT, BindAddress
-from broker_ext.mosquitto import directives as known
 from broker_ext.mosquitto.conf import Directive
+from broker_ext.mosquitto.sections import Section, Sections
+from broker_ext.mosquitto.security import Security
+from broker_ext.mosquitto.translation import Translation
 
 SYS_PLUGIN: Final = "amqtt.plugins.sys.broker.BrokerSysPlugin"
+SYS_INTERVAL_S: Final = 10
+CIPHERS: Final = "DEFAULT:!LOW:!EXPORT:@STRENGTH"
+"""The cipher suites that Mosquitto offers by default. They are more than Python's."""
 _ANY_ADDRESS: Final = {"ipv4": "0.0.0.0", "ipv6": "::"}  # noqa: S104 - as the file says
 
 
-class DroppedDirective(NamedTuple):
-    """A directive that is not carried over.
+class _Listener(NamedTuple):
+    """A listener of Mosquitto.
 
-    directive: the line.
-    reason: why the line is not carried over, or what to do instead.
-    widens: whether clients could do more without the directive.
+    section: the listener's directives.
+    bind: the listener's address and port.
+    files: the listener's certificate, key and CAs, by amqtt's options.
+    sources: the lines that give the listener its ``password_file`` and its ``acl_file``.
+    access: the listener's other access options.
     """
 
-    directive: Directive
-    reason: str
-    widens: bool = False
+    section: Section
+    bind: BindAddress
+    files: dict[str, str]
+    sources: dict[str, Directive]
+    access: dict[str, Any]
+
+    @property
+    def verifies_users(self) -> bool:
+        return "password_file" in self.sources or "user_from" in self.access
+
+    @property
+    def is_closed(self) -> bool:
+        return not (self.verifies_users or self.access["allow_anonymous"])
 
 
-@dataclass(slots=True)
-class Translation:
-    """A configuration of this broker, and what the import has to know besides.
-
-    listeners: amqtt's listeners, by name.
-    options: the options of our plugin.
-    plugins: the other plugins, with their options.
-    expiry_s: the longest Session Expiry Interval, None = no limit.
-    database: Mosquitto's database, None = Mosquitto has no persistence.
-    verifies: says for each port whether its listener verifies user names.
-    closed: the listeners that admit no client.
-    dropped: the directives that are not carried over.
-    """
-
-    listeners: dict[str, dict[str, Any]] = field(default_factory=dict)
-    options: dict[str, Any] = field(default_factory=dict)
-    plugins: dict[str, Any] = field(default_factory=dict)
-    expiry_s: int | None = None
-    database: Path | None = None
-    verifies: dict[int, bool] = field(default_factory=dict)
-    closed: list[BindAddress] = field(default_factory=list)
-    dropped: list[DroppedDirective] = field(default_factory=list)
-
-    def config(self) -> dict[str, Any]:
-        """Return the content of the YAML file."""
-        expiry = {"session_expiry_interval": self.expiry_s} if self.expiry_s else {}
-        plugins = {**self.plugins, "broker_ext.DurableSessionPlugin": self.options}
-        return {"listeners": self.listeners, **expiry, "plugins": plugins}
-
-
-class _Section(dict[str, Directive]):
-    """The directives in force for the broker, or for one listener."""
-
-    def flag(self, name: str, *, default: bool = False) -> bool:
-        return self[name].flag() if name in self else default
-
-    def number(self, name: str, default: int, low: int = 0, high: int = 0xFFFF_FFFF) -> int:
-        return self[name].number(low, high) if name in self else default
-
-    def paths(self, *names: str) -> dict[str, str]:
-        return {name: str(self[name].path()) for name in names if name in self}
-
-
-def translate(directives: Sequence[Directive], *, is_version_1: bool = False) -> Translation:
+def translate(
+    directives: Sequence[Directive],
+    *,
+    is_version_1: bool = False,
+    output: Path = Path("broker.yaml"),
+) -> Translation:
     """Translate a configuration.
 
     directives: the lines of the configuration, in Mosquitto's order.
     is_version_1: whether the defaults of Mosquitto 1.6 apply, which listens on all interfaces and
         admits anonymous clients unless there is a password file.
+    output: the YAML file that will be written.
     Raises ValueError, with file and line.
     """
-    return _Translator(is_version_1=is_version_1).run(directives)
+    out = Translation(output)
+    _Translator(Sections(directives, out), out, is_version_1=is_version_1).run()
+    out.dropped = sorted(
+        dict.fromkeys(out.dropped), key=lambda one: (one.directive.file, one.directive.line)
+    )
+    return out
 
 
 class _Translator:
-    def __init__(self, *, is_version_1: bool) -> None:
+    def __init__(self, sections: Sections, out: Translation, *, is_version_1: bool) -> None:
         self._is_version_1 = is_version_1
-        self._broker = _Section()
-        self._default = _Section()
-        self._listeners: list[_Section] = []
-        self._out = Translation()
+        self._sections = sections
+        self._broker = sections.broker
+        self._security = Security(sections, out)
+        self._out = out
 
-    def run(self, directives: Sequence[Directive]) -> Translation:
-        self._sort(directives)
-        listeners = [section for section in self._listeners if self._is_served(section)]
-        if not listeners:
-            raise ValueError("the configuration has no MQTT listener on a TCP port")
-        self._limits(listeners)
+    def run(self) -> None:
+        listeners = self._open_listeners()
+        self._limits([listener.section for listener in listeners])
+        self._queues()
+        self._sys_topics()
         self._persistence()
         self._out.options["access"] = {"listeners": {}}
         # amqtt's listeners inherit from the one named "default": a plain one has least to pass on
-        listeners.sort(key=lambda one: len(one.paths("certfile", "cafile")))
-        for section in listeners:
-            self._add_listener(section)
+        listeners.sort(key=lambda one: len(one.files.keys() & {"certfile", "cafile"}))
+        for listener in listeners:
+            self._add_listener(listener)
         if any(self._out.verifies.values()):
             self._report_claimed_names(listeners)
-        self._out.dropped.sort(key=lambda one: (one.directive.file, one.directive.line))
-        return self._out
 
-    def _report_claimed_names(self, listeners: Sequence[_Section]) -> None:
+    def _report_claimed_names(self, listeners: Sequence[_Listener]) -> None:
         """Beside a listener that verifies users, a claimed name has only anonymous rights."""
-        rules = self._out.options["access"]["listeners"].values()
-        for section, access in zip(listeners, rules, strict=True):
-            if "acl_file" in access and not access.keys() & {"password_file", "user_from"}:
-                self._drop(
-                    section.get("acl_file") or self._broker["acl_file"],
+        for listener in listeners:
+            if "acl_file" in listener.sources and not listener.verifies_users:
+                self._out.drop(
+                    listener.sources["acl_file"],
                     "on a listener without passwords, `user` and %u rules do not apply: give its "
                     "clients passwords first, or their messages are dropped",
                 )
 
-    def _sort(self, directives: Sequence[Directive]) -> None:
-        """Put each directive in its section. A listener's section ends with its file."""
-        current: dict[Path, _Section] = {}
-        for directive in directives:
-            name = known.ALIASES.get(directive.name, directive.name)
-            is_per_listener = self._broker.flag("per_listener_settings")
-            if name == "listener":
-                current[directive.file] = _Section()
-                self._listeners.append(current[directive.file])
-            if name in {"port", "bind_address"}:
-                section = self._default
-            elif name in known.OF_LISTENER or (name in known.OF_SECURITY and is_per_listener):
-                section = current.get(directive.file, self._default)
-            elif name in known.OF_BROKER | known.OF_SECURITY:
-                section = self._broker
-            else:
-                self._drop_unsupported(directive)
-                continue
-            if name in section:
-                self._drop(section[name], "a later line replaces it")
-            section[name] = directive
-        if self._broker.flag("per_listener_settings") and known.OF_SECURITY & self._broker.keys():
-            late = self._broker["per_listener_settings"]
-            raise ValueError(f"{late} must come before the other security settings")
-        if not self._listeners or {"port", "bind_address"} & self._default.keys():
-            self._listeners.insert(0, self._default)
-            return
-        for directive in self._default.values():
-            self._drop(directive, "it stands before the first `listener` of its file")
-
-    def _drop(self, directive: Directive, reason: str, *, widens: bool = False) -> None:
-        self._out.dropped.append(DroppedDirective(directive, reason, widens))
-
-    def _drop_unsupported(self, directive: Directive) -> None:
-        name = directive.name
-        if name in known.NO_RESTRICTION and directive.flag() == known.NO_RESTRICTION[name]:
-            return
-        prefixed = (why for start, why in known.HARMLESS_PREFIXES.items() if name.startswith(start))
-        if reason := next(prefixed, known.HARMLESS.get(name)):
-            self._drop(directive, reason)
-        else:
-            reason = known.RESTRICTING.get(name, "it is unknown, and may restrict access")
-            self._drop(directive, reason, widens=True)
-
     # ------------------------------------------------------------------------------- the broker
 
-    def _limits(self, listeners: list[_Section]) -> None:
+    def _limits(self, listeners: list[Section]) -> None:
         broker, options = self._broker, self._out.options
         options["max_inflight"] = broker.number("max_inflight_messages", 20, 0, 65_535) or 65_535
-        options["queue_qos0"] = broker.flag("queue_qos0_messages")
         if size := broker.number("max_packet_size", 0):
             options["max_packet_bytes"] = min(max(size, 1024), 268_435_455)
         if seconds := broker.number("max_keepalive", 0, 0, 65_535):
             options["max_keep_alive"] = seconds
         if not broker.flag("retain_available", default=True):
             options["max_retained_messages"] = 0
-        if seconds := broker.number("sys_interval", 0):
-            self._out.plugins[SYS_PLUGIN] = {"sys_interval": seconds}
         for name, option, default in (
             ("max_qos", "max_qos", 2),
             ("max_topic_alias", "topic_alias_maximum", 10),
@@ -188,7 +123,42 @@ class _Translator:
             for directive in (section[name] for section in listeners if name in section):
                 options[option] = highest
                 if directive.number() != highest:
-                    self._drop(directive, f"{option} is {highest} for all listeners")
+                    self._out.drop(directive, f"{option} is {highest} for all listeners")
+
+    def _queues(self) -> None:
+        broker, out = self._broker, self._out
+        out.options["queue_qos0"] = broker.flag("queue_qos0_messages")
+        if out.options["queue_qos0"]:
+            out.note(
+                f"{broker['queue_qos0_messages']}: QoS 0 messages are queued for subscriptions with"
+                " QoS 1 or 2. A subscription with QoS 0 gets nothing while its client is offline"
+            )
+        for name, of_backlog in (
+            ("max_queued_messages", "max_held_messages"),
+            ("max_queued_bytes", "max_held_bytes"),
+        ):
+            if name not in broker:
+                continue
+            backlog_max = getattr(Settings(), of_backlog)
+            limit = broker[name].number(-1 << 31, 1 << 62)
+            out.options[name] = limit if limit > 0 else backlog_max  # Mosquitto has no limit then
+            if limit > backlog_max:
+                out.options[of_backlog] = backlog_max = limit
+            out.note(
+                f"{broker[name]}: it limits clean sessions only, to {out.options[name]}. A"
+                f" persistent session keeps its whole backlog, and is reset beyond {backlog_max}"
+                f" ({of_backlog})"
+            )
+        if "max_queued_messages" in broker and "max_queued_bytes" not in broker:
+            out.note(f"a clean session also has max_queued_bytes: {Settings().max_queued_bytes}")
+
+    def _sys_topics(self) -> None:
+        if seconds := self._broker.number("sys_interval", SYS_INTERVAL_S):
+            self._out.plugins[SYS_PLUGIN] = {"sys_interval": seconds}
+            self._out.note(
+                "$SYS has amqtt's topics, and only $SYS/broker/version is retained: a health check"
+                f" on another topic may have to wait {seconds} seconds"
+            )
 
     def _persistence(self) -> None:
         broker = self._broker
@@ -196,47 +166,64 @@ class _Translator:
             self._out.expiry_s = expiration.seconds()
         if broker.flag("persistence"):
             location, file = broker.get("persistence_location"), broker.get("persistence_file")
-            name = file.value if file else "mosquitto.db"
-            self._out.database = Path(f"{location.path()}/{name}" if location else name).absolute()
+            name = file.text() if file else "mosquitto.db"
+            path = f"{location.text()}/{name}" if location else name
+            self._out.database = broker["persistence"].volumes.on_host(path)
 
     # -------------------------------------------------------------------------------- listeners
 
-    def _is_served(self, section: _Section) -> bool:
+    def _open_listeners(self) -> list[_Listener]:
+        """Return the listeners that admit clients, or the closed ones if there are no others."""
+        served = [self._listener(one) for one in self._sections.listeners if self._is_served(one)]
+        if not served:
+            raise ValueError("the configuration has no MQTT listener on a TCP port")
+        if all(listener.is_closed for listener in served):
+            self._out.closed = [listener.bind for listener in served]
+            return served
+        for listener in served:
+            if listener.is_closed:
+                self._out.note(f"the listener on {listener.bind} admits no client, and is left out")
+        return [listener for listener in served if not listener.is_closed]
+
+    def _is_served(self, section: Section) -> bool:
         if section.number("listener", MQTT_PORT) and _protocol(section) != "http_api":
             return True
         for directive in section.values():
-            self._drop(directive, "listeners for Unix sockets or the HTTP API are not supported")
+            self._out.drop(
+                directive, "listeners for Unix sockets or the HTTP API are not supported"
+            )
         return False
 
-    def _add_listener(self, section: _Section) -> None:
-        out = self._out
+    def _listener(self, section: Section) -> _Listener:
         is_implicit = not {"listener", "port", "bind_address"} & section.keys()
         bind = BindAddress("localhost", MQTT_PORT)
         if self._is_version_1 or not is_implicit:
             bind = _bind(section)
-        name = f"listener-{len(out.listeners) + 1}" if out.listeners else "default"
         files = section.paths("certfile", "keyfile", "cafile", "capath")
+        sources = self._security.sources(section)
+        has_users = "password_file" in sources or bool(self._sections.plugins)
+        is_open = (self._is_version_1 or is_implicit) and not has_users
+        is_open = self._security.section_of(section).flag("allow_anonymous", default=is_open)
+        access = {"allow_anonymous": section.flag("listener_allow_anonymous", default=is_open)}
+        access |= self._certificates(section, has_tls=bool(files))
+        return _Listener(section, bind, files, sources, access)
+
+    def _add_listener(self, listener: _Listener) -> None:
+        out, section, port = self._out, listener.section, listener.bind.port
+        name = f"listener-{len(out.listeners) + 1}" if out.listeners else "default"
         out.listeners[name] = {
             **dict.fromkeys(out.listeners.get("default", ())),  # so that it inherits no CA
             "type": "ws" if _protocol(section) == "websockets" else "tcp",
-            "bind": str(bind),
+            "bind": str(listener.bind),
             "max_connections": max(section.number("max_connections", 0, -1), 0),
-            "ssl": bool(files),
-            **files,
+            "ssl": bool(listener.files),
+            **listener.files,
         }
-        security = section if self._broker.flag("per_listener_settings") else self._broker
-        access: dict[str, Any] = security.paths("password_file", "acl_file")
-        is_open = (self._is_version_1 or is_implicit) and "password_file" not in access
-        is_open = security.flag("allow_anonymous", default=is_open)
-        access["allow_anonymous"] = section.flag("listener_allow_anonymous", default=is_open)
-        access |= self._certificates(section, has_tls=bool(files))
-        verifies = "password_file" in access or "user_from" in access
-        if not (verifies or access["allow_anonymous"]):
-            out.closed.append(bind)
-        out.options["access"]["listeners"][name] = access
-        out.verifies[bind.port] = verifies and out.verifies.get(bind.port, True)
+        files = self._security.files(listener.sources, listener.access)
+        out.options["access"]["listeners"][name] = files | listener.access
+        out.verifies[port] = listener.verifies_users and out.verifies.get(port, True)
 
-    def _certificates(self, section: _Section, *, has_tls: bool) -> dict[str, Any]:
+    def _certificates(self, section: Section, *, has_tls: bool) -> dict[str, Any]:
         options: dict[str, dict[str, Any]] = {}
         for name, user_from in (
             ("require_certificate", {}),
@@ -250,22 +237,36 @@ class _Translator:
         if version := section.get("tls_version"):
             number = version.choice("tlsv1", "tlsv1.1", "tlsv1.2", "tlsv1.3").removeprefix("tlsv")
             if number < "1.2":
-                self._drop(version, "clients need TLS 1.2 or newer")
+                self._out.drop(version, "clients need TLS 1.2 or newer")
             else:
                 options["tls_version"] = {"min_tls_version": number}
         if has_tls:
-            return {key: value for some in options.values() for key, value in some.items()}
+            merged = {key: value for some in options.values() for key, value in some.items()}
+            return merged | self._ciphers(section, merged.get("min_tls_version"))
+        if "ciphers" in section:
+            self._out.drop(section["ciphers"], "its listener has no certfile")
         for name in options:
-            self._drop(section[name], "its listener has no certfile", widens=True)
+            self._out.drop(section[name], "its listener has no certfile", widens=True)
         return {}
 
+    def _ciphers(self, section: Section, min_tls_version: str | None) -> dict[str, str]:
+        if min_tls_version == "1.3":
+            if "ciphers" in section:
+                self._out.drop(section["ciphers"], "its listener has only TLS 1.3")
+            return {}
+        self._out.note(
+            "TLS listeners keep Mosquitto's ciphers, except DHE suites. Clients need TLS 1.2"
+            " or newer"
+        )
+        return {"ciphers": section["ciphers"].words()[0] if "ciphers" in section else CIPHERS}
 
-def _protocol(section: _Section) -> str:
+
+def _protocol(section: Section) -> str:
     protocol = section.get("protocol")
     return protocol.choice("mqtt", "websockets", "http_api") if protocol else "mqtt"
 
 
-def _bind(section: _Section) -> BindAddress:
+def _bind(section: Section) -> BindAddress:
     hosts = section["bind_address"].words() if "bind_address" in section else []
     port = section.number("port", MQTT_PORT, 1, 65_535)
     if listener := section.get("listener"):

@@ -1,0 +1,141 @@
+"""Finds the password file and the ACL of each listener: in its directives, or in its plugins.
+
+Rule 1. Mosquitto asks several sources in turn, and a listener here has one password file and one
+        ACL. So a second source of either kind is not carried over.
+Rule 2. A plugin that is not known may restrict access.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from pathlib import Path
+from typing import Any, Final
+
+from broker_ext.config.text_files import read_lines
+from broker_ext.mosquitto import directives as known
+from broker_ext.mosquitto.conf import Directive
+from broker_ext.mosquitto.dynsec import read_dynsec
+from broker_ext.mosquitto.roles import translate_roles
+from broker_ext.mosquitto.sections import MosquittoPlugin, Section, Sections
+from broker_ext.mosquitto.translation import Translation
+
+FILES: Final = ("password_file", "acl_file")
+
+_OPTION_OF_PLUGIN: Final = {
+    "mosquitto_password_file": "password_file",
+    "mosquitto_acl_file": "acl_file",
+    "mosquitto_dynamic_security": "config_file",
+}
+"""The plugins that are translated, each with the option that names its file."""
+_WITHIN_A_LEVEL: Final = re.compile(r"[^/\s]%[cu]|%[cu][^/]")
+
+
+class Security:
+    """The sources of users and rules in one configuration. Methods raise ValueError."""
+
+    def __init__(self, sections: Sections, out: Translation) -> None:
+        self._sections = sections
+        self._out = out
+        self._translated: dict[tuple[Path, bool, bool], dict[str, str]] = {}
+        for plugin in sections.plugins:
+            self._report(plugin)
+
+    def section_of(self, listener: Section) -> Section:
+        """Return the section that has a listener's security directives."""
+        return listener if self._sections.is_per_listener else self._sections.broker
+
+    def sources(self, listener: Section) -> dict[str, Directive]:
+        """Return the line that gives a listener its ``password_file``, and its ``acl_file``."""
+        section = self.section_of(listener)
+        sources = {name: section[name] for name in FILES if name in section}
+        for plugin in dict.fromkeys([*self._sections.broker.plugins, *listener.plugins]):
+            option = _file_option(plugin)
+            if option is None:
+                continue
+            gives = FILES if option == "config_file" else (option,)
+            if other := next((sources[name] for name in gives if name in sources), None):
+                reason = f"a listener has one password file and one ACL, and {other} gives it one"
+                self._out.drop(plugin.directive, reason, widens=True)
+            else:
+                sources |= dict.fromkeys(gives, plugin.options[option])
+        return sources
+
+    def files(self, sources: dict[str, Directive], access: dict[str, Any]) -> dict[str, str]:
+        """Return the options ``password_file`` and ``acl_file`` of a listener.
+
+        sources: the lines that name the listener's files.
+        access: the listener's other access options.
+        """
+        acl = sources.get("acl_file")
+        if acl is not None and acl.name.endswith("config_file"):
+            key = acl.path(), access["allow_anonymous"], "user_from" in access
+            if key not in self._translated:
+                self._translated[key] = self._translate_dynsec(acl, *key[1:])
+            return self._translated[key]
+        if acl is not None:
+            self._note_patterns(acl.path())
+        return {name: str(directive.path()) for name, directive in sources.items()}
+
+    def _report(self, plugin: MosquittoPlugin) -> None:
+        """List what has no effect of a plugin and its options."""
+        option = _file_option(plugin)
+        for name, directive in plugin.options.items():
+            if name != option:
+                self._out.drop(directive, known.PLUGIN)
+        if option is not None:
+            return
+        name = _name(plugin)
+        if name in _OPTION_OF_PLUGIN:
+            reason = f"plugin_opt_{_OPTION_OF_PLUGIN[name]} is missing"
+        elif name == "mosquitto_persist_sqlite":
+            reason = "its database cannot be imported, so its sessions and messages would be lost"
+        else:
+            reason = known.PLUGIN
+        self._out.drop(plugin.directive, reason, widens=name != "mosquitto_sparkplug_aware")
+
+    def _translate_dynsec(
+        self, directive: Directive, admits_anonymous: bool, has_certificate_users: bool
+    ) -> dict[str, str]:
+        dynsec = read_dynsec(directive.path())
+        acl, losses = translate_roles(
+            dynsec, admits_anonymous=admits_anonymous, has_unknown_users=has_certificate_users
+        )
+        for key, reason in losses:
+            self._out.drop(Directive(directive.path(), 0, key, ""), reason, widens=True)
+        files = {
+            "password_file": self._out.add_file("passwd", dynsec.password_file()),
+            "acl_file": self._out.add_file("acl", acl),
+        }
+        self._out.note(
+            f"{directive.path()} becomes {' and '.join(files.values())}. Change users with"
+            " `amqtt-durable passwd`, since there are no $CONTROL topics. Every SUBSCRIBE and"
+            " UNSUBSCRIBE is granted, and each message is checked when it is sent"
+        )
+        return files
+
+    def _note_patterns(self, file: Path) -> None:
+        """Name the patterns that Mosquitto 2.1 reads more narrowly than 2.0 and this broker."""
+        with contextlib.suppress(ValueError):  # the check of the configuration names a bad file
+            for number, line in read_lines(file):
+                if not (line.startswith("pattern") and re.search("%[cu]", line)):
+                    continue
+                self._out.note(
+                    f"{file}: in patterns, a client id or user name with / fills several levels,"
+                    " as in Mosquitto 2.0. In 2.1 it matches nothing"
+                )
+                if _WITHIN_A_LEVEL.search(line):
+                    self._out.note(
+                        f"{file}:{number}: %c or %u is replaced within a level, as in Mosquitto"
+                        " 2.0. If you ran 2.1, which does not, this line had no effect: delete it"
+                    )
+
+
+def _name(plugin: MosquittoPlugin) -> str:
+    return plugin.library.partition(".")[0]
+
+
+def _file_option(plugin: MosquittoPlugin) -> str | None:
+    """Return the option that names a plugin's file, None = the plugin cannot be translated."""
+    option = _OPTION_OF_PLUGIN.get(_name(plugin))
+    return option if option in plugin.options else None

@@ -1,0 +1,53 @@
+"""Maps the paths in a container to those of its host, by the volumes of `docker run`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, NamedTuple, Self
+
+IN_THE_IMAGE: Final = "/mosquitto/"
+"""Where Mosquitto's image has its configuration and its data."""
+HINT: Final = "If Mosquitto ran in a container, pass each volume as --volume HOST:CONTAINER"
+
+
+class Volumes(NamedTuple):
+    """The volumes of a container.
+
+    mounts: pairs of a path in the container and its path on the host, the deepest mount first.
+    """
+
+    mounts: tuple[tuple[Path, Path], ...] = ()
+
+    @classmethod
+    def parse(cls, volumes: Iterable[str]) -> Self:
+        """Read values of the form HOST:CONTAINER[:OPTIONS]. Raises ValueError."""
+        mounts = []
+        for volume in volumes:
+            host, _, rest = volume.partition(":")
+            container = Path(os.path.normpath(rest.partition(":")[0]))
+            if not (host and container.is_absolute()):
+                raise ValueError(
+                    f"--volume {volume}: expected HOST:CONTAINER, such as ./mosquitto:/mosquitto"
+                )
+            source = Path(host).expanduser().absolute()
+            if not source.exists():
+                raise ValueError(
+                    f"--volume {volume}: {source} does not exist. For a named volume, give the"
+                    " Mountpoint that `docker volume inspect` prints"
+                )
+            mounts.append((container, source))
+        return cls(tuple(sorted(mounts, key=lambda mount: -len(mount[0].parts))))
+
+    def on_host(self, path: str) -> Path:
+        """Return where a path of the configuration is on this machine.
+
+        A relative path in a container starts from the root, where Mosquitto's image works. Outside
+        of all volumes it starts from the working directory, as in Mosquitto.
+        """
+        inside = Path(os.path.normpath(Path("/", path)))
+        for container, host in self.mounts:
+            if inside.is_relative_to(container):
+                return host / inside.relative_to(container)
+        return Path(path).absolute()
