@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
+import logging
+import os
 from collections import OrderedDict
 from collections.abc import Hashable
 from ipaddress import IPv6Address
 from typing import Final
 
+from broker_ext.metrics.events import UNAUTHENTICATED_TEXT_MAX, text_of
+from broker_ext.wire import Connect
 from storage.system.clock import Clock
+
+log = logging.getLogger("amqtt_durable.connection")
 
 BURST_S: Final = 2.0
 """A bucket has the tokens of this many seconds."""
@@ -66,29 +73,76 @@ class NotVerifiedError(Exception):
 class FailedLogins:
     """Failed logins of each address.
 
-    After too many of them the broker verifies no new password from there for a while. A password
-    that was verified before is still accepted, because many devices may share one address. An
-    unknown address ("") is not counted.
+    Rule 1. After too many failures the broker verifies no new password from that address for a
+            while. A password that was verified before is still accepted, because many devices may
+            share one address.
+    Rule 2. A device that repeats a failed login guesses nothing new. Repeats have a limit of their
+            own, so they do not lock out the device's neighbours behind NAT.
+    Rule 3. An address that reaches a limit is logged, once in PERIOD_S.
+    Rule 4. An unknown address ("") is not counted.
 
-    each_max: the failed logins that an address may have in a minute, 0 = any number.
+    each_max: the new failures that an address may have in a minute, and as many repeats. 0 = any
+        number.
     clock: gives the monotonic time.
     """
 
     def __init__(self, each_max: int, clock: Clock) -> None:
         self._clock = clock
-        self._limit = RateLimit(each_max / PERIOD_S, PERIOD_S) if each_max else None
+        self._each_max = each_max
+        per_s = max(each_max, 1) / PERIOD_S
+        self._new = RateLimit(per_s, PERIOD_S)
+        self._repeats = RateLimit(per_s, PERIOD_S)
+        self._warnings = RateLimit(1 / PERIOD_S, PERIOD_S)
+        self._key = os.urandom(32)
+        self._failed: OrderedDict[bytes, None] = OrderedDict()
+        """Keyed hashes of the KNOWN_MAX logins that failed last."""
 
-    def count(self, address: str) -> None:
+    def count(self, address: str, connect: Connect) -> None:
         """Count a failed login."""
-        if self._limit is not None and address and not self.are_too_many(address):
-            self._limit.take(_origin(address), self._clock.monotonic())
+        if not (self._each_max and address) or self.are_too_many(address, connect):
+            return
+        origin, now_s = _origin(address), self._clock.monotonic()
+        login = self._digest(connect)
+        is_repeat = login in self._failed
+        self._failed[login] = None
+        self._failed.move_to_end(login)
+        if len(self._failed) > KNOWN_MAX:
+            self._failed.popitem(last=False)
+        limit = self._repeats if is_repeat else self._new
+        limit.take(origin, now_s)
+        if limit.wait_s(origin, now_s) and not self._warnings.wait_s((origin, is_repeat), now_s):
+            self._warnings.take((origin, is_repeat), now_s)
+            self._warn(address, connect, is_repeat=is_repeat)
 
-    def are_too_many(self, address: str) -> bool:
-        """Whether an address has reached its limit."""
-        limit = self._limit
-        if limit is None or len(limit) == 0:
+    def are_too_many(self, address: str, connect: Connect) -> bool:
+        """Whether a login is refused without a look at its password."""
+        if not self._failed:
             return False
-        return limit.wait_s(_origin(address), self._clock.monotonic()) > 0
+        origin, now_s = _origin(address), self._clock.monotonic()
+        if self._new.wait_s(origin, now_s):
+            return True
+        return self._repeats.wait_s(origin, now_s) > 0 and self._digest(connect) in self._failed
+
+    def _digest(self, connect: Connect) -> bytes:
+        login = repr((connect.client_id, connect.username, connect.password))
+        return hashlib.blake2b(login.encode(), key=self._key, digest_size=16).digest()
+
+    def _warn(self, address: str, connect: Connect, *, is_repeat: bool) -> None:
+        log.warning(
+            "address %s has reached max_failed_logins (%d a minute), last with client %r and user"
+            " %r: %s",
+            address,
+            self._each_max,
+            _shown(connect.client_id),
+            _shown(connect.username or b""),
+            "logins that failed before are refused for now; others are not affected"
+            if is_repeat
+            else "all clients there are refused for now, unless their password was right before",
+        )
+
+
+def _shown(name: bytes) -> str:
+    return text_of(name)[:UNAUTHENTICATED_TEXT_MAX]
 
 
 def _origin(address: str) -> str | bytes:

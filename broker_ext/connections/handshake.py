@@ -90,14 +90,15 @@ class Handshake:
         """Return the user of the CONNECT (b"" = anonymous), or why it is refused."""
         connection = self._connection
         failures = connection.connection_set.failures
-        if failures.are_too_many(connection.address) and not connection.hooks.remembers(connect):
+        is_limited = failures.are_too_many(connection.address, connect)
+        if is_limited and not connection.hooks.remembers(connect):
             return Reason.CONNECTION_RATE_EXCEEDED
         try:
             user = await self._ask_for_user(connect)
         except NotVerifiedError:
             return Reason.CONNECTION_RATE_EXCEEDED
         if user in _FAILED_LOGINS:
-            failures.count(connection.address)
+            failures.count(connection.address, connect)
         return user
 
     async def _ask_for_user(self, connect: Connect) -> bytes | Reason:

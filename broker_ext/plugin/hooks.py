@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from amqtt.adapters import BufferReader
@@ -64,7 +65,7 @@ class AmqttHooks:
         """Return the user name of an accepted client (b"" = anonymous), None = it is refused."""
         self._show(connect)
         view = self.view
-        view.is_awaited, view.password_bytes = self._is_awaited, connect.password
+        view.is_awaited, view.password_bytes = partial(self._is_awaited, connect), connect.password
         try:
             user = await self._plugins.authenticate(view)
         finally:
@@ -111,12 +112,12 @@ class AmqttHooks:
         except Exception:  # noqa: BLE001 - a plugin may not expect a session without a password
             return False
 
-    def _is_awaited(self) -> bool:
+    def _is_awaited(self, connect: Connect) -> bool:
         """Whether the client still waits for its password to be verified."""
         connection = self._connection
         if connection is None or connection.ended is not None:
             return False
-        return not connection.connection_set.failures.are_too_many(connection.address)
+        return not connection.connection_set.failures.are_too_many(connection.address, connect)
 
     def remembers(self, connect: Connect) -> bool:
         """Whether the client is known without checking a password.
