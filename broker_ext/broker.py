@@ -1,4 +1,4 @@
-"""One broker: makes its parts, starts and stops them, and does regular work by the clock."""
+"""One broker: makes its parts, starts and stops them, and runs its periodic work."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ PURGE_S: Final = 600.0
 """Time between two searches of the outbox for messages that ended weeks ago."""
 DRAIN_S: Final = 3.0
 """Time that a stop waits for the store, twice."""
-PART_S: Final = 2.0
+CLOSE_S: Final = 2.0
 """Time that clients have to read their last answers and close, when the broker stops."""
 
 SHUTDOWN: Final = End(EndKind.SHUTDOWN, publish_will=False, reason=Reason.SERVER_SHUTTING_DOWN)
@@ -54,7 +54,8 @@ SHUTDOWN: Final = End(EndKind.SHUTDOWN, publish_will=False, reason=Reason.SERVER
 class Broker:
     """The durable half of a broker. Call ``start`` and ``load`` before the listeners bind.
 
-    cluster: None = the broker is alone. is_loaded: the broker serves clients; a standby does not.
+    cluster: the nodes of the broker's cluster. None = the broker is alone.
+    is_loaded: the broker serves clients, which a standby does not.
     """
 
     def __init__(
@@ -175,15 +176,15 @@ class Broker:
         # The next owner of a cluster waits for the store to close. Closing a fleet's sockets first
         # would delay that, and send the devices back while no node serves.
         with self.connection_set.postponed_closing(DRAIN_S):
-            parting = [one.finished(SHUTDOWN) for one in list(self.connection_set.connections)]
+            closing = [one.finished(SHUTDOWN) for one in list(self.connection_set.connections)]
             await self.history.close()
             self.groups.stop()
             await self.wills.settle()
             await self._drain()
             self.committer.close()
             await self.store.close()
-        if parting:
-            await asyncio.wait(parting, timeout=PART_S)
+        if closing:
+            await asyncio.wait(closing, timeout=CLOSE_S)
         for connection in list(self.connection_set.connections):
             connection.transport.abort()
 
@@ -202,7 +203,7 @@ class Broker:
         else:
             self.events.add("store_stopped", why=str(error))
 
-    # --------------------------------------------------------------------- by the clock
+    # ------------------------------------------------------------------------- periodic
 
     def _every(self, seconds: float, call: Callable[[], Awaitable[None] | None]) -> None:
         async def run() -> None:
@@ -264,14 +265,14 @@ class Broker:
     # ------------------------------------------------------------------- for an operator
 
     async def forget(self, client_id: bytes) -> bool:
-        """Delete a session, connected or not. Returns whether there was one."""
+        """Delete a session, online or offline. Returns whether there was one."""
         was_there = await self.registry.forget(client_id)
         if was_there:
             self.events.add("forgotten", client_id)
         return was_there
 
     async def assign(self, client_id: bytes, user: bytes) -> bool:
-        """Give a persistent session to a user, with its queue. Returns whether there is one."""
+        """Give a persistent session to a user, with its backlog. Returns whether there is one."""
         is_there = await self.registry.assign(client_id, user)
         if is_there:
             self.events.add("assigned", client_id, user=user)

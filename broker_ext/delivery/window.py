@@ -5,13 +5,13 @@ A delivery (``InFlightMessage``) goes
 
     claimed -> committed (due) -> sent -> [received, QoS 2] -> settled
 
-Rule 1. A delivery is sent after the commit that holds its claim (P2).
+Rule 1. A delivery is sent after the commit that stores its claim (P2).
 Rule 2. Deliveries are sent in the order of their claims. Those of an earlier connection come first
         (P6).
 Rule 3. No other delivery has its packet id until it is settled.
-Rule 4. PUBREL is sent after the commit that holds "received" (P5).
+Rule 4. PUBREL is sent after the commit that stores "received" (P5).
 
-Up to ``ahead`` deliveries are claimed before the client has room for them. So the next PUBLISH
+Up to ``ahead`` deliveries are claimed beyond the client's send quota. So the next PUBLISH
 follows an acknowledgement without waiting for the disk.
 """
 
@@ -50,8 +50,10 @@ AFTER_NEXT_COMMIT: Final = PubrelDue.AFTER_NEXT_COMMIT
 
 
 def _wrong_type() -> MalformedPacket:
-    """An acknowledgement does not fit the delivery that has its packet id. If no delivery has the
-    id, that is no error: the broker may have finished before its client."""
+    """Return the error for an acknowledgement that does not fit the delivery with its packet id.
+
+    If no delivery has the id, that is no error: the broker may have finished before its client.
+    """
     return ProtocolError("an acknowledgement that the message does not wait for", "MQTT-4.8.0-1")
 
 
@@ -63,10 +65,16 @@ _RECEIVED: Final = InFlightMessage(None, 0, None, 2, RECEIVED, sent=True)
 class Window:
     """The deliveries in flight to one client.
 
-    size: how many may be sent and not settled (1..65535). ahead: how many more may be claimed.
-    ledger: stores the session's own deliveries, None = the session is transient.
-    ready: the send queue: own deliveries of any QoS in their order, due or not. parked: see
-    ``park``. unsent_bytes: of all queued deliveries. qos0_bytes: of all QoS 0 messages that wait.
+    size: how many deliveries may be sent and not settled (1..65535).
+    ahead: how many more may be claimed.
+    limit: how many may be claimed in all.
+    ledger: stores the session's own deliveries. None = the session is transient.
+    inflights: all deliveries with QoS >= 1, by packet id.
+    sent: how many of them are sent and not settled.
+    ready: the send queue. It has the session's own deliveries of any QoS in order, due or not.
+    parked: see ``park``.
+    unsent_bytes: the size of all queued deliveries.
+    qos0_bytes: the size of all queued QoS 0 messages.
     """
 
     __slots__ = (
@@ -102,8 +110,10 @@ class Window:
     # -------------------------------------------------------------------------- claiming
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Continue the deliveries of earlier connections. Those that need only their PUBREL count
-        as sent."""
+        """Continue the deliveries of earlier connections.
+
+        Those that need only their PUBREL count as sent.
+        """
         ledger = self.ledger
         assert ledger is not None
         self.next_packet_id = snapshot.consumer.next_packet_id or 1
@@ -131,9 +141,11 @@ class Window:
         self.ready.extend(ledger.claiming)
 
     def avoid_packet_ids(self) -> None:
-        """Continue half of all packet ids further. The store is a backup, so the client may have
-        had later deliveries, and would take a new message with one of their ids for a repetition
-        [MQTT-4.3.3-2]."""
+        """Skip half of all packet ids, because the store was restored from a backup.
+
+        The client may have had later deliveries, and would take a new message with one of their ids
+        for a repetition [MQTT-4.3.3-2].
+        """
         self.next_packet_id = (self.next_packet_id + PACKET_IDS // 2) % PACKET_IDS + 1
 
     @property
@@ -151,8 +163,10 @@ class Window:
         return claimed * 2 <= self.limit and self.unsent_bytes * 2 < AHEAD_BYTES_MAX
 
     def add(self, inflight: InFlightMessage, packet_id: int = 0) -> bool:
-        """Add a delivery under a free packet id, or under the one that it had before. False: that
-        id is in use."""
+        """Add a delivery. Returns False if its packet id is in use.
+
+        packet_id: the id that the delivery had before. 0 = it gets a free one.
+        """
         if not packet_id:
             packet_id = self._free_id()
             if inflight.entry is not None:
@@ -172,7 +186,7 @@ class Window:
         return packet_id
 
     def claim(self, entry: Entry, qos: int, options: Options = PLAIN) -> bool:
-        """Claim the delivery of an entry of the history. False: there is no ``has_quota``."""
+        """Claim the delivery of an entry of the history. Returns False without send quota."""
         if not self.has_quota:
             return False
         ledger = self.ledger
@@ -206,8 +220,10 @@ class Window:
         return inflight
 
     def add_copy(self, message: Entry, qos: int) -> None:
-        """Claim a message that is not in the history. The store holds a copy until it is
-        settled."""
+        """Claim a message that is not in the history.
+
+        The store keeps a retained copy until the delivery is settled.
+        """
         inflight = InFlightMessage(self.ledger, 0, message, qos, SENT | RETAINED_COPY)
         self.add(inflight)
         self.ready.append(inflight)
@@ -224,7 +240,7 @@ class Window:
             self._unsent_qos0[inflight] = None
 
     def add_retained_qos0(self, message: Entry) -> None:
-        """Queue a retained message with QoS 0. It is due after the commit that calls it sent."""
+        """Queue a retained message with QoS 0. It is due once it is recorded as sent."""
         inflight = InFlightMessage(
             None, 0, message, 0, SENT | RETAINED_COPY, is_due=self.ledger is None
         )
@@ -233,7 +249,7 @@ class Window:
             self.ledger.qos0.append(inflight)
 
     def park(self, inflight: InFlightMessage) -> None:
-        """Keep a delivery that has left its queue unsent, so that it takes no room from others."""
+        """Keep a delivery that has left its queue unsent, so that it uses no send quota."""
         self.parked.append(inflight)
         self.unsent_bytes -= _unsent_bytes(inflight)
 
@@ -276,8 +292,11 @@ class Window:
         self.sent -= 1
 
     def puback(self, packet_id: int) -> bool:
-        """Handle a PUBACK. False: no delivery has this packet id. Raises MalformedPacket if the
-        delivery waits for another acknowledgement, as the next methods do."""
+        """Handle a PUBACK. Returns False if no delivery has this packet id.
+
+        Raises MalformedPacket if the delivery waits for another acknowledgement. So do the next
+        three methods.
+        """
         inflight = self.inflights.get(packet_id)
         if inflight is None or not (inflight.sent or inflight.dup):
             return False
@@ -314,8 +333,10 @@ class Window:
         return AFTER_NEXT_COMMIT if inflight.owner.receive(inflight) else NOW
 
     def refused(self, packet_id: int) -> bool:
-        """Handle a PUBREC with a reason code of 0x80 or above, which ends the delivery. False: no
-        delivery with this packet id waits for a PUBREC."""
+        """Handle a PUBREC with a reason code of 0x80 or above, which ends the delivery.
+
+        Returns False if no delivery with this packet id waits for a PUBREC.
+        """
         inflight = self.inflights.get(packet_id)
         if inflight is None or not (inflight.sent or inflight.dup):
             return False
@@ -327,7 +348,7 @@ class Window:
         return True
 
     def pubcomp(self, packet_id: int) -> bool:
-        """Handle a PUBCOMP. False: no delivery has this packet id."""
+        """Handle a PUBCOMP. Returns False if no delivery has this packet id."""
         inflight = self.inflights.get(packet_id)
         if inflight is None or not (inflight.sent or inflight.dup):
             return False

@@ -89,7 +89,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         super().__init__(context)
         self.broker: Broker | None = None
         self.admin_listener: AdminListener | None = None
-        """Page, metrics and health, if the options ask for them."""
+        """The admin API, dashboard and health checks, if the options ask for them."""
         self._control: Control | None = None
         self._is_listening = False
         self._member: ClusterNode | None = None
@@ -132,7 +132,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     @property
     def history(self) -> History:
-        """The history, to read on from a position of your own; while the broker runs."""
+        """The history, to read from a position of your own. Available while the broker runs."""
         return self._running().history
 
     def port(self, listener: str = "default") -> int:
@@ -143,8 +143,10 @@ class DurableSessionPlugin(BasePlugin[Any]):
         return port
 
     def producer(self, queue: str) -> Producer:
-        """Add messages to a queue of your own, while the broker runs. Raises ValueError for a queue
-        of a sink or of the broker."""
+        """Return a ``Producer`` that adds messages to a queue of your own, while the broker runs.
+
+        Raises ValueError for a queue of a sink or of the broker.
+        """
         return Producer(self._running().committer, self._own_queue(queue))
 
     def worker(
@@ -155,8 +157,11 @@ class DurableSessionPlugin(BasePlugin[Any]):
         retry_delays_ms: tuple[int, ...] = RETRY_DELAYS_MS,
         schedule: Schedule | None = None,
     ) -> Worker:
-        """Claim and settle messages of a queue of your own, while the broker runs. The options are
-        those of ``storage.commit.queues.Worker``. Raises ValueError as ``producer``."""
+        """Return a ``Worker`` that claims and settles the messages of a queue of your own.
+
+        It works while the broker runs. The options are those of ``storage.commit.queues.Worker``.
+        Raises ValueError as ``producer`` does.
+        """
         committer = self._running().committer
         name = self._own_queue(queue)
         return Worker(
@@ -304,7 +309,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._undo.callback(self._listeners.release)
 
     def _answer_operators(self, broker: Broker) -> None:
-        """Open the control socket and, if the options ask for it, the site."""
+        """Open the control socket and, if the options ask for it, the admin listener."""
         calls = Operations(broker, OPERATIONS | rekeying_operations(self._rekeying))
         health = Health(broker, self._data, lambda: self._is_listening)
         self._control = Control(calls, health, self._data)
@@ -317,7 +322,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self.admin_listener.start()
 
     async def on_broker_post_start(self) -> None:
-        """Go on when the listeners are bound."""
+        """Begin to serve, now that the listeners are bound."""
         own_process(self._amqtt_broker)
         self._is_listening = True
         if self._member is not None:

@@ -1,6 +1,6 @@
 """Which receivers get a message, and whether the history gets it.
 
-A message with QoS 1 or 2 is logged if it matches a filter of a durable consumer, connected or not.
+A message with QoS 1 or 2 is logged if it matches a filter of a durable consumer, online or offline.
 A message with QoS 0 is logged if such a session is offline (``queue_qos0``). The router counts the
 durable filters and knows nothing of the sessions, so a session that is offline costs no memory and
 no work here.
@@ -41,13 +41,15 @@ RECEIVER_BYTES: Final = 80
 class Route:
     """What applies to one topic.
 
-    expire_after_ms, keeps_latest: see ``broker_ext.routing.rules``. places: of the filters that
-    matched when ``filters_added`` filters had been added.
+    expire_after_ms: see ``Rules.expire_after_ms``.
+    keeps_latest: see ``Rules.keeps_latest``.
+    matching: the subscribers of each filter that matches the topic.
+    filters_added: the router's count of added filters when the topic was last matched.
     """
 
     expire_after_ms: int
     keeps_latest: bool
-    places: tuple[FilterSubscribers, ...] = ()
+    matching: tuple[FilterSubscribers, ...] = ()
     filters_added: int = 0
 
 
@@ -99,13 +101,17 @@ class Router:
             self.count(topic_filter, count)
 
     def count(self, topic_filter: bytes, change: int) -> None:
-        """Count a durable consumer that has this filter with QoS >= 1. change: +1 or -1."""
+        """Count a durable consumer that has this filter with QoS >= 1.
+
+        change: +1 or -1.
+        """
         if is_shared(topic_filter):
             self._count_shared(topic_filter, change)
             return
-        place = self._place(topic_filter)
-        place.durable = max(place.durable + change, 0)  # a damaged store may have counted too few
-        self._changed(topic_filter, place)
+        of_filter = self._subscribers_of(topic_filter)
+        # a damaged store may have counted too few
+        of_filter.durable = max(of_filter.durable + change, 0)
+        self._changed(topic_filter, of_filter)
 
     def _count_shared(self, name: bytes, change: int) -> None:
         count = self.shared_counts.get(name, 0) + change
@@ -116,57 +122,64 @@ class Router:
             self.on_shared_unused(name)
 
     def deleted(self, consumer_id: int, filters: Iterable[bytes]) -> None:
-        """Clean up after the record of a consumer was deleted. filters: those with QoS >= 1."""
+        """Clean up after the record of a consumer was deleted.
+
+        filters: the consumer's filters with QoS >= 1.
+        """
         self.on_deleted(consumer_id)
         for topic_filter in filters:
             self.count(topic_filter, -1)
 
     def follow(self, topic_filter: bytes, change: int) -> None:
-        """Count a consumer that is not a session (sink, group, history reader). change: +1 or -1.
-        Messages with QoS 0 are not logged for it."""
-        place = self._place(topic_filter)
-        place.followers += change
-        assert place.followers >= 0, "a follower was released more often than taken"
-        self._changed(topic_filter, place)
+        """Count a consumer that is not a session: a sink, a group or a history reader.
+
+        Messages with QoS 0 are not logged for such a consumer.
+
+        change: +1 or -1.
+        """
+        of_filter = self._subscribers_of(topic_filter)
+        of_filter.followers += change
+        assert of_filter.followers >= 0, "a follower was released more often than taken"
+        self._changed(topic_filter, of_filter)
 
     def attach(self, receiver: Receiver, subscription: Subscription) -> None:
-        """Deliver matching messages to a connected receiver. The filter is not a shared one."""
-        place = self._place(subscription.filter)
-        if place.subscribers is None:
-            place.subscribers = {}
-        place.subscribers[receiver] = (subscription.qos, options_of(subscription))
-        self._changed(subscription.filter, place)
+        """Deliver matching messages to an online receiver. The filter is not a shared one."""
+        of_filter = self._subscribers_of(subscription.filter)
+        if of_filter.subscribers is None:
+            of_filter.subscribers = {}
+        of_filter.subscribers[receiver] = (subscription.qos, options_of(subscription))
+        self._changed(subscription.filter, of_filter)
 
     def detach(self, receiver: Receiver, topic_filter: bytes) -> None:
         """Undo ``attach``, if it was called."""
-        place = self._places.get(topic_filter)
-        if place is not None and place.subscribers is not None:
-            place.subscribers.pop(receiver, None)
-            self._changed(topic_filter, place)
+        of_filter = self._places.get(topic_filter)
+        if of_filter is not None and of_filter.subscribers is not None:
+            of_filter.subscribers.pop(receiver, None)
+            self._changed(topic_filter, of_filter)
 
-    def _place(self, topic_filter: bytes) -> FilterSubscribers:
-        place = self._places.get(topic_filter)
-        if place is None:
-            place = self._places[topic_filter] = FilterSubscribers(self.committer.last)
+    def _subscribers_of(self, topic_filter: bytes) -> FilterSubscribers:
+        of_filter = self._places.get(topic_filter)
+        if of_filter is None:
+            of_filter = self._places[topic_filter] = FilterSubscribers(self.committer.last)
             self._filters_added += 1
-        return place
+        return of_filter
 
-    def _changed(self, topic_filter: bytes, place: FilterSubscribers) -> None:
-        place.audience = None
+    def _changed(self, topic_filter: bytes, of_filter: FilterSubscribers) -> None:
+        of_filter.audience = None
         if self._joined:
             self._joined.clear()
-        if not place.subscribers:
-            place.subscribers = None
-            if not (place.durable or place.followers):
+        if not of_filter.subscribers:
+            of_filter.subscribers = None
+            if not (of_filter.durable or of_filter.followers):
                 self._places.drop(topic_filter)  # in a route it is empty, and does no harm
 
     def last_logged(self, filters: Iterable[bytes]) -> int:
         """Return an offset above which no entry matches these filters of a durable consumer."""
         last = 0
         for topic_filter in filters:
-            place = self._places.get(topic_filter)
-            if place is not None and place.durable and place.last_logged > last:
-                last = place.last_logged
+            of_filter = self._places.get(topic_filter)
+            if of_filter is not None and of_filter.durable and of_filter.last_logged > last:
+                last = of_filter.last_logged
         return last
 
     # --------------------------------------------------------------------------- routing
@@ -181,29 +194,29 @@ class Router:
             self._routes.keep(topic, route, len(topic))
         if route.filters_added != self._filters_added:
             route.filters_added = self._filters_added
-            route.places = tuple(self._places.match(topic))
+            route.matching = tuple(self._places.match(topic))
         return route
 
     def audience(self, topic: bytes, origin: bytes = b"") -> Audience | None:
         """Return the receivers of a message of this client, None = the topic has no route."""
         route = self.route(topic)
-        return None if route is None else self._audience(route.places, origin)
+        return None if route is None else self._audience(route.matching, origin)
 
-    def _audience(self, places: tuple[FilterSubscribers, ...], origin: bytes) -> Audience:
-        if len(places) != 1:
-            audience = self._join(places, None)
-        elif (known := places[0].audience) is not None:
+    def _audience(self, matching: tuple[FilterSubscribers, ...], origin: bytes) -> Audience:
+        if len(matching) != 1:
+            audience = self._join(matching, None)
+        elif (known := matching[0].audience) is not None:
             audience = known
         else:
-            audience = places[0].audience = Audience(places)
-        return self._join(places, origin) if origin in audience.local else audience
+            audience = matching[0].audience = Audience(matching)
+        return self._join(matching, origin) if origin in audience.local else audience
 
-    def _join(self, places: tuple[FilterSubscribers, ...], origin: bytes | None) -> Audience:
-        audience = self._joined.get((places, origin))
+    def _join(self, matching: tuple[FilterSubscribers, ...], origin: bytes | None) -> Audience:
+        audience = self._joined.get((matching, origin))
         if audience is None:
-            audience = Audience(places, origin)
+            audience = Audience(matching, origin)
             receivers = len(audience.durable) + len(audience.direct)
-            self._joined.keep((places, origin), audience, receivers * RECEIVER_BYTES)
+            self._joined.keep((matching, origin), audience, receivers * RECEIVER_BYTES)
         return audience
 
     def publish(
@@ -218,18 +231,23 @@ class Router:
         properties: bytes = b"",
         saves_packet_id: bool = False,
     ) -> bool:
-        """Deliver, log and retain one message. saves_packet_id: it has QoS 2, and the caller stores
-        its packet id with the open batch.
+        """Deliver, log and retain one message.
 
-        Returns whether it is stored. Then it is acknowledged after the commit of the open batch,
-        and not before (P1).
+        origin: the publisher's client id, for No Local.
+        expires_ms: when the message expires. 0 = never.
+        properties: the encoded properties that subscribers get.
+        saves_packet_id: the message has QoS 2, and the caller stores its packet id with the open
+            batch.
+
+        Returns whether the message is stored. Then it is acknowledged after the commit of the open
+        batch, and not before (P1).
         """
         route = self.route(topic)
         if route is None:
             self.refuse(topic)
             self.metrics.drop(DropReason.PUBLISH_DENIED)
             return False
-        audience = self._audience(route.places, origin)
+        audience = self._audience(route.matching, origin)
         stored, flags = False, 0
         if retain:
             stored = self.retained.keep(topic, payload, qos, origin, expires_ms, properties)
@@ -244,8 +262,8 @@ class Router:
             stored = True
             if saves_packet_id:
                 self._last_with_packet_id = entry.offset
-            for place in route.places:
-                place.last_logged = entry.offset
+            for of_filter in route.matching:
+                of_filter.last_logged = entry.offset
             if route.keeps_latest and self.rules.newest is not None:
                 self.rules.newest.note(topic, entry.offset)
             for receiver, granted, options in audience.durable:
@@ -263,8 +281,10 @@ class Router:
         return stored
 
     def awaits_commit(self, entry: Entry) -> bool:
-        """Whether a message that a receiver is just given must not be sent before the commit of the
-        open batch: it has QoS 2, and after a crash its repetition would be routed again (P5)."""
+        """Whether a message that a receiver is just given must wait for the open batch's commit.
+
+        Such a message has QoS 2, and after a crash its repetition would be routed again (P5).
+        """
         return entry.qos == 2 and (
             entry is self._unsaved
             or self.committer.head < entry.offset <= self._last_with_packet_id
@@ -302,17 +322,17 @@ class Router:
 
     def _deadline(self, route: Route, expires_ms: int) -> int:
         """Return when a message expires, with ``expire_after`` of its topic."""
-        over_ms = self.committer.clock.now_ms() + route.expire_after_ms
-        return min(expires_ms or over_ms, over_ms)
+        deadline_ms = self.committer.clock.now_ms() + route.expire_after_ms
+        return min(expires_ms or deadline_ms, deadline_ms)
 
     def _publish_qos0(self, route: Route, audience: Audience, message: Entry) -> None:
-        """Deliver a message with QoS 0 to durable sessions. It is logged for those that are
-        offline, and for those that still read what they missed.
+        """Deliver a message with QoS 0 to durable sessions.
 
-        It is not logged while the store is busy with messages that were promised (P11)."""
-        is_for_offline = (
-            audience.has_offline and message.topic[:1] != b"$"
-        )  # statistics are of the moment
+        The message is logged for sessions that are offline or still read their backlog. It is not
+        logged while the store is busy with messages that were promised (P11).
+        """
+        # statistics are of the moment
+        is_for_offline = audience.has_offline and message.topic[:1] != b"$"
         logged = self.queues_qos0 and (
             is_for_offline or any(r.catches_up for r, _, _ in audience.durable)
         )
@@ -325,8 +345,8 @@ class Router:
             if route.expire_after_ms:
                 kept = kept._replace(expires_ms=self._deadline(route, kept.expires_ms))
             offset = self.committer.append(*kept[1:]).offset
-            for place in route.places:
-                place.last_logged = offset
+            for of_filter in route.matching:
+                of_filter.last_logged = offset
         for session, _, options in audience.durable:
             if not (logged and session.catches_up):
                 session.deliver(message, 0, options)

@@ -2,16 +2,17 @@
 
 Rule 1. CONNECTs for one client id take turns in the order of their arrival, after authentication
         and before anything is read or deleted.
-Rule 2. A newer CONNECT takes over. The older session saves, is sealed and closes. Its last write is
+Rule 2. A newer CONNECT takes over. The older session saves, ends and closes. Its last write is
         committed before the newer CONNECT acquires the record.
 Rule 3. The time from authentication to CONNACK is at most ``takeover_timeout_s``, whatever hangs. A
         CONNECT that gives up keeps its place in the line until the one before it is done. So no
         other passes a session that is still loading.
 Rule 4. If its client leaves, a CONNECT stops after the current step and takes nothing over. What it
-        has made is undone. One with messages behind it goes on, unless the client has reconnected.
+        has made is undone. One with messages behind it continues, unless the client has
+        reconnected.
 Rule 5. A client id that connects too often waits in its own line, so other clients do not wait for
         it (``max_connects_per_second``).
-Rule 6. A CONNECT of another user does not wait in the line, and does not use up the allowance
+Rule 6. A CONNECT of another user does not wait in the line, and does not use up the rate limit
         (P14). An anonymous session passes to the authenticated user whose name its client had
         been sending, or to the first one if it sent none (``may_own``).
 """
@@ -79,7 +80,10 @@ ASSIGNED: Final = End(
 class _PendingSession(NamedTuple):
     """The session of a CONNECT that is not answered yet.
 
-    denied: stored filters that the ACL denies now. is_fresh: this CONNECT has made the record.
+    denied: the stored filters that the ACL denies now.
+    present: the Session Present flag of the CONNACK.
+    reason_string: what the CONNACK reports about the stored session.
+    is_fresh: this CONNECT has made the record.
     """
 
     session: Session
@@ -94,7 +98,7 @@ class GaveUpError(Exception):
 
 
 class Registry:
-    """The sessions of all connected clients, by client id."""
+    """The sessions of all online clients, by client id."""
 
     def __init__(self, parts: BrokerParts, wills: Wills) -> None:
         self.parts = parts
@@ -107,7 +111,7 @@ class Registry:
         self.stopping = False
         """The broker stops, and accepts no CONNECT."""
         self.owners: dict[bytes, Session] = {}
-        self.allowance = RateLimit(self.settings.max_connects_per_second)
+        self.rate_limit = RateLimit(self.settings.max_connects_per_second)
         self._arrivals = count()
         self._lines: dict[bytes, asyncio.Future[None]] = {}
 
@@ -119,8 +123,10 @@ class Registry:
         self.router.deleted(gone.consumer_id, gone.filters)
 
     async def forget(self, client_id: bytes, end: End = FORGOTTEN) -> bool:
-        """Delete a session in its turn, and end its connection. Returns whether there was one.
-        Raises GaveUpError, StoreError."""
+        """Delete a session in its turn, and end its connection.
+
+        Returns whether there was a session. Raises GaveUpError, StoreError.
+        """
         async with self.turn(client_id):
             session = self.owners.get(client_id)
             if session is None:
@@ -157,9 +163,13 @@ class Registry:
         return [one.consumer_id for one in sessions if one.durable]
 
     async def assign(self, client_id: bytes, user: bytes) -> bool:
-        """Give a persistent session to a user (b"" = anonymous), with all that is queued. A client
-        that is connected as somebody else is disconnected. Returns whether there is such a session.
-        Raises GaveUpError, StoreError."""
+        """Give a persistent session to a user, with its backlog.
+
+        A client that is online as another user is disconnected.
+
+        user: b"" = the session becomes anonymous.
+        Returns whether there is such a session. Raises GaveUpError, StoreError.
+        """
         async with self.turn(client_id):
             session = self.owners.get(client_id)
             if session is not None and session.durable and session.user != user:
@@ -167,7 +177,7 @@ class Registry:
             return await assign_offline(self.committer, client_id, user)
 
     def recheck_denied(self) -> None:
-        """Ask again about subscriptions that the ACL has denied (by the clock)."""
+        """Ask again about subscriptions that the ACL has denied (periodic)."""
         for client_id in list(self.losses.denied):
             self.owners[client_id].denials.recheck_if_due()
 
@@ -175,8 +185,12 @@ class Registry:
 
     @asynccontextmanager
     async def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> AsyncIterator[None]:
-        """Wait for this client id's turn. Raises GaveUpError after ``takeover_timeout_s``, and
-        NotOwner at once if the id belongs to another user. user: UNCLAIMED = the broker itself."""
+        """Wait for this client id's turn.
+
+        user: the user of the CONNECT. UNCLAIMED = the broker itself takes the turn.
+        Raises GaveUpError after ``takeover_timeout_s``, and NotOwner at once if the client id
+        belongs to another user.
+        """
         mine: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         before = self._lines.get(client_id)
         self._lines[client_id] = mine
@@ -209,8 +223,7 @@ class Registry:
     # --------------------------------------------------------------------- the CONNECT
 
     async def connect(self, connection: Peer, packet: Connect) -> None:
-        """Handle a CONNECT: authenticate, take its turn, take over, answer, and start the
-        session."""
+        """Handle a CONNECT: authenticate, take a turn, take over, answer, and start the session."""
         if not packet.client_id and (packet.clean_start or connection.version == 5):
             assigned = b"auto-" + os.urandom(12).hex().encode()  # [MQTT-3.1.3-6]
             packet = packet._replace(client_id=assigned)
@@ -230,7 +243,7 @@ class Registry:
         try:
             async with self.turn(client_id, user):
                 if not _is_gone(connection):
-                    await self._wait_for_allowance(client_id, user)
+                    await self._wait_for_rate_limit(client_id, user)
                 if not _is_gone(connection):
                     await self._take(connection, packet, user, arrival)
         except GaveUpError:
@@ -262,16 +275,19 @@ class Registry:
         self._must_own(client_id, user, stored)
 
     def _must_own(self, client_id: bytes, user: bytes, stored: bytes | None) -> None:
-        """Raise NotOwner as ``_check_owner``. stored: the user of the record, None = there is none,
-        or ``Acquire`` will check. It also checks the login of an anonymous record."""
+        """Raise NotOwner if a client id belongs to another user, without reading the store.
+
+        stored: the user of the record. None = there is no record, or ``Acquire`` will check it.
+            ``Acquire`` also checks the login of an anonymous record.
+        """
         older = self.owners.get(client_id)
         owner, login = (stored, b"") if older is None else (older.user, older.login)
         if owner is not None and not may_own(owner, login, user):
             raise NotOwner(0)
 
-    async def _wait_for_allowance(self, client_id: bytes, user: bytes) -> None:
+    async def _wait_for_rate_limit(self, client_id: bytes, user: bytes) -> None:
         """Wait, if a client id connects too often."""
-        wait_s = self.allowance.take((client_id, user), self.committer.clock.monotonic())
+        wait_s = self.rate_limit.take((client_id, user), self.committer.clock.monotonic())
         if wait_s:
             await self._check_owner(client_id, user)
             self.metrics.connects_delayed += 1
@@ -340,7 +356,11 @@ class Registry:
         opened.session.start(opened.denied)
 
     async def _open(self, request: ConnectRequest, *, is_stored: bool) -> _PendingSession:
-        """Make the session. is_stored: it has a record; known only if it may be transient."""
+        """Make the session.
+
+        is_stored: the client id has a record. The caller knows this only if the session may be
+            transient.
+        """
         if request.expiry_s != 0 or (is_stored and not request.packet.clean_start):
             return await self._durable(request)
         if is_stored:  # delete the old session first [MQTT-3.1.2-6]
@@ -413,7 +433,11 @@ class Registry:
     async def _acquire(
         self, request: ConnectRequest, finding: Finding | None = None, **how: bool
     ) -> Acquired:
-        """Write the new incarnation on the record. finding: of a reset. how: see ``Acquire``."""
+        """Write the new incarnation on the record.
+
+        finding: why the session is reset, if it is.
+        how: further fields of ``Acquire``.
+        """
         now_ms = self.committer.clock.now_ms()
         outcome = await acquire(
             self.router,
@@ -452,9 +476,12 @@ async def assign_offline(committer: Committer, client_id: bytes, user: bytes) ->
 async def delete_offline(
     committer: Committer, client_id: bytes, end: End = FORGOTTEN
 ) -> Expired | None:
-    """Delete the stored session of a client that is offline. A record stays that reports this to
-    the client. Returns None if there is no session, or the client has just returned. Raises
-    StoreError."""
+    """Delete the stored session of a client that is offline.
+
+    An empty record stays, which reports the deletion to the client.
+
+    Returns None if there is no session, or the client has just returned. Raises StoreError.
+    """
     snapshot = await committer.store.snapshot(client_id)
     if snapshot is None or is_blank(snapshot):
         return None
@@ -475,8 +502,10 @@ def _is_gone(connection: Peer) -> bool:
 
 
 def _will(request: ConnectRequest, will: ConnectWill | None) -> Will | None:
-    """Return the will of a CONNECT as it is stored. It has no delay if the session ends with its
-    connection [MQTT5-3.1.3-9]."""
+    """Return the will of a CONNECT as it is stored.
+
+    The will has no delay if the session ends with its connection [MQTT5-3.1.3-9].
+    """
     if will is None:
         return None
     owner = request.packet.client_id, request.incarnation, request.user

@@ -73,8 +73,10 @@ def _has_backlog(subscription: Subscription) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _DropCounter:
-    """The router's ``Receiver`` for the paused subscriptions of a session. It counts the messages
-    that are not queued for them. Two of one session are equal."""
+    """The router's ``Receiver`` for the paused subscriptions of a session.
+
+    It counts the messages that are not queued for them. Two counters of one session are equal.
+    """
 
     subscriber: Subscriber
     durable = keeps_qos0 = catches_up = False
@@ -104,7 +106,8 @@ class _DropCounter:
 class Denials:
     """The paused subscriptions of one session.
 
-    filters: theirs. changing: held while the session's subscriptions change (P8).
+    filters: the filters of the paused subscriptions.
+    changing: is locked while the session's subscriptions change (P8).
     """
 
     __slots__ = (
@@ -149,7 +152,10 @@ class Denials:
     # ---------------------------------------------------------------- pausing and resuming
 
     async def deny(self, filters: Collection[bytes], *, is_repeated: bool = False) -> None:
-        """Pause these subscriptions. is_repeated: for the same cause, so the backoff continues."""
+        """Pause these subscriptions.
+
+        is_repeated: the cause is the same as before, so the backoff continues.
+        """
         async with self._changing:
             self._pause(filters)
         if not is_repeated:
@@ -201,8 +207,10 @@ class Denials:
             subscriber.send_more()
 
     def forget(self, filters: Collection[bytes]) -> None:
-        """These subscriptions are resumed or removed: the authorizer decides on parked ones
-        again."""
+        """Forget subscriptions that are resumed or removed.
+
+        The authorizer then decides on the parked deliveries again.
+        """
         if not self.filters:
             return
         for name in filters:
@@ -262,8 +270,8 @@ class Denials:
 
     def covers(self, inflight: InFlightMessage, entry: Entry) -> bool:
         """Whether a delivery is for paused subscriptions only."""
-        behind = self.subscriptions_of(inflight, entry)
-        return bool(behind) and all(s.denied_ms for s in behind)
+        matching = self.subscriptions_of(inflight, entry)
+        return bool(matching) and all(s.denied_ms for s in matching)
 
     def set_aside(self, inflight: InFlightMessage) -> None:
         """Take a delivery that ``covers`` has found, and that has left its queue."""

@@ -5,10 +5,11 @@
     subscriber      messages for the client, from the router and the history
     sender          the queues in which they wait, and PUBLISH to the client
     subscriptions   SUBSCRIBE and UNSUBSCRIBE
-    gate, denials   the ACL check of each delivery, and subscriptions that it has paused
+    authorizer      the ACL check of each delivery
+    denials         the subscriptions that the ACL has paused
     receipt         whether the client has read a CONNACK that reports a loss
 
-The object exists while the client is connected. A persistent (*durable*) session has a record in
+The object exists while the client is online. A persistent (*durable*) session has a record in
 the store. A *transient* one has none, and ends with its connection [MQTT-3.1.2-6].
 """
 
@@ -28,13 +29,24 @@ from broker_ext.sessions.subscriptions import Subscriptions
 from storage.api import RECEIVED, Consumer, LostBacklog, Snapshot
 
 TRANSIENT: Final = Snapshot(Consumer(0, b"", b"", b"", "", 1 << 62), (), (), {}, frozenset())
-"""Of a transient session. Its cursor is behind every entry, so it reads none."""
+"""The snapshot of a transient session. Its cursor is behind every entry, so it reads none."""
 
 
 class Session:
-    """One client's session on one connection: what the connection and the registry see of it.
+    """One client's session on one connection. It composes the parts, and starts and ends them.
 
-    snapshot: of its record, or TRANSIENT. needs_bind: its position is of another generation.
+    Callers use the parts directly.
+
+    snapshot: what the record has, or TRANSIENT.
+    needs_bind: the stored position is of another generation.
+    peer: the connection.
+    user: the authenticated user. b"" = the client is anonymous.
+    login: the unverified user name that an anonymous client sent.
+    arrival: the serial number of the CONNECT.
+    incarnation: what the CONNECT wrote on the record.
+    expiry_s: how long the session is kept after its connection. None = for ever.
+    consumer_id: the number of the record. 0 = the session is transient.
+    record: the session's record in the store. None = the session is transient.
     """
 
     __slots__ = (
@@ -93,11 +105,14 @@ class Session:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has ended."""
+        """Whether the session has ended."""
         return self.client.state is ENDED
 
     def start(self, denied: set[bytes]) -> None:
-        """Begin to deliver: CONNACK is sent. denied: stored filters that the ACL denies now."""
+        """Begin to deliver, because CONNACK is sent.
+
+        denied: the stored filters that the ACL denies now.
+        """
         if self.has_ended:
             return
         self.denials.start(denied)
@@ -119,8 +134,10 @@ class Session:
     # ----------------------------------------------------------------------------- end
 
     def end(self, end: End, *, keeps: bool) -> None:
-        """End the session, once. keeps: save it; False = delete the record, unless another
-        connection owns it."""
+        """End the session. Call this once.
+
+        keeps: the record is saved. False = it is deleted, unless another connection owns it.
+        """
         client, subscriber, record = self.client, self.subscriber, self.record
         if keeps:
             self.subscriptions.finish_downgrades()

@@ -30,15 +30,22 @@ if TYPE_CHECKING:
 log = logging.getLogger("amqtt_durable.session")
 
 AHEAD_MIN: Final = 1024
-"""Deliveries that are claimed before the client has room, so that it seldom waits for a commit."""
+"""Deliveries that are claimed beyond the client's send quota, so that the client seldom waits for a
+commit."""
 
 
 class Subscriber:
     """One client as a ``Receiver`` of the router and a ``HistoryConsumer`` of the history.
 
-    needs_bind: its position is of another generation. window: its deliveries. member: None = it has
-    never been in a group. subscriptions: by filter, as stored. saving: filters that are being saved
-    with QoS >= 1 while the session also has subscriptions with QoS 0.
+    needs_bind: the stored position is of another generation.
+    window: the deliveries in flight.
+    cursor: the session's position in the history.
+    retained: the retained messages that new subscriptions are still to get.
+    member: the session as a member of groups. None = it has never been in one.
+    feeds: the subscriptions that read from a position of the client's own.
+    subscriptions: all subscriptions by filter, as they are stored.
+    saving: the filters that are being saved with QoS >= 1 while the session also has subscriptions
+        with QoS 0.
     """
 
     __slots__ = (
@@ -177,8 +184,10 @@ class Subscriber:
         self.window.add_copy(entry._replace(flags=flags, properties=properties), qos)
 
     def _queue(self, entry: Entry, qos: int, options: Options, *, waits: bool) -> None:
-        """Queue a message of a transient session in memory, within the limits. waits: for the
-        commit of the open batch."""
+        """Queue a message of a transient session in memory, within the limits.
+
+        waits: the message is not sent before the commit of the open batch.
+        """
         window, settings = self.window, self.client.parts.settings
         # those that only a commit keeps out of the window do not count as queued
         in_window = (
@@ -197,7 +206,10 @@ class Subscriber:
             self.sender.send()
 
     def send_more(self) -> None:
-        """Continue to send: packets were handled, or the socket has room again."""
+        """Continue to send.
+
+        Call this after acknowledgements were handled, and when the socket has capacity again.
+        """
         if self.client.state is not ONLINE:
             return
         if self.window.ready or self.window.qos0_bytes or self.member is not None:
@@ -250,7 +262,7 @@ class Subscriber:
 
     @property
     def catches_up(self) -> bool:
-        """Whether it still reads the messages that it missed, those with QoS 0, too."""
+        """Whether the session still reads its backlog, including messages with QoS 0."""
         return self.cursor.catches_up
 
     @property
@@ -262,7 +274,7 @@ class Subscriber:
         return not may_get_qos0 or self.sender.takes_qos0
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
-        """Take the next message of the history. False: there is no room."""
+        """Take the next message of the history. Returns False without send quota."""
         window, sender = self.window, self.sender
         if sender.deferred:
             sender.release_deferred(entry.offset - 1)
@@ -283,7 +295,7 @@ class Subscriber:
         return True
 
     def reader(self) -> Reader:
-        """Make a reader for its subscriptions, without those of groups."""
+        """Make a reader for the session's subscriptions, without those of groups."""
         own = (s for s in self.subscriptions.values() if not is_shared(s.filter))
         client = self.client
         return Reader(client.committer, own, client_id=client.id, router=client.router)
@@ -334,8 +346,11 @@ class Subscriber:
             cursor.unpause()
 
     def checkpoint(self) -> None:
-        """Save the position if it has passed matching messages without a claim (QoS 0, No Local,
-        expired), so that retention can delete them. An idle session writes nothing."""
+        """Save the position if it has passed matching messages without a claim.
+
+        Such messages have QoS 0 or No Local, or have expired. Retention can delete them only after
+        this. An idle session writes nothing.
+        """
         record, router = self.client.record, self.client.router
         if record is not None and router.last_logged(self.subscriptions) > record.saved_at:
             record.checkpoint()

@@ -104,7 +104,10 @@ class Subscriptions:
         return not (gives and self._client.router.retained.may_have(name))
 
     def subscribe_now(self, grants: list[Grant], feed: Feed | None = None) -> list[int]:
-        """Make subscriptions that ``can_subscribe_now``. feed: reads the history for them."""
+        """Make subscriptions that ``can_subscribe_now``. Returns the SUBACK reason codes.
+
+        feed: reads the history for these subscriptions, if they have a position.
+        """
         if self._client.state is ENDED:
             return refused(grants)
         if self._client.record is not None:
@@ -212,7 +215,10 @@ class Subscriptions:
             self._uncount(finished)
 
     async def _save(self, op: Subscribe | Unsubscribe, gained: Iterable[bytes] = ()) -> bool:
-        """Store a change. Returns whether that succeeded. gained: filters that are new."""
+        """Store a change. Returns whether that succeeded.
+
+        gained: the filters that newly have QoS >= 1.
+        """
         try:
             await self._client.parts.groups.prepare(gained)
             if self._client.state is ENDED:
@@ -279,8 +285,11 @@ class Subscriptions:
     # ------------------------------------------------------------------------ UNSUBSCRIBE
 
     async def unsubscribe(self, filters: list[bytes]) -> list[int]:
-        """Remove subscriptions. Returns the UNSUBACK reason codes: 0x11 = there was none, 0x80 = it
-        could not be saved, so nothing has changed."""
+        """Remove subscriptions. Returns the UNSUBACK reason codes.
+
+        0x11 = there was no such subscription. 0x80 = the change could not be saved, so nothing has
+        changed.
+        """
         codes: list[int] = []
         async with self._changing:
             for begin in range(0, len(filters), FILTERS_AT_ONCE):
@@ -289,10 +298,10 @@ class Subscriptions:
 
     async def _unsubscribe(self, filters: list[bytes]) -> list[int]:
         codes: list[int] = []
-        there = {f for f in filters if f in self._subscriber.subscriptions}
+        subscribed = {f for f in filters if f in self._subscriber.subscriptions}
         for topic_filter in filters:  # a filter that is named twice is there once
-            codes.append(0 if topic_filter in there else Reason.NO_SUBSCRIPTION_EXISTED)
-            there.discard(topic_filter)
+            codes.append(0 if topic_filter in subscribed else Reason.NO_SUBSCRIPTION_EXISTED)
+            subscribed.discard(topic_filter)
         record = self._client.record
         if record is None:
             self._forget(filters)
@@ -330,8 +339,10 @@ class Subscriptions:
     # --------------------------------------------------- positions that clients keep
 
     async def read_history(self, grants: list[Grant], ask: Ask) -> tuple[list[int], ReasonString]:
-        """Make subscriptions that read from the client's own position (``sessions.feed``). Returns
-        the SUBACK reason codes and words."""
+        """Make subscriptions that read from the client's own position (``sessions.feed``).
+
+        Returns the SUBACK's reason codes and reason string.
+        """
         if self._client.record is not None:
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), STORED_SESSION
         if len(self._feeds) >= FEEDS_MAX:

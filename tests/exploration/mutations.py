@@ -417,7 +417,7 @@ def _of_order_and_denials() -> Iterator[Mutation]:
     yield Mutation(
         "router: a returning session is not told that its filter had messages",
         "order_across_qos",
-        source(Router, "publish", "place.last_logged = entry.offset", "pass"),
+        source(Router, "publish", "of_filter.last_logged = entry.offset", "pass"),
     )
     outages = "outages_of_the_access_server"
     yield Mutation(
