@@ -433,7 +433,7 @@ def _of_order_and_denials() -> Iterator[Mutation]:
     yield Mutation(
         "denial: the cursor does not go back afterwards",
         outages,
-        source(Denials, "allow", "subscriber.cursor.go_back(back)", "pass"),
+        source(Denials, "_save", "subscriber.cursor.go_back(back)", "pass"),
     )
     yield Mutation(
         "denial: the other subscriptions go back with the cursor",
