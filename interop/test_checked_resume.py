@@ -84,8 +84,8 @@ def take(follower, count):
 
 @contextmanager
 def program(broker, name):
-    """Run the page's program that uses `name`, until it is killed at the end of the block."""
-    (text,) = [text for text in blocks("resume", "python") if name in text]
+    """Run the page's program with this file name, until it is killed at the end of the block."""
+    (text,) = [text for text in blocks("resume", "python") if text.startswith(f"# {name}\n")]
     arguments = [sys.executable, "-c", text.replace("1883", str(broker.port))]
     with subprocess.Popen(
         arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -96,11 +96,11 @@ def program(broker, name):
             process.kill()
 
 
-def device_asks_for_its_state(broker):
+def device_asks_for_its_state(broker, name="device.py"):
     """Run the page's device until it has subscribed and asked. Returns what it printed."""
     with (
         Follower("devices/+/resync", port=broker.port) as requests,
-        program(broker, "session_status") as device,
+        program(broker, name) as device,
     ):
         next(requests)
         return device.stdout.readline().strip()
@@ -126,7 +126,7 @@ def test_a_device_learns_what_became_of_its_session(tmp_path):
         publish(broker, b"open", topic="devices/7/cmd")
         broker.kill()
         broker.start()
-        with program(broker, "session_status") as device:
+        with program(broker, "device.py") as device:
             assert list(islice(device.stdout, 2)) == ["session: resumed\n", "open\n"]
         restore(broker)
         assert device_asks_for_its_state(broker) == "session: unchecked (409 generation-changed)"
@@ -148,10 +148,10 @@ def test_a_device_learns_that_its_messages_were_deleted(tmp_path, policy, told):
 
 def test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409(tmp_path):
     with running(tmp_path) as broker:
-        with program(broker, "Follower"):
+        with program(broker, "backend.py"):
             wait_until(lambda: rows("SELECT position FROM progress"))
         publish(broker, b"one")
-        with program(broker, "Follower") as backend:
+        with program(broker, "backend.py") as backend:
             wait_until(lambda: rows("SELECT payload FROM readings") == [b"one"])
             publish(broker, b"two", qos=0)
             wait_until(lambda: rows("SELECT payload FROM readings") == [b"one", b"two"])

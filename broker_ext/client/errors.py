@@ -1,4 +1,4 @@
-"""Why a follower cannot go on.
+"""Why a follower cannot resume or connect.
 
 Refused                     the broker does not accept the connection or the subscription
     ResumeError             ... because of the position
@@ -18,7 +18,8 @@ class Refused(Exception):
 class ResumeError(Refused):
     """The broker cannot resume from the position.
 
-    code: 400, 409 or 410. reason: a stable name, such as ``history-pruned``.
+    code: 400, 409 or 410.
+    reason: a stable name, such as ``history-pruned``.
     details: the broker's other User Properties, such as ``position`` and ``floor``.
     """
 

@@ -1,89 +1,31 @@
-"""A backend's iterator over the history, from a position that the backend stores.
+"""A backend's iterators over the history, from a position that the backend stores.
 
-The network runs in the caller's thread, and only while it waits for a message. So nothing piles up
-behind a slow caller; if the keep alive runs out meanwhile, the follower reconnects and resumes.
+The network runs only while the caller waits for a message. So nothing piles up behind a slow
+caller; if the keep alive runs out meanwhile, the follower reconnects and resumes.
 """
 
 from __future__ import annotations
 
-import logging
-import ssl
+import asyncio
+import selectors
 import threading
-from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from enum import Enum, auto
-from typing import Final, NamedTuple, Self
+from contextlib import suppress
+from typing import Final, Self
 
-from paho.mqtt.client import Client, ConnectFlags, DisconnectFlags, MQTTMessage
-from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersion
-from paho.mqtt.packettypes import PacketTypes
-from paho.mqtt.properties import Properties
-from paho.mqtt.reasoncodes import ReasonCode
-from paho.mqtt.subscribeoptions import SubscribeOptions
+from paho.mqtt.client import Client
+from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
-from broker_ext.client.errors import Refused
-from broker_ext.client.properties import resume_error, user_properties
-from broker_ext.wire import Reason, valid_filter
+from broker_ext.client.connection import POLL_S, FollowerConnection
+from broker_ext.client.message import Message, Position
+from broker_ext.wire import valid_filter
 
-log = logging.getLogger("amqtt_durable.client")
-
-RETRY_MIN_S: Final = 0.1
-RETRY_MAX_S: Final = 5.0
-POLL_S: Final = 0.2
-"""How soon a waiting follower notices ``stop``."""
-
-_TEMPORARY: Final = frozenset(
-    {
-        Reason.UNSPECIFIED_ERROR,
-        Reason.SERVER_UNAVAILABLE,
-        Reason.SERVER_BUSY,
-        Reason.QUOTA_EXCEEDED,
-        Reason.CONNECTION_RATE_EXCEEDED,
-    }
-)
-"""Refusals in CONNACK and SUBACK that are worth another attempt."""
+_SELECTOR: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
+"""paho's own loop calls select(), which fails for a file descriptor above 1,023."""
 
 
-class Position(NamedTuple):
-    """A place in the history. Store both fields in the same transaction as your results."""
-
-    generation: str
-    offset: int
-
-
-@dataclass(frozen=True, slots=True)
-class Message:
-    """One message.
-
-    qos: 1 if it comes from the history; 0 if it was published with QoS 0 and is not replayed.
-    position: where to resume once it is handled. A QoS 0 message repeats the previous position.
-    """
-
-    topic: str
-    payload: bytes = field(repr=False)
-    qos: int
-    position: Position
-    properties: Properties | None = field(repr=False)
-
-
-class _FollowerState(Enum):
-    OFFLINE = auto()
-    SUBSCRIBING = auto()
-    FOLLOWING = auto()
-
-
-class Follower:
-    """Yields each stored message of some topic filters once, in order, across reconnects.
-
-    position: resume after it, as a ``Position`` or a (generation, offset) row of a database.
-    previous: without a position, begin with the last N stored messages.
-    client: an MQTT 5 paho client with your credentials and TLS settings, not connected. The
-        follower sets its callbacks and runs its network loop.
-
-    Entering the ``with`` block waits for the broker to accept the position. Entering and iterating
-    raise GenerationChanged (409), HistoryUnavailable (410) or Refused, and retry anything else.
-    """
+class _BaseFollower:
+    """The arguments and the position, which both kinds of follower have."""
 
     def __init__(
         self,
@@ -96,159 +38,174 @@ class Follower:
         client: Client | None = None,
         keepalive: int = 60,
     ) -> None:
-        self._filters = [filters] if isinstance(filters, str) else list(filters)
-        if not self._filters or not all(valid_filter(name.encode()) for name in self._filters):
+        names = [filters] if isinstance(filters, str) else list(filters)
+        if not names or not all(valid_filter(name.encode()) for name in names):
             raise ValueError("filters must be at least one valid topic filter")
         if client is None:
             client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTProtocolVersion.MQTTv5)
         if client.protocol != MQTTProtocolVersion.MQTTv5:
             raise ValueError("a follower needs a client with protocol=MQTTv5")
-        self._client = client
-        self._position = None if position is None else Position(position[0], int(position[1]))
-        self._previous = previous
-        self._state = _FollowerState.OFFLINE
-        self._received: deque[MQTTMessage] = deque()
-        self._refusal: Refused | None = None
-        self._retry_s = 0.0
+        start = None if position is None else Position(position[0], int(position[1]))
+        self._connection = FollowerConnection(client, names, start, previous)
         self._stopped = threading.Event()
-        client.on_connect = self._on_connect
-        client.on_subscribe = self._on_subscribe
-        client.on_message = self._on_message
-        client.on_disconnect = self._on_disconnect
         client.connect_async(host, port, keepalive, clean_start=True)
 
     @property
     def position(self) -> Position:
         """Where to resume: after the last message that was yielded, or where the follower began."""
-        if self._position is None:
+        if self._connection.position is None:
             raise RuntimeError("the follower has not reached the broker yet")
-        return self._position
+        return self._connection.position
+
+    def stop(self) -> None:
+        """End the iteration. Another thread or task may call this method."""
+        self._stopped.set()
+
+
+class Follower(_BaseFollower):
+    """Yields each stored message of some topic filters once, in order, across reconnects.
+
+    filters: one topic filter, or several.
+    host: the broker's host.
+    port: the broker's port.
+    position: the follower resumes after this ``Position``, or (generation, offset) row.
+    previous: without a position, the follower begins with the last N stored messages.
+    client: an MQTT 5 paho client with your credentials and TLS settings, not connected. The
+        follower sets its callbacks, runs its network loop and acknowledges its messages.
+    keepalive: the Keep Alive, in seconds.
+
+    Entering the ``with`` block waits for the broker to accept the position. Entering and iterating
+    raise GenerationChanged (409), HistoryUnavailable (410) or Refused. The follower logs any other
+    failure as a warning, and tries again.
+    """
 
     def __enter__(self) -> Self:
-        while self._state is not _FollowerState.FOLLOWING and not self._stopped.is_set():
+        while not self._connection.is_following and not self._stopped.is_set():
             self._step()
         return self
 
     def __exit__(self, *_: object) -> None:
         self.stop()
-        self._client.disconnect()
+        self._connection.client.disconnect()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Message:
         while not self._stopped.is_set():
-            if self._received and self._position is not None:
-                return self._take(self._received.popleft())
+            if message := self._connection.take():
+                return message
             self._step()
         raise StopIteration
 
-    def stop(self) -> None:
-        """End the iteration. Another thread may call it."""
-        self._stopped.set()
-
-    def _take(self, message: MQTTMessage) -> Message:
-        # the User Properties of a QoS 0 message are all the publisher's, whatever their names
-        if message.qos:
-            self._position = _position_in(message.properties) or self._position
-        return Message(
-            message.topic, bytes(message.payload), message.qos, self.position, message.properties
-        )
-
     def _step(self) -> None:
         """Connect, or handle one packet. Raises Refused."""
-        if self._refusal is not None:
-            self._client.disconnect()
-            raise self._refusal
-        if self._state is _FollowerState.OFFLINE:
-            self._connect()
-        elif self._client.loop(POLL_S) != MQTTErrorCode.MQTT_ERR_SUCCESS:
-            self._state = _FollowerState.OFFLINE
+        connection = self._connection
+        connection.check()
+        if not connection.is_offline:
+            connection.exchange(is_readable=connection.has_unread or self._wait())
+        elif not self._stopped.wait(connection.next_retry_s()):
+            connection.connect()
 
-    def _connect(self) -> None:
-        if self._stopped.wait(self._retry_s):
-            return
-        self._retry_s = min(max(2 * self._retry_s, RETRY_MIN_S), RETRY_MAX_S)
+    def _wait(self) -> bool:
+        """Wait up to POLL_S for the socket, and return whether it is readable."""
+        writing = selectors.EVENT_WRITE if self._connection.client.want_write() else 0
+        # ValueError: a publish of another thread has failed, and closed the socket
+        with _SELECTOR() as selector, suppress(ValueError):
+            selector.register(self._connection.fileno(), selectors.EVENT_READ | writing)
+            return bool(selector.select(POLL_S))
+        return False
+
+
+class AsyncFollower(_BaseFollower):
+    """A ``Follower`` for asyncio, with the same arguments and errors.
+
+    Use it with ``async with`` and ``async for``, from one task at a time. A cancelled wait, as in
+    ``asyncio.timeout``, loses no message, and the iteration may go on afterwards.
+    """
+
+    _connecting: asyncio.Future[None] | None = None
+    """paho's connect blocks, so it runs in a thread, which a cancellation does not stop."""
+
+    async def __aenter__(self) -> Self:
         try:
-            self._client.reconnect()
-        except ssl.SSLCertVerificationError as error:
-            raise Refused(f"the broker's certificate is not trusted: {error}") from error
-        except OSError as error:
-            log.warning("cannot reach the broker, trying again: %s", error)
-        else:
-            self._state = _FollowerState.SUBSCRIBING
+            while not self._connection.is_following and not self._stopped.is_set():
+                await self._step()
+        except BaseException:
+            await self.aclose()
+            raise
+        return self
 
-    def _on_connect(
-        self,
-        client: Client,
-        _userdata: object,
-        _flags: ConnectFlags,
-        reason: ReasonCode,
-        properties: Properties | None,
-    ) -> None:
-        if reason.is_failure:
-            self._refused("the connection", reason, properties)
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Message:
+        while not self._stopped.is_set():
+            if message := self._connection.take():
+                return message
+            await self._step()
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """End the iteration, and disconnect."""
+        self.stop()
+        client = self._connection.client
+        if self._connecting is None:
+            client.disconnect()
+        else:
+            self._connecting.add_done_callback(lambda _: client.disconnect())
+
+    async def _step(self) -> None:
+        """Connect, or handle one packet. Raises Refused."""
+        connection = self._connection
+        if self._connecting is not None:
+            await asyncio.wait([self._connecting], timeout=POLL_S)
+            if self._connecting.done():
+                finished, self._connecting = self._connecting, None
+                finished.result()
             return
-        request = Properties(PacketTypes.SUBSCRIBE)  # type: ignore[no-untyped-call]
-        if self._position is None:
-            request.UserProperty = [("previous-count", str(self._previous))]
-        else:
-            request.UserProperty = [
-                ("resume-generation", self._position.generation),
-                ("resume-position", str(self._position.offset)),
-            ]
-        options = SubscribeOptions(qos=1, retainHandling=SubscribeOptions.RETAIN_DO_NOT_SEND)
-        client.subscribe([(name, options) for name in self._filters], properties=request)
-
-    def _on_subscribe(
-        self,
-        _client: Client,
-        _userdata: object,
-        _packet_id: int,
-        reasons: list[ReasonCode],
-        properties: Properties | None,
-    ) -> None:
-        for name, reason in zip(self._filters, reasons, strict=True):
-            if reason.value != 1:  # anything but Granted QoS 1
-                self._refused(f"a QoS 1 subscription to {name!r}", reason, properties)
-                return
-        start = _position_in(properties)
-        if start is None:
-            self._refusal = Refused("the broker named no position: it is not amqtt-durable 0.2+")
+        connection.check()
+        if not connection.is_offline:
+            is_readable = await self._wait()
+            if not self._stopped.is_set():
+                connection.exchange(is_readable=is_readable)
             return
-        if warning := getattr(properties, "ReasonString", ""):
-            log.warning("the broker warns: %r", warning)
-        self._position = self._position or start
-        self._state = _FollowerState.FOLLOWING
-        self._retry_s = RETRY_MIN_S
+        await self._pause(connection.next_retry_s())
+        if not self._stopped.is_set():
+            self._connecting = asyncio.get_running_loop().run_in_executor(None, connection.connect)
 
-    def _on_message(self, _client: Client, _userdata: object, message: MQTTMessage) -> None:
-        self._received.append(message)
+    async def _pause(self, seconds: float) -> None:
+        """Sleep, but notice ``stop``."""
+        while seconds > 0 and not self._stopped.is_set():
+            await asyncio.sleep(min(seconds, POLL_S))
+            seconds -= POLL_S
 
-    def _on_disconnect(
-        self,
-        _client: Client,
-        _userdata: object,
-        _flags: DisconnectFlags,
-        reason: ReasonCode,
-        properties: Properties | None,
-    ) -> None:
-        self._state = _FollowerState.OFFLINE
-        self._refusal = self._refusal or resume_error(properties)
-        if self._refusal is None and not self._stopped.is_set():
-            log.warning("lost the connection to the broker, reconnecting: %s", reason)
+    async def _wait(self) -> bool:
+        """Wait up to POLL_S for the socket, and return whether it is readable."""
+        if self._connection.has_unread:
+            await asyncio.sleep(0)  # a backlog must not keep other tasks from running
+            return True
+        loop, client = asyncio.get_running_loop(), self._connection.client
+        descriptor, is_ready = self._connection.fileno(), asyncio.Event()
 
-    def _refused(self, what: str, reason: ReasonCode, properties: Properties | None) -> None:
-        self._state = _FollowerState.OFFLINE
-        text = f"the broker refused {what}: {reason}"
-        if reason.value in _TEMPORARY:
-            log.warning("%s; trying again", text)
-        else:
-            self._refusal = resume_error(properties) or Refused(text)
+        def stop_watching(*_: object) -> None:
+            if client.on_socket_close is stop_watching:
+                client.on_socket_close = None
+                loop.remove_reader(descriptor)
+                loop.remove_writer(descriptor)
 
-
-def _position_in(properties: Properties | None) -> Position | None:
-    found = user_properties(properties)
-    if "generation" not in found or not found.get("position", "").isdecimal():
-        return None
-    return Position(found["generation"], int(found["position"]))
+        # another task may close the socket, and the next socket may then get the same descriptor
+        client.on_socket_close = stop_watching
+        loop.add_reader(descriptor, is_ready.set)
+        if client.want_write():
+            loop.add_writer(descriptor, is_ready.set)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    await is_ready.wait()
+        finally:
+            stop_watching()
+        return is_ready.is_set()

@@ -29,7 +29,12 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SessionStatus:
-    """The outcome, with the broker's code (409, 410) and reason where it gave one."""
+    """What became of a session, and why.
+
+    outcome: whether the session resumed, and how completely.
+    code: the broker's code (409 or 410), if it gave one.
+    reason: the broker's reason, such as ``history-pruned``, if it gave one.
+    """
 
     outcome: Outcome
     code: int | None = None

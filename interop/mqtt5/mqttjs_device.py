@@ -23,22 +23,28 @@ class NotInstalled(Exception):
     """There is no node, no npm, or npm cannot get MQTT.js; the text says which."""
 
 
+def install(folder: Path) -> str:
+    """Install MQTT.js in a folder, and return the path of node. Raises NotInstalled."""
+    node, npm = shutil.which("node"), shutil.which("npm")
+    if node is None or npm is None:
+        raise NotInstalled("node and npm are not installed")
+    command = [npm, "install", "--no-audit", "--no-fund", "--ignore-scripts", MQTTJS]
+    try:
+        subprocess.run(
+            command, cwd=folder, check=True, capture_output=True, timeout=INSTALL_S, text=True
+        )
+    except subprocess.CalledProcessError as error:
+        raise NotInstalled(f"npm cannot install {MQTTJS}: {error.stderr[-500:]}") from error
+    except subprocess.TimeoutExpired as error:
+        raise NotInstalled(f"npm does not install {MQTTJS} in {INSTALL_S} s") from error
+    return node
+
+
 class Node:
     """A node process that runs ``mqttjs.js``. folder: gets MQTT.js, and keeps it."""
 
     def __init__(self, folder: Path) -> None:
-        node, npm = shutil.which("node"), shutil.which("npm")
-        if node is None or npm is None:
-            raise NotInstalled("node and npm are not installed")
-        command = [npm, "install", "--no-audit", "--no-fund", "--ignore-scripts", MQTTJS]
-        try:
-            subprocess.run(
-                command, cwd=folder, check=True, capture_output=True, timeout=INSTALL_S, text=True
-            )
-        except subprocess.CalledProcessError as error:
-            raise NotInstalled(f"npm cannot install {MQTTJS}: {error.stderr[-500:]}") from error
-        except subprocess.TimeoutExpired as error:
-            raise NotInstalled(f"npm does not install {MQTTJS} in {INSTALL_S} s") from error
+        node = install(folder)
         script = shutil.copy(SCRIPT, folder)  # node looks for packages beside the script
         self._devices: list[MqttjsDevice] = []
         self._process = subprocess.Popen(

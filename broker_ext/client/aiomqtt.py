@@ -1,0 +1,42 @@
+"""``session_status`` for devices that use aiomqtt 2, which discards what a CONNACK says.
+
+The package ``aiomqtt`` is not a dependency of the broker: install it beside this one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import aiomqtt
+from paho.mqtt.client import Client, ConnectFlags
+from paho.mqtt.properties import Properties
+from paho.mqtt.reasoncodes import ReasonCode
+
+from broker_ext.client.status import SessionStatus, session_status
+
+if not hasattr(aiomqtt.Client, "_on_connect"):
+    raise ImportError("broker_ext.client.aiomqtt needs aiomqtt 2: pip install 'aiomqtt>=2.5,<3'")
+
+
+class AiomqttClient(aiomqtt.Client):
+    """An ``aiomqtt.Client``, with the same arguments, that knows what became of its session."""
+
+    _session_status: SessionStatus | None = None
+
+    @property
+    def session_status(self) -> SessionStatus:
+        """What the last CONNACK said about the session. Read it inside ``async with``."""
+        if self._session_status is None:
+            raise RuntimeError("the broker has not accepted a connection of this client")
+        return self._session_status
+
+    def _on_connect(
+        self,
+        client: Client,
+        userdata: Any,
+        flags: ConnectFlags,
+        reason_code: ReasonCode,
+        properties: Properties | None = None,
+    ) -> None:
+        self._session_status = None if reason_code.is_failure else session_status(flags, properties)
+        super()._on_connect(client, userdata, flags, reason_code, properties)

@@ -1,0 +1,78 @@
+"""The only code that uses private names of paho's client. They are the same in paho 2.1 and 2.2.
+
+Rule 1. paho takes U+FEFF in a string property for a malformed packet, although it is legal
+        [MQTT5-1.5.4-3]. Any publisher could so stop a follower for good at one message.
+Rule 2. paho reports every error of a read as a lost connection. With TLS 1.3 the alert for a
+        refused client certificate is such an error.
+"""
+
+# ruff: noqa: SLF001
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from paho.mqtt.client import Client, MQTTMessage
+from paho.mqtt.enums import MQTTErrorCode
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import MalformedPacket, Properties  # type: ignore[attr-defined]
+
+from broker_ext import wire
+
+_NAMES: Final = {one.value: one.name.title().replace("_", "") for one in wire.Property}
+"""The attribute of paho's ``Properties`` for each property id."""
+_TEXTS: Final = (wire.Property.CONTENT_TYPE, wire.Property.RESPONSE_TOPIC)
+
+
+def accept_byte_order_marks(client: Client, on_message: Callable[[MQTTMessage], None]) -> None:
+    """Decode a PUBLISH that paho refuses, and pass it to ``on_message`` (rule 1)."""
+    private: Any = client
+
+    def handle_publish() -> MQTTErrorCode:
+        try:
+            return MQTTErrorCode(type(private)._handle_publish(client))
+        except MalformedPacket:
+            first, body = private._in_packet["command"], bytes(private._in_packet["packet"])
+        try:
+            publish = wire.read_packet(first, body, 5, wire.TopicNames(), server=False)
+        except wire.MalformedPacket:
+            return MQTTErrorCode.MQTT_ERR_PROTOCOL
+        assert isinstance(publish, wire.Publish)
+        on_message(_paho_message(publish))
+        return MQTTErrorCode.MQTT_ERR_SUCCESS
+
+    private._handle_publish = handle_publish
+
+
+def report_read_errors(client: Client, on_error: Callable[[OSError], None]) -> None:
+    """Pass each error of a read to ``on_error``, before paho closes the socket (rule 2)."""
+    private: Any = client
+
+    def receive(size: int) -> bytes:
+        try:
+            data: bytes = type(private)._sock_recv(client, size)
+        except BlockingIOError:
+            raise
+        except OSError as error:
+            on_error(error)
+            raise
+        return data
+
+    private._sock_recv = receive
+
+
+def _paho_message(publish: wire.Publish) -> MQTTMessage:
+    message = MQTTMessage(publish.packet_id, publish.topic)
+    message.payload, message.qos = publish.payload, publish.qos
+    message.properties = properties = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call]
+    for ident, value in publish.properties.pairs if publish.properties else ():
+        setattr(
+            properties, _NAMES[ident], _paho_value(ident, value)
+        )  # paho appends what may repeat
+    return message
+
+
+def _paho_value(ident: int, value: Any) -> object:
+    if ident == wire.Property.USER_PROPERTY:
+        return tuple(text.decode() for text in value)
+    return value.decode() if ident in _TEXTS else value
