@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-import yaml
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -17,6 +16,7 @@ from broker_ext.cli import app
 from broker_ext.cli.configuration import our_plugin, serving_config
 from broker_ext.config.settings import OPTIONS, AdminSettings, read_settings
 from broker_ext.config.sinks import BridgeSettings, TlsSettings, WebhookSettings
+from broker_ext.config.yaml_file import read_config
 
 ROOT: Final = Path(__file__).parent.parent
 DOCS: Final = {
@@ -111,8 +111,9 @@ def test_every_option_of_a_mapping_is_in_its_table() -> None:
 
 
 @pytest.mark.parametrize("text", blocks("yaml"))
-def test_every_configuration_is_taken(text: str) -> None:
-    loaded = yaml.safe_load(textwrap.dedent(text))
+def test_every_configuration_is_taken(text: str, tmp_path: Path) -> None:
+    (tmp_path / "broker.yaml").write_text(textwrap.dedent(text))
+    loaded = read_config(tmp_path / "broker.yaml")
     if not loaded.keys() & {"plugins", "listeners", "session_expiry_interval"}:
         loaded = {"plugins": loaded}
     plugins = serving_config(loaded)["plugins"]

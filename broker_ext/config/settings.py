@@ -300,6 +300,11 @@ class Settings:
         None, "Dashboard, admin API, metrics and health checks, over HTTP.", read=_admin_settings
     )
 
+    # The file itself
+    expand_env: bool = _option(
+        False, "Replace `${NAME}` in the values of the file with environment variables."
+    )
+
     # From amqtt's own configuration. None means that sessions never expire
     session_expiry_interval_s: int | None = None
     timeout_disconnect_delay_s: Seconds = 0.0

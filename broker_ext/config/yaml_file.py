@@ -2,39 +2,125 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import re
 from pathlib import Path
 from typing import Any, Final
 
 import yaml
 
+from broker_ext.config import environment
 from broker_ext.config.text_files import read_text
 from broker_ext.config.validation import shown
 
+log = logging.getLogger("amqtt_durable")
+
 _NUMBER_TAGS: Final = ("tag:yaml.org,2002:int", "tag:yaml.org,2002:float")
+_TEXT_TAG: Final = "tag:yaml.org,2002:str"
+_BOOL_TAG: Final = "tag:yaml.org,2002:bool"
 _OCTAL: Final = re.compile(r"[-+]?0+[1-7][0-7_]+")
 _FOREIGN_PLUGIN: Final = re.compile(r"(?!broker_ext\.)\w+(\.\w+)+")
+_QUOTES_HINT: Final = "; inside [...] or {...}, put ${NAME} in quotes"
+_OUR_PLUGIN: Final = re.compile(r"broker_ext(\.plugin)?\.DurableSessionPlugin")
 
 
 def read_config(
     file: Path, loader: type[yaml.SafeLoader | yaml.FullLoader] = yaml.SafeLoader
 ) -> dict[str, Any]:
-    """Read a configuration. Raises ValueError, also for an empty file, which has probably lost its
-    content."""
+    """Read a configuration. With ``expand_env``, the result has the values of the environment, and
+    that option is false in it.
+
+    Raises ValueError, also for an empty file, which has probably lost its content.
+    """
     text = read_text(file)
     try:
         root = yaml.compose(text, loader)
         loaded = yaml.load(text, loader)  # noqa: S506 - FullLoader only where amqtt has used it
     except yaml.MarkedYAMLError as error:  # its text quotes the line, which may hold a secret
         line = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
-        raise ValueError(f"{file} is not YAML: {line}{error.problem}") from None
+        hint = _QUOTES_HINT if _fails_at_a_reference(text, error.problem_mark) else ""
+        raise ValueError(f"{file} is not YAML: {line}{error.problem}{hint}") from None
     except (yaml.YAMLError, ValueError) as error:
         raise ValueError(f"{file} is not YAML: {' '.join(str(error).split())}") from None
     if root is None or not isinstance(loaded, dict):
         msg = f"{file} is no configuration: it is {shown(loaded)}, not a mapping"
         raise ValueError(msg)
     _Checker(file).check(root, "", checks_numbers=True)
-    return loaded
+    values = _values_with_references(root)
+    if our_options(loaded).get(environment.OPTION) is not True:
+        if values and environment.OPTION not in our_options(loaded):
+            log.warning(
+                "%s: ${...} is plain text here; to read the environment, set expand_env: true",
+                _place(file, values[0][1]),
+            )
+        return loaded
+    reader = loader("")
+    for parent, node in values:
+        _expand(file, reader, parent, node)
+    _Checker(file).check(root, "", checks_numbers=True)
+    expanded: dict[str, Any] = reader.construct_document(root)
+    our_options(expanded)[environment.OPTION] = False
+    return expanded
+
+
+def our_options(config: dict[str, Any]) -> dict[str, Any]:
+    """Return this plugin's section of a configuration, or {} if there is no such mapping."""
+    plugins = config.get("plugins")
+    for part in plugins if isinstance(plugins, list) else [plugins]:
+        for name, options in part.items() if isinstance(part, dict) else ():
+            if _OUR_PLUGIN.fullmatch(str(name)) and isinstance(options, dict):
+                return options
+    return {}
+
+
+def _fails_at_a_reference(text: str, mark: Any) -> bool:
+    return mark is not None and mark.index > 0 and text.startswith("${", mark.index - 1)
+
+
+def _values_with_references(root: yaml.Node) -> list[tuple[yaml.Node, yaml.ScalarNode]]:
+    """List the texts that contain ``${``, each with the list or mapping that it is a value of."""
+    found = []
+    collections, visited = [root], {root}
+    for parent in collections:
+        is_mapping = isinstance(parent, yaml.MappingNode)
+        for node in (value for _, value in parent.value) if is_mapping else parent.value:
+            if isinstance(node, yaml.ScalarNode):
+                if node.tag == _TEXT_TAG and "${" in node.value:
+                    found.append((parent, node))
+            elif node not in visited:  # aliases can make cycles
+                visited.add(node)
+                collections.append(node)
+    return found
+
+
+def _expand(
+    file: Path, reader: yaml.resolver.BaseResolver, parent: yaml.Node, node: yaml.ScalarNode
+) -> None:
+    """Replace a node in its parent. The node itself stays as it is, since aliases may share it.
+
+    A value that is one reference without quotes is read as if the variable's value stood there, but
+    only as a number, a boolean or text. If its default is empty, the value is left out.
+    """
+    try:
+        text = environment.expand(node.value, os.environ)
+    except ValueError as error:
+        raise ValueError(f"{_place(file, node)}: {error}") from None
+    is_bare = node.style is None and environment.REFERENCE.fullmatch(node.value) is not None
+    tag = reader.resolve(yaml.ScalarNode, text, (is_bare, True))  # type: ignore[no-untyped-call]
+    if tag not in (*_NUMBER_TAGS, _BOOL_TAG) or text != text.strip():
+        tag = _TEXT_TAG
+    new = [] if is_bare and not text else [yaml.ScalarNode(tag, text, node.start_mark)]
+    if isinstance(parent, yaml.MappingNode):
+        parent.value = [
+            (key, value) for key, old in parent.value for value in (new if old is node else [old])
+        ]
+    else:
+        parent.value = [value for old in parent.value for value in (new if old is node else [old])]
+
+
+def _place(file: Path, node: yaml.Node) -> str:
+    return f"{file}:{node.start_mark.line + 1}"
 
 
 class _Checker:
@@ -79,7 +165,7 @@ class _Checker:
             raise self._error(node, f"{read} an octal number; remove the leading 0")
 
     def _error(self, node: yaml.Node, problem: str) -> ValueError:
-        return ValueError(f"{self._file}:{node.start_mark.line + 1}: {problem}")
+        return ValueError(f"{_place(self._file, node)}: {problem}")
 
 
 def _keys(node: yaml.Node) -> list[yaml.Node]:

@@ -5,12 +5,17 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator, Mapping
 from itertools import combinations
+from pathlib import Path
 from typing import Any, Final
 
+import yaml
 from amqtt.broker import DEFAULT_PORTS
 from amqtt.contexts import ListenerType
 
+from broker_ext.config import environment
+from broker_ext.config.text_files import read_text
 from broker_ext.config.validation import check_number
+from broker_ext.config.yaml_file import our_options, read_config
 
 _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
 
@@ -28,7 +33,8 @@ def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]])
     """Give each listener the values that its section states.
 
     amqtt takes ``type: tcp``, ``ssl: false`` and every other value that equals a default for unset,
-    and overwrites it with that of the listener ``default``.
+    and overwrites it with that of the listener ``default``. It also knows no ``${NAME}`` in
+    ``bind``.
     """
     for name, section in stated.items():
         listener = amqtt_broker.listeners_config[name]
@@ -36,8 +42,41 @@ def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]])
             default = getattr(type(listener), option)
             if value == default:
                 setattr(listener, option, default)
+        listener.bind = str(section["bind"]) if section.get("bind") else listener.bind
         if section.get("ssl") is False:  # plain text on purpose
             listener.certfile = listener.keyfile = None
+
+
+def expanded_options(given: object, file: Path | None) -> object:
+    """Return the plugin's options with the values of the environment, if ``expand_env`` is set.
+
+    given: the options as amqtt has read them.
+    file: the file of `amqtt -c`, if this process has one.
+
+    Raises ValueError, also for a reference that amqtt or another plugin would take for text.
+    """
+    if not isinstance(given, dict) or given.get(environment.OPTION) is not True:
+        return given
+    if file is None:
+        raise ValueError(
+            "expand_env works in a file that is given to `amqtt-durable serve` or `amqtt -c`;"
+            " a program reads os.environ itself"
+        )
+    written = yaml.load(read_text(file), yaml.FullLoader)  # noqa: S506 - as amqtt has read it
+    expanded = read_config(file, yaml.FullLoader)
+    options = dict(our_options(expanded))
+    for config in (written, expanded):
+        our_options(config).clear()
+    for name, listener in (expanded.get("listeners") or {}).items():
+        if listener.get("bind"):
+            listener["bind"] = written["listeners"][name]["bind"]
+    for section in written:
+        if written[section] != expanded.get(section):
+            raise ValueError(
+                f"`amqtt -c` takes ${{...}} only in this plugin's options and in bind, and"
+                f" {section!r} has one elsewhere: use `amqtt-durable serve --config`"
+            )
+    return options
 
 
 def inherited_transports(amqtt_broker: Any) -> Iterator[str]:

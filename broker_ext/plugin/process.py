@@ -23,6 +23,8 @@ from typing import Any, Final, NoReturn
 from amqtt.errors import BrokerError, PluginError
 from amqtt.plugins import manager
 
+from broker_ext.plugin.amqtt_config import expanded_options
+
 log = logging.getLogger("amqtt_durable.seam")
 
 COLLECTOR_THRESHOLDS: Final = (100_000, 1, 100)
@@ -48,7 +50,7 @@ def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None
         if data_class is not config:
             return theirs(data_class, data, *rest, **named)
         try:
-            return read(data)
+            return read(expanded_options(data, script_config_file()))
         except ValueError as error:
             raise PluginError(f"{plugin}: {error}") from error
 

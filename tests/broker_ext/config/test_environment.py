@@ -1,0 +1,143 @@
+"""`${NAME}` in the YAML, under `serve` and under `amqtt -c`."""
+
+import os
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+import yaml
+from amqtt.broker import Broker
+from amqtt.errors import PluginError
+
+from broker_ext import wire
+from broker_ext.config.yaml_file import our_options, read_config
+from tests.broker_ext.access.deployment import printed
+from tests.broker_ext.cli.processes import COMMAND
+from tests.broker_ext.cli.test_manual import wait_until
+from tests.programs import free_port
+
+HEAD = "plugins:\n  broker_ext.DurableSessionPlugin:\n"
+ON = f"{HEAD}    expand_env: true\n"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("UNSET", raising=False)
+
+
+def read(text):
+    Path("broker.yaml").write_text(text)
+    return read_config(Path("broker.yaml"))
+
+
+@pytest.mark.parametrize(
+    ("written", "variable", "value"),
+    [
+        ("${X}", "text", "text"),
+        ("${X}", "20", 20),
+        ("${X}", "1.5", 1.5),
+        ("${X}", "off", False),
+        ("${X}", "20\n", "20\n"),
+        ("'${X}'", "20", "20"),
+        ("${X}${X}", "20", "2020"),
+        ("${X}", "null", "null"),
+        ("${X}", "2026-01-01", "2026-01-01"),
+        ("${X}", "a: [b] # c\nd: e", "a: [b] # c\nd: e"),
+        ("${X}", "${X}", "${X}"),
+        ("${X:-7}", "", 7),
+        ("${UNSET:-a:b}/${X:-c}", "d", "a:b/d"),
+        ("'${UNSET:-}'", "", ""),
+        ("$${X} $X $$X $share/g/$SYS", "d", "${X} $X $$X $share/g/$SYS"),
+        ("['${X}', {'${X}': '${X}'}]", "d", ["d", {"${X}": "d"}]),
+        ("\n      - ${UNSET:-}\n      - ${X}", "d", ["d"]),
+        ("[&a '$${X} ${X}', *a]", "d", ["${X} d", "${X} d"]),
+    ],
+)
+def test_references(monkeypatch, written, variable, value):
+    monkeypatch.setenv("X", variable)
+    found = our_options(read(f"{ON}    option: {written}\n"))["option"]
+    assert (found, type(found)) == (value, type(value))
+
+
+def test_an_empty_default_leaves_the_option_out():
+    assert our_options(read(f"{ON}    max_inflight: ${{UNSET:-}}\n")) == {"expand_env": False}
+
+
+@pytest.mark.parametrize(
+    ("written", "variable", "told"),
+    [
+        ("${UNSET}", "", "broker.yaml:4: the environment variable UNSET is not set"),
+        ("${X}", "", "broker.yaml:4: the environment variable X is empty"),
+        ("${X", "a", "broker.yaml:4: a reference is"),
+        ("${X:?missing}", "a", "broker.yaml:4: a reference is"),
+        ("${UNSET:-${X}}", "a", "broker.yaml:4: a reference is"),
+        ("${X}", "010", "broker.yaml:4: option is 010, which YAML reads as an octal"),
+        ("[${X}]", "a", "put .{NAME} in quotes"),
+    ],
+)
+def test_what_is_wrong_is_named_with_its_line(monkeypatch, written, variable, told):
+    monkeypatch.setenv("X", variable)
+    with pytest.raises(ValueError, match=told):
+        read(f"{ON}    option: {written}\n")
+
+
+@pytest.mark.parametrize(("option", "warns"), [("", True), ("    expand_env: false\n", False)])
+def test_a_file_without_the_option_keeps_its_meaning(monkeypatch, caplog, option, warns):
+    monkeypatch.setenv("X", "replaced")
+    text = f"{HEAD}    data: ${{X}}/$${{UNSET}}\n{option}"
+    assert read(text) == yaml.safe_load(text)
+    assert ("broker.yaml:3: ${...} is plain text" in caplog.text) is warns
+
+
+async def test_an_embedded_broker_refuses_the_option():
+    config = yaml.safe_load(f"{ON}    data: ${{X}}\n")
+    with pytest.raises(PluginError, match=r"a program reads os\.environ itself"):
+        Broker(config)
+
+
+@contextmanager
+def started(arguments, **variables):
+    """Run `python -m ...` with further variables. Its output goes to the file `log`."""
+    with Path("log").open("w") as log:
+        environment = {**os.environ, **variables}
+        process = subprocess.Popen(
+            [sys.executable, *arguments], env=environment, stdout=log, stderr=log
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+SERVE = (*COMMAND[1:], "serve", "--admin", "off", "--config", "broker.yaml")
+SCRIPT = ("-m", "amqtt.scripts.broker_script", "-c", "broker.yaml")
+
+
+def connack(port):
+    with suppress(OSError), socket.create_connection(("127.0.0.1", port), 5) as client:
+        client.sendall(wire.encode(wire.Connect(4, b"device")))
+        return client.recv(4)
+    return b""
+
+
+@pytest.mark.parametrize("arguments", [SERVE, SCRIPT], ids=["serve", "amqtt"])
+def test_the_example_of_the_manual_serves(arguments):
+    Path("broker.yaml").write_text(printed("configuration", "environment.yaml"))
+    port = free_port()
+    with started(arguments, MQTT_PORT=str(port), DATA_DIR="elsewhere", MAX_INFLIGHT="7") as broker:
+        wait_until(lambda: broker.poll() is not None or connack(port))
+        assert connack(port) == b"\x20\x02\x00\x00", Path("log").read_text()
+    assert {path.name for path in Path().iterdir()} == {"broker.yaml", "log", "elsewhere"}
+
+
+def test_amqtt_does_not_start_with_a_reference_that_another_plugin_would_take_for_text():
+    other = "  amqtt.plugins.authentication.FileAuthPlugin:\n    password_file: ${X}\n"
+    Path("broker.yaml").write_text(f"listeners: {{default: {{bind: '127.0.0.1:0'}}}}\n{ON}{other}")
+    with started(SCRIPT, X="passwd") as broker:
+        assert broker.wait(30) == 1
+    assert "'plugins' has one elsewhere: use `amqtt-durable serve" in Path("log").read_text()
