@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 from broker_ext.cli import app
 from broker_ext.cli.configuration import our_plugin, serving_config
+from broker_ext.cli.manual import PAGES, SECTIONS
 from broker_ext.config.settings import OPTIONS, AdminSettings, read_settings
 from broker_ext.config.sinks import BridgeSettings, TlsSettings, WebhookSettings
 from broker_ext.config.yaml_file import read_config
@@ -132,10 +133,18 @@ def test_every_command_is_there() -> None:
 
 def test_docs_lists_the_pages() -> None:
     result = CliRunner().invoke(app, ["docs"])
-    names = [line.split()[0] for line in result.output.splitlines()]
+    names = re.findall(r"^[a-z0-9]+", result.output, re.MULTILINE)
     assert result.exit_code == 0
     assert sorted(names) == sorted(name.removesuffix(".md") for name in DOCS if name != "README.md")
     assert max(map(len, result.output.splitlines())) <= 100
+
+
+def test_readme_and_docs_have_the_same_order():
+    rows = re.findall(r"^\|(?: \*\*(.+)\*\*)? \| \[(\w+)\]", DOCS["README.md"], re.MULTILINE)
+    assert [page for _, page in rows] == list(PAGES)
+    assert {part: page for part, page in rows if part} == {
+        part: pages[0] for part, pages in SECTIONS.items()
+    }
 
 
 def test_docs_prints_a_page() -> None:
@@ -145,7 +154,7 @@ def test_docs_prints_a_page() -> None:
 def test_docs_names_the_pages_when_there_is_no_such_page() -> None:
     result = CliRunner().invoke(app, ["docs", "client"])
     assert result.exit_code == 1
-    assert "there is no page 'client'; there are configuration, " in result.output
+    assert "there is no page 'client'; there are tutorial, " in result.output
 
 
 def test_docs_prints_every_example_that_the_manual_links():
@@ -165,7 +174,7 @@ def anchors(page: str) -> set[str]:
 @pytest.mark.parametrize("name", DOCS)
 def test_every_place_it_points_to_is_there(name: str) -> None:
     folder = ROOT if name == "README.md" else ROOT / "broker_ext" / "docs"
-    for file, anchor in re.findall(r"\]\(([\w/.]*)(?:#([^)]*))?\)", DOCS[name]):
+    for file, anchor in re.findall(r"\]\(([\w/.-]*)(?:#([^)]*))?\)", DOCS[name]):
         target = (folder / file).resolve() if file else folder / name
         assert target.exists(), file
         assert not anchor or anchor in anchors(target.read_text()), f"{file}#{anchor}"

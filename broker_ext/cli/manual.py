@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import textwrap
 from pathlib import Path
 from typing import Final
 
@@ -12,36 +13,47 @@ from broker_ext.admin.errors import CannotOperate
 
 _DOCS: Final = Path(__file__).parents[1] / "docs"
 
-PAGES: Final = (
-    "configuration",
-    "security",
-    "resume",
-    "sessions",
-    "retention",
-    "durability",
-    "operating",
-    "site",
-    "upgrading",
-    "mosquitto",
-    "cluster",
-    "sinks",
-    "bridges",
-    "sealing",
-    "mqtt5",
-    "embedding",
-    "history",
-    "clients",
-    "performance",
-    "limits",
-)
-"""The pages, in the order in which most readers need them."""
+SECTIONS: Final = {
+    "Tutorial": ("tutorial",),
+    "How-to guides": (
+        "resume",
+        "security",
+        "containers",
+        "operating",
+        "site",
+        "upgrading",
+        "mosquitto",
+        "sinks",
+        "bridges",
+        "sealing",
+        "cluster",
+        "embedding",
+        "history",
+    ),
+    "Concepts": (
+        "concepts",
+        "sessions",
+        "retention",
+        "durability",
+    ),
+    "Reference": (
+        "configuration",
+        "limits",
+        "mqtt5",
+        "protocol",
+        "clients",
+        "performance",
+        "details",
+    ),
+}
+"""The pages of each part of the manual, in the order in which most readers need them."""
+PAGES: Final = tuple(page for pages in SECTIONS.values() for page in pages)
 
 
 def show(name: str | None) -> None:
     """Print a page or an example; without a name, what pages there are. Raises CannotOperate."""
     if name is None:
-        for page in PAGES:
-            typer.echo(f"{page:15}{_summary(_read(page))}")
+        typer.echo("\n\n".join(map(_contents, SECTIONS)))
         return
     if name not in PAGES:
         typer.echo(_example(name), nl=False)
@@ -54,6 +66,14 @@ def show(name: str | None) -> None:
     from rich.markdown import Markdown  # noqa: PLC0415
 
     Console().print(Markdown(text))
+
+
+def _contents(section: str) -> str:
+    lines = (
+        textwrap.fill(f"{page:15} {_summary(_read(page))}", 100, subsequent_indent=" " * 16)
+        for page in SECTIONS[section]
+    )
+    return "\n".join((f"{section}:", *lines))
 
 
 def _read(page: str) -> str:

@@ -108,7 +108,8 @@ def test_the_looser_limit_holds_until_its_own_node_is_reconfigured(loose, strict
 
 
 def test_the_manual_has_every_option_subject_and_limit():
-    page = (Path(broker_ext.__file__).parent / "docs" / "cluster.md").read_text()
+    docs = Path(broker_ext.__file__).parent / "docs"
+    page = (docs / "cluster.md").read_text() + (docs / "details.md").read_text()
     subjects = Subjects("NAME")
     wanted = {one.name for one in fields(ClusterSettings)}
     wanted |= {*subjects.published, *subjects.subscribed, *(n.removesuffix("_s") for n in LIMITS)}

@@ -1,0 +1,149 @@
+"""The README's first screen, the tutorial and the page on containers, block by block as printed."""
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from paho.mqtt import publish
+
+from tests.broker_ext.cli.processes import run, serving
+from tests.broker_ext.cli.test_manual import PAGES, PATIENCE_S, blocks, sh, wait_until
+from tests.programs import free_port
+
+ROOT = Path(__file__).parents[1]
+DEPLOY = ROOT / "interop" / "deploy"
+
+pytestmark = pytest.mark.timeout(180)
+
+
+class Terminals:
+    """The reader's two terminals. The programs in them default to a free port instead of 1883."""
+
+    def __init__(self, folder):
+        self.port = free_port()
+        self.broker = None
+        ours = shlex.quote(str(Path(sys.executable).with_name("amqtt-durable")))
+        options = f"--bind 127.0.0.1:{self.port} --admin 127.0.0.1:0"
+        scripts = {"amqtt-durable": f'[ $1 != serve ] || set -- "$@" {options}\nexec {ours} "$@"'}
+        for name in ("mosquitto_pub", "mosquitto_sub"):
+            program = shutil.which(name) or pytest.skip(f"there is no {name} here")
+            scripts[name] = f'exec {program} -h 127.0.0.1 -p {self.port} "$@"'
+        folder.mkdir()
+        for name, script in scripts.items():
+            (folder / name).write_text(f"#!/bin/sh\n{script}\n")
+            (folder / name).chmod(0o755)
+        path = os.pathsep.join((str(folder), str(Path(sys.executable).parent), os.environ["PATH"]))
+        self._options = {"env": {**os.environ, "PATH": path}, "stdout": subprocess.PIPE}
+
+    def type(self, commands):
+        """Run commands, and return their output. Those that end with `serve` get the first
+        terminal, after a Ctrl-C there."""
+        if not commands.strip().endswith("amqtt-durable serve"):
+            arguments = ["sh", "-ec", commands]
+            return subprocess.run(arguments, check=True, text=True, **self._options).stdout
+        self.stop(signal.SIGINT)
+        arguments = ["sh", "-ec", commands.replace("amqtt-durable s", "exec amqtt-durable s")]
+        self.broker = subprocess.Popen(arguments, text=True, **self._options)
+        return next(line for line in self.broker.stdout if line.startswith("listening on"))
+
+    def stop(self, number):
+        if self.broker is not None:
+            self.broker.send_signal(number)
+            self.broker.communicate(timeout=PATIENCE_S)
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def terminals(tmp_path):
+    opened = Terminals(tmp_path / "bin")
+    yield opened
+    opened.stop(signal.SIGKILL)
+
+
+def test_the_first_screen_of_the_readme(terminals):
+    readme = (ROOT / "README.md").read_text()
+    install, crash, receive, *_ = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
+    serve = install.rpartition("&& ")[2]
+    terminals.type(serve)
+    terminals.type(crash)
+    assert terminals.broker.wait(PATIENCE_S) == -signal.SIGKILL
+    terminals.type(serve)
+    assert terminals.type(receive) == "open\n"
+
+
+@pytest.mark.campaign
+def test_the_tutorial(terminals):
+    page = (PAGES / "tutorial.md").read_text()
+    printed, compared = "", 0
+    for language, text in re.findall(r"```(\w+)\n(.*?)```", page, re.DOTALL):
+        if language == "python":
+            Path("device.py").write_text(text.replace("1883", str(terminals.port)))
+        elif language == "sh":
+            printed = terminals.type(text)
+        else:
+            expected = re.escape(text).replace(re.escape("...\n"), ".*")
+            assert re.fullmatch(expected, printed, re.DOTALL), printed
+            compared += 1
+    assert compared == 4
+
+
+def test_compose_takes_its_file():
+    commands = [["docker-compose"], ["docker", "compose"]]
+    for command in (one for one in commands if shutil.which(one[0])):
+        version = subprocess.run([*command, "version"], capture_output=True, check=False).stdout
+        if version.startswith(b"Docker Compose"):  # version 1 has another name, and no `name`
+            break
+    else:
+        pytest.skip("there is no Docker Compose here")
+    read = subprocess.check_output([*command, "-f", DEPLOY / "compose.yaml", "config"])
+    service = yaml.safe_load(read)["services"]["broker"]
+    assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
+    assert Path(service["volumes"][0]["source"]).is_file()
+
+
+def outside_a_container(text):
+    """The commands that Compose would run in the container, with `data` for its volume."""
+    inside = r"^docker compose (?:exec broker|run --entrypoint (\S+) --rm broker) (.*)$"
+    commands = re.findall(inside, text, re.MULTILINE)
+    assert commands
+    return "\n".join(" ".join(command) for command in commands).replace("/data", "data")
+
+
+def test_the_commands_and_the_configuration_for_compose():
+    first_start, operating = map(outside_a_container, blocks("containers", "sh"))
+    port = free_port()
+    config = (DEPLOY / "container.yaml").read_text().replace("/data", "data")
+    config = config.replace("0.0.0.0:1883", f"127.0.0.1:{port}")
+    Path("broker.yaml").write_text(config.replace("0.0.0.0:8080", "127.0.0.1:0"))
+    variables = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["broker"]
+    assert set(variables["environment"]) == set(re.findall(r"\$\{(\w+)", config))
+    Path("data").mkdir()
+    sh(first_start, typed="one\n")
+    at = ("--data", "data", "--config", "broker.yaml")
+    with serving(*at, "--admin", "127.0.0.1:0"):
+        sh(operating, typed="two\n")
+        wait_until(lambda: "reloaded" in run("events", "--data", "data").out)
+        publish.single(
+            "t", hostname="127.0.0.1", port=port, auth={"username": "sensor-2", "password": "two"}
+        )
+    environment = {**os.environ, "SESSION_EXPIRY": "30d", "MAX_BYTES": "10GB"}
+    check = [Path(sys.executable).with_name("amqtt-durable"), "serve", *at, "--check-config"]
+    subprocess.run(check, env=environment, check=True)
+
+
+def test_the_image_has_a_numeric_user_and_the_cluster_extra():
+    text = (DEPLOY / "Containerfile").read_text()
+    (user,) = re.findall(r"^USER ([1-9]\d*):\d+$", text, re.MULTILINE)
+    assert f"--uid {user} " in text
+    assert "'/source[cluster]'" in text
