@@ -208,7 +208,7 @@ def test_each_temporary_failure_is_logged_and_tried_again(follow, caplog, monkey
 
 
 def test_a_server_of_another_protocol_raises(follow):
-    with answering(b"\x20\x03\x00\x00\x7f") as port, pytest.raises(Refused, match="not MQTT 5"):
+    with answering(b"\x00\x00") as port, pytest.raises(Refused, match="not MQTT 5"):
         follow(0, "sensors/#", port=port)
 
 
