@@ -44,7 +44,7 @@ from storage.system.tasks import Tasks
 SYNC_S: Final = 1.0
 """How often a replica is flushed to its disk: long before a full log drops the same records."""
 TRIM_S: Final = 60.0
-AGAIN_S: Final = 2.0
+RETRY_S: Final = 2.0
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -81,7 +81,9 @@ class ClusterNode:
     """Implements ``broker_ext.metrics.nodes.Cluster``, for one start of the broker.
 
     Call ``join`` and ``attach`` before the store is opened, ``own`` before the listeners bind, and
-    ``serve`` when they are bound. must_sync: not even a power cut may take what is acknowledged.
+    ``serve`` when they are bound.
+
+    must_sync: acknowledged messages must survive a power cut.
     """
 
     def __init__(
@@ -95,7 +97,7 @@ class ClusterNode:
         self._tasks = Tasks()
         self._log: JetStream
         self._peers: PeerListener
-        self._front: Forwarder
+        self._forwarder: Forwarder
         self._replica: ReplicatedStore
         self._broker: Broker
 
@@ -130,18 +132,18 @@ class ClusterNode:
         replica.may_bootstrap = settings.bootstrap
         replica.profile.certificate = self._peers.certificate
         replica.profile.listeners = tuple(sorted(listeners))
-        self._front = Forwarder(replica.others.owner)
-        self._opened.push_async_callback(self._front.leave)
+        self._forwarder = Forwarder(replica.others.owner)
+        self._opened.push_async_callback(self._forwarder.leave)
         for name, (host, port) in listeners.items():
             try:
-                await self._front.listen(name, host, port)
+                await self._forwarder.listen(name, host, port)
             except OSError as error:
                 raise StoreUnusable(f"listener {name}", error.strerror or str(error)) from error
         log.info("node %s joins the cluster as a standby", settings.name)
         return replica
 
     async def _listen_for_peers(self, data: Path) -> tuple[str, int]:
-        """Returns the address to announce."""
+        """Bind the peer listener, and return the address to announce."""
         host, port = host_and_port(self._settings.address)
         servers = [link.url for link in self._log.links.all]
         try:
@@ -197,8 +199,8 @@ class ClusterNode:
         self._tasks.spawn(self._keep_log())
 
     async def own(self) -> None:
-        """Make room for the broker's own listeners."""
-        await self._front.close()
+        """Free the ports for the broker's own listeners."""
+        await self._forwarder.close()
 
     def serve(self, listeners: HostListeners) -> None:
         """Take the clients of other nodes, and send snapshots to those that need one."""
@@ -215,7 +217,7 @@ class ClusterNode:
     async def _keep_log(self) -> None:
         """Configure the stream, and delete old records that every running node has applied."""
         replica, age_s = self._replica, self._settings.log_max_age
-        is_told = False
+        has_warned = False
         while True:
             try:
                 await self._log.configure(msgspec.json.encode(replica.profile.limits).decode())
@@ -225,16 +227,16 @@ class ClusterNode:
                 )
                 await replica.disk.sync()
                 await self._log.trim(applied, self._broker.clock.now_ms() - int(age_s * 1000))
-                is_told = False
+                has_warned = False
             except StoreUnavailable as error:
-                if not is_told:
+                if not has_warned:
                     log.warning(
                         "the log's size and age are not applied (%s); if this lasts, check that"
                         " NATS has the room, and allows STREAM.UPDATE and STREAM.PURGE",
                         error,
                     )
-                is_told = True
-                await asyncio.sleep(AGAIN_S)
+                has_warned = True
+                await asyncio.sleep(RETRY_S)
 
     def _ousted(self, error: StoreError) -> None:
         log.critical("node %s gives up the sessions: %s", self.name, error)
@@ -268,8 +270,8 @@ class ClusterNode:
         if replica.owns:
             return ""
         owner = replica.others.owner()
-        if self._front.trouble or owner is None:
-            return self._front.trouble
+        if self._forwarder.trouble or owner is None:
+            return self._forwarder.trouble
         missing = [
             name for name in replica.profile.listeners if name not in owner.profile.listeners
         ]
@@ -291,7 +293,7 @@ class ClusterNode:
 
     async def _watch(self) -> None:
         before = [one for one in self.nodes() if one.node == self.name]
-        told: set[str] = set()
+        logged: set[str] = set()
         while True:
             await asyncio.sleep(HEARTBEAT_S)
             nodes = self.nodes()
@@ -300,14 +302,14 @@ class ClusterNode:
                     self._broker.events.add(kind, **about)
             before = nodes
             own = next(one for one in nodes if one.node == self.name)
-            for difference in sorted(set(own.differences) - told):
+            for difference in sorted(set(own.differences) - logged):
                 log.warning("an option of this node differs from the cluster's: %s", difference)
-            told.update(own.differences)
+            logged.update(own.differences)
             if self._replica.is_standby:
                 self._lifecycle.has_joined.set()
 
     async def close(self) -> None:
-        """Let go of all sockets. Idempotent."""
+        """Close all sockets. A second call does nothing."""
         await self._tasks.cancel()
         await self._opened.aclose()
 
@@ -317,7 +319,10 @@ def _is_offline(node: Node) -> bool:
 
 
 def _state(node: Node, owner: Heartbeat | None, last: int) -> NodeState:
-    """last: number of the newest record."""
+    """Describe a node for operators.
+
+    last: the number of the newest record in the log.
+    """
     heartbeat = node.heartbeat
     role: Literal["owner", "standby", "away"] = "owner" if heartbeat is owner else "standby"
     differing: tuple[str, ...] = ()

@@ -1,8 +1,8 @@
 """The position of a consumer in the history, and the messages that come next.
 
-    live      the consumer was offered every entry, and is offered new ones as they are logged
-    lagging   entries behind ``at`` are still to be offered: from memory, or read from the store
-    held      its subscriptions are being changed: nothing is offered
+    live      the consumer was offered every entry, and is offered new ones as they are stored
+    lagging   entries after ``at`` are still to be offered: from memory, or read from the store
+    paused    its subscriptions are being changed: nothing is offered
 
 Messages with QoS 0 that were published while a session was offline (``queue_qos0``) are read, too,
 until the cursor is live for the first time. From then on the session gets such messages as they are
@@ -29,37 +29,39 @@ class HistoryConsumer(Protocol):
 
     @property
     def has_quota(self) -> bool:
-        """Whether it can take a message now."""
+        """Whether the consumer can take a message now."""
         ...
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
-        """Take the next message. False: there is no room, so it is offered again."""
+        """Take the next message, or return False without send quota: it is then offered again."""
         ...
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
-        """A message that it should get is lost. True: continue behind it."""
+        """Handle the loss of a message for this consumer. Return True to resume after it."""
         ...
 
     def failed(self, error: Exception) -> None:
-        """The history could not be read. The next ``pump`` tries again."""
+        """Handle a failed read of the history. The next ``pump`` tries again."""
         ...
 
     def reached(self) -> None:
-        """The cursor has become live."""
+        """Note that the cursor has become live."""
         ...
 
     def reader(self) -> Reader:
-        """Make a reader for its subscriptions."""
+        """Make a reader for the consumer's subscriptions."""
         ...
 
 
 class Cursor:
     """The position of one consumer.
 
-    at: every entry up to here was taken, or is not wanted. retained: messages that a session gets
-    between two entries. catches_up: the cursor has never been live, and entries with QoS 0 behind
-    ``qos0_after`` are offered, too. denied_through: other entries with QoS 0 up to here are of a
-    subscription that was paused. They are dropped: nobody knows for sure that they were not sent.
+    at: the offset up to which every entry was taken, or is not wanted.
+    retained: the retained messages that a session gets between two entries.
+    catches_up: the cursor has never been live, so it also offers QoS 0 entries.
+    qos0_after: the offset after which QoS 0 entries are offered while the cursor catches up.
+    denied_through: other QoS 0 entries up to this offset belong to a subscription that was paused.
+        The cursor drops them, because they may have been sent already.
     """
 
     __slots__ = (
@@ -133,12 +135,12 @@ class Cursor:
     # ---------------------------------------------------------------------------- moving
 
     def fall_behind(self, entry: Entry) -> None:
-        """Begin to lag: the consumer has no room for an entry that is being logged."""
+        """Begin to lag: the consumer has no send quota for an entry that is being stored."""
         self.live = False
         self._at = entry.offset - 1
 
     def go_back(self, offset: int) -> None:
-        """Offer the entries behind this offset again."""
+        """Offer the entries after this offset again."""
         self._at = min(offset, self.at)
         self.live = False
         self._unoffered = []
@@ -171,7 +173,7 @@ class Cursor:
     # -------------------------------------------------------------------------- offering
 
     def pump(self) -> None:
-        """Offer the next messages, as far as the consumer has room."""
+        """Offer the next messages, as far as the consumer has send quota."""
         consumer, retained = self._consumer, self.retained
         while not (self.live or self._pauses or self.reading) and consumer.has_quota:
             if retained and self._at >= retained.behind:
@@ -188,13 +190,13 @@ class Cursor:
                 self._keep(near)
 
     def _keep(self, matched: MatchedRange) -> None:
-        """Keep a piece until all of it is taken: a consumer may have room for one at a time."""
+        """Keep a range until all of it is taken: a consumer may take one entry at a time."""
         self._unoffered, self._unoffered_through = matched.entries[::-1], matched.through
         if not matched.entries:
             self._at = matched.through
 
     async def _read(self) -> None:
-        """Read the next piece from the store, offer it, and continue."""
+        """Read the next range from the store, offer it, and continue."""
         consumer, changes = self._consumer, self._changes
         try:
             matched = await self.reader.next(self._at)
@@ -210,14 +212,14 @@ class Cursor:
         self.pump()
 
     def pass_gap(self, lost: ResumeHistoryUnavailable) -> bool:
-        """Report a loss to the consumer, once. Returns whether to continue behind it."""
+        """Report a loss to the consumer, once. Returns whether to resume after the loss."""
         if lost.floor <= self._lost_through:
             return True
         self._lost_through = lost.floor
         return self._consumer.lost(lost)
 
     def _offer(self) -> bool:
-        """Offer the piece, in order. False: the consumer has no more room."""
+        """Offer the kept range, in order. Returns False if the consumer's send quota ends."""
         consumer, reader, matched = self._consumer, self.reader, self._unoffered
         granted, options, newest = reader.granted, reader.options, reader.newest
         through = self._unoffered_through

@@ -48,7 +48,10 @@ FETCH_MAX: Final = 128
 async def acquire(
     router: Router, client_id: bytes, incarnation: bytes, user: bytes, **how: Any
 ) -> Acquired:
-    """Become the owner of a consumer's record. how: see ``Acquire``. Raises StoreError."""
+    """Become the owner of a consumer's record. Raises StoreError.
+
+    how: further arguments of ``Acquire``.
+    """
     committer = router.committer
     op = Acquire(client_id, incarnation, user, committer.clock.now_ms(), **how)
     outcome = await committer.apply(op)
@@ -61,7 +64,7 @@ class Recorded(HistoryConsumer, Protocol):
     """The consumer that a record belongs to."""
 
     def found(self, inflights: list[InFlightMessage]) -> None:
-        """The messages of these deliveries were read."""
+        """Take deliveries whose messages were read."""
         ...
 
     def drop(self, inflight: InFlightMessage) -> None:
@@ -69,21 +72,23 @@ class Recorded(HistoryConsumer, Protocol):
         ...
 
     def saved(self, changes: Changes) -> None:
-        """These changes are committed."""
+        """Note that these changes are committed."""
         ...
 
     def fenced(self, error: BaseException) -> None:
-        """A write was refused: another connection owns the record, or it is not as expected."""
+        """Handle a refused write: another connection owns the record, or the record has changed."""
         ...
 
 
 class Record(Ledger):
     """The record of one consumer.
 
-    consumer_id: 0 = there is no record, or it belongs to another connection now. cursor: None = the
-    consumer does not follow the history. saved_at: the position that was written last. retained,
-    window: of a session. is_known: the client knows that the session exists; a stored
-    ``next_packet_id`` says so.
+    consumer_id: the record's id; 0 if there is no record, or another connection owns it now.
+    cursor: the consumer's position; None if the consumer does not follow the history.
+    saved_at: the position that was written last.
+    retained: the retained messages that are still to be sent. Only a session has them.
+    window: the in-flight window. Only a session has one.
+    is_known: the client knows that the session exists. A stored ``next_packet_id`` says so.
     """
 
     __slots__ = (
@@ -205,7 +210,10 @@ class Record(Ledger):
             self._owner.saved(changes)
 
     def submit(self, op: Op, then: Callable[[Any], None] | None = None) -> None:
-        """Write another operation. then: called with its outcome, unless it is refused."""
+        """Write another operation.
+
+        then: is called with the outcome, unless the store refuses the operation.
+        """
         consumer_id = self.consumer_id
 
         def done(outcome: Outcome) -> None:
@@ -248,7 +256,7 @@ class Record(Ledger):
             self._reading = None
 
     async def _read_some(self, owner: Recorded) -> bool:
-        """Returns whether to continue."""
+        """Read the messages of some deliveries, and return whether to continue."""
         inflights = list(islice(self._unread, FETCH_MAX))
         left = [f for f in inflights if f.entry is None and not f.state & PAST]
         try:
@@ -274,7 +282,7 @@ class Record(Ledger):
             owner.found(inflights)
         return self._owner is not None
 
-    # ------------------------------------------------------------------------- its position
+    # ------------------------------------------------------------------------- the position
 
     def save_position(self, *, lazy: bool) -> None:
         """Save the position, even if nothing else has changed."""
@@ -283,7 +291,7 @@ class Record(Ledger):
             self.join(lazy=lazy)
 
     def checkpoint(self) -> None:
-        """Save the position, if it has changed (by the clock)."""
+        """Save the position if it has changed. A timer calls this method."""
         if self.cursor is not None and self.cursor.at != self.saved_at:
             self.save_position(lazy=True)
 
