@@ -13,17 +13,16 @@ LATEST: Final = 0x40
 
 
 class Entry(NamedTuple):
-    """A message. A NamedTuple, because one is made for every durable PUBLISH.
+    """A message. It is a NamedTuple, because one is made for every durable PUBLISH.
 
-    offset: 1, 2, 3, ... in the history. 0 = the message is not in the history (held, will).
-        Retained messages have a number here, which grows with each that is stored, also over
-        restarts.
-    qos: as published, 0..2. The history has QoS 0 only for sessions that are offline, and promises
-        nothing for it.
-    flags: RETAINED, AUTHORIZED, LATEST.
-    origin: client id of the publisher (MQTT 5 No Local), may be empty.
-    expires_ms: deadline, 0 = never.
-    properties: MQTT 5 properties to forward, as on the wire without their length.
+    offset: 1, 2, 3, ... in the history. A will or a retained copy has 0. A retained message has a
+        number here, which grows with each one that is stored, also over restarts.
+    qos: the QoS as published. The history has QoS 0 only for offline sessions, and promises nothing
+        for it.
+    flags: any of RETAINED, AUTHORIZED and LATEST.
+    origin: the client id of the publisher, for MQTT 5 No Local. It may be empty.
+    expires_ms: when the message expires; 0 means never.
+    properties: the MQTT 5 properties to forward, as on the wire without their length.
     """
 
     offset: int

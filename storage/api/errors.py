@@ -21,7 +21,7 @@ StoreError
     +-- StoreLocked         another process uses it
     +-- StoreOfOtherVersion written by another version of this program
     +-- StoreCorrupt        the database is damaged
-    +-- CopyUnfit           the store does not fit the log that it is to be a copy of
+    +-- CopyUnfit           the store does not fit the log that it is to be a replica of
     +-- SealKeyMissing      403 it is encrypted with a key that was not given
     +-- SealKeyWrong        403 the key of this id is another one
 
@@ -39,8 +39,11 @@ NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class StoreError(Exception):
-    """Root of all errors of the store. code: a stable number in the style of HTTP. text: the
-    message, with {fields}."""
+    """The root of all errors of the store.
+
+    code: a stable number in the style of HTTP.
+    text: the message, with {fields}.
+    """
 
     code: ClassVar[int] = 500
     text: ClassVar[str] = ""
@@ -67,9 +70,10 @@ class Fenced(StoreRefusal):
 class ClaimNotHeld(StoreRefusal):
     """The claim that a write names was settled, reaped or never made.
 
-    consumer_id: of a delivery, 0 = none; message_id: of a message of the outbox, 0 = none.
+    consumer_id: the consumer, if the claim is of deliveries; else 0.
+    message_id: the message, if the claim is of the outbox; else 0.
     found: what the message is instead: a state ("waiting", "done", ...), "claimed" under another
-        acquisition, "lapsed", "gone", or "incomplete": the credential has a part missing.
+        acquisition, "lapsed", "gone", or "incomplete" if a part of the credential is missing.
     """
 
     consumer_id: int
@@ -123,8 +127,12 @@ class NotOwner(StoreRefusal):
 
 @dataclass
 class RecordDamaged(StoreRefusal):
-    """A row of a consumer fails its checksum. Nobody knows its user (P14), so the session is
-    neither resumed nor replaced. consumer_id: 0 = not known."""
+    """A row of a consumer fails its checksum.
+
+    Nobody knows the consumer's user (P14), so the session is neither resumed nor replaced.
+
+    consumer_id: the consumer; 0 means that it is not known.
+    """
 
     consumer_id: int
     code = 410
@@ -167,7 +175,10 @@ class ResumeHistoryUnavailable(ResumeRefused):
 
 @dataclass
 class EntryDamaged(StoreError):
-    """An entry fails its checksum. topic: b"" = it is damaged, too."""
+    """An entry fails its checksum.
+
+    topic: the topic of the entry; b"" means that it is damaged, too.
+    """
 
     offset: int
     topic: bytes = b""
@@ -177,7 +188,10 @@ class EntryDamaged(StoreError):
 
 @dataclass
 class EntryGone(StoreError):
-    """An entry was deleted. is_loss: False = it had expired, or was superseded."""
+    """An entry was deleted.
+
+    is_loss: False means that the entry had expired, or was superseded.
+    """
 
     offset: int
     is_loss: bool = True
@@ -213,7 +227,10 @@ class Ousted(StoreUnavailable):
 
 @dataclass
 class StoreUnusable(StoreError):
-    """The store cannot be opened. path: of the data directory."""
+    """The store cannot be opened.
+
+    path: the data directory.
+    """
 
     path: str
     reason: str
@@ -222,13 +239,16 @@ class StoreUnusable(StoreError):
 
 @dataclass
 class StoreLocked(StoreUnusable):
-    """Another process uses the data directory. pid: 0 = not known."""
+    """Another process uses the data directory.
+
+    pid: that process; 0 means that it is not known.
+    """
 
     pid: int
 
     @property
     def holder(self) -> str:
-        """The process, in words."""
+        """The process that has the lock, as text."""
         if self.pid:
             return f"process {self.pid}"
         return f"a process that did not leave its pid (`fuser {self.path}/lock` finds it)"
@@ -257,7 +277,10 @@ class SealKeyWrong(StoreUnusable):
 
 @dataclass
 class KeysUnusable(StoreError):
-    """Keys cannot be read. source: the file or $VARIABLE."""
+    """Keys cannot be read.
+
+    source: the file, or $VARIABLE.
+    """
 
     source: str
     reason: str
@@ -265,7 +288,11 @@ class KeysUnusable(StoreError):
 
 
 class StoreOfOtherVersion(StoreUnusable):
-    """Written by another version of amqtt-durable. found, known: formats."""
+    """Another version of amqtt-durable has written the store.
+
+    found: the format of the store.
+    known: the format of this version.
+    """
 
     def __init__(self, path: str, found: int, known: int) -> None:
         advice = (
@@ -294,4 +321,4 @@ class StoreCorrupt(StoreUnusable):
 
 
 class CopyUnfit(StoreUnusable):
-    """The store does not fit the log that it is to be a copy of."""
+    """The store does not fit the log that it is to be a replica of."""

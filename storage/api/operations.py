@@ -30,14 +30,18 @@ UNCHANGED: Final = -1
 class Acquire:
     """Make ``incarnation`` the owner of the consumer of a client id, and read its record.
 
-    clean: delete the old record first, with everything that only it holds.
-    reset: with ``clean``, if the client did not ask for it: the new record has next_packet_id 0, as
-        after an expiry.
+    The operation sets the record's user, login, expiry_s and version, and marks it as online. A
+    record that has expired at ``now_ms`` is deleted first, whoever it belongs to. Wills of earlier
+    incarnations stay.
+
+    clean: delete the old record first, with all its rows.
+    reset: the client did not ask for ``clean``. The new record has next_packet_id 0, as after an
+        expiry.
     create: make a record if there is none.
-    why: of a deletion by ``clean``, see Discard. One by expiry has the kind "expired" instead.
-    Outcome: Acquired, or NotOwner unless ``may_own``; then nothing changes.
-    A record that has expired at ``now_ms`` is deleted first, whoever it belongs to.
-    Sets user, login, expiry_s, version and detached_ms = 0. Wills of earlier incarnations stay.
+    why: the cause of a deletion by ``clean``, see Discard. A deletion by expiry has the kind
+        "expired" instead.
+
+    Outcome: Acquired; or NotOwner unless ``may_own``, and then nothing changes.
     """
 
     client_id: bytes
@@ -65,10 +69,11 @@ class Assign:
 class Snapshot:
     """A consumer with all that is stored for it.
 
-    copies: number -> retained copy. inbound: packet ids of QoS 2 that were received and not
-    released.
-    loss: None = the history has every matching entry after the cursor, and those in flight.
-    gone: members (Claim.member) whose record was deleted.
+    copies: number -> retained copy.
+    inbound: the QoS 2 packet ids that were received and not released.
+    loss: None means that the history has every matching entry after the cursor, and those in
+        flight.
+    gone: the members (``Claim.member``) whose record was deleted.
     """
 
     consumer: Consumer
@@ -82,10 +87,14 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Acquired:
-    """Outcome of Acquire.
+    """The outcome of Acquire.
 
-    existed: the record was there before. snapshot: None = there is no record.
-    dropped, dropped_id: durable filters (QoS >= 1) and id of the record that was deleted, 0 = none.
+    existed: the record was there before.
+    snapshot: the consumer; None means that there is no record.
+    log: the state of the history.
+    dropped: the durable filters (QoS >= 1) of the record that was deleted.
+    dropped_id: the id of that record; 0 means that none was deleted.
+    lost: what that record has lost, if anything.
     """
 
     existed: bool
@@ -100,21 +109,28 @@ class Acquired:
 class Advance:
     """Save the progress of a consumer: one operation for each consumer and batch.
 
-    cursor: None = unchanged. It may go back: deliveries that were never sent are given back.
-    claims: to insert or replace. A number below next_claim must be there, else ClaimNotHeld; a
-        higher one is new, and raises next_claim.
-    settled: numbers of claims to delete. Each must be there, else ClaimNotHeld.
-    copies: number -> retained copy to hold for this consumer. The offset of a message is the number
-        of the retained message that it is a copy of, 0 = of none. unheld: numbers to delete.
-    retained: filter -> the retained messages that are due now. Filters without a subscription are
+    A sink moves its cursor and enqueues in this one step, and a session settles a delivery and
+    leaves a dead letter.
+
+    cursor: the new cursor; None keeps it. It goes back when unsent deliveries are given back.
+    claims: the claims to insert or replace. A number below next_claim must be there, else the
+        outcome is ClaimNotHeld. A higher number is new, and raises next_claim.
+    settled: the numbers of the claims to delete. Each must be there, else the outcome is
+        ClaimNotHeld.
+    held: (number, retained copy) to store for this consumer. The offset of a copy is the number of
+        its retained message, or 0 if there is none.
+    unheld: the numbers of the retained copies to delete.
+    retained: (filter, the retained messages that are due now). Filters without a subscription are
         passed over.
-    received, released: packet ids of inbound QoS 2 to add and to delete.
-    next_packet_id: None = unchanged.
+    received: the inbound QoS 2 packet ids to add.
+    released: the inbound QoS 2 packet ids to delete.
+    next_packet_id: the new value; None keeps it.
     checkpoint: has no effect. It stays because log records of store format 12 have it.
-    enqueue, dead: messages for the outbox, and deliveries that become dead letters. So a sink moves
-        its cursor and enqueues in one step, and a session settles and leaves a dead letter.
-    unsent_after: the offset before the first delivery that was never sent, None = there is none.
-        The cursor may go back to there, so the store keeps the matching entries above it.
+    enqueue: messages for the outbox.
+    dead: deliveries that become dead letters.
+    unsent_after: the offset before the first delivery that was never sent, or None if there is
+        none. The cursor may go back to there, so the store keeps the matching entries above it.
+
     Outcome: None, Fenced or ClaimNotHeld. Every claim is checked before the first change.
     """
 
@@ -140,7 +156,10 @@ class Subscribe:
     """Add or replace subscriptions.
 
     A filter that is replaced keeps its from_offset if that is lower, unless it had QoS 0.
-    exact: store them as they are instead. cursor: move it in the same step, None = unchanged.
+
+    exact: store the subscriptions as they are instead.
+    cursor: move the cursor in the same step; None keeps it.
+
     Outcome: None or Fenced.
     """
 
@@ -203,11 +222,13 @@ def notice_s(gone: Consumer) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Discard:
-    """Delete a consumer with everything that only it holds. Outcome: None or Fenced.
+    """Delete a consumer with all its rows.
 
-    reset_ms: now, if the client did not ask for it: then a notice takes its place (``notice_s``).
-        0 = none does.
-    why: store a LostBacklog, if the cause has a code or the consumer a backlog. It is the outcome.
+    reset_ms: the time, if the client did not ask for the deletion. Then a notice takes the place of
+        the record (``notice_s``). With 0, none does.
+    why: store a LostBacklog, if this cause has a code or the consumer has a backlog.
+
+    Outcome: that LostBacklog, None, or Fenced.
     """
 
     consumer_id: int
@@ -225,8 +246,14 @@ class RecordLoss:
 
 @dataclass(frozen=True, slots=True)
 class Expire:
-    """Delete up to ``limit`` consumers that have expired at ``now_ms``. A notice takes the place of
-    each session (``notice_s``). why: see Discard. Outcome: tuple of Expired."""
+    """Delete up to ``limit`` consumers that have expired at ``now_ms``.
+
+    A notice takes the place of each session (``notice_s``).
+
+    why: see Discard.
+
+    Outcome: a tuple of Expired.
+    """
 
     now_ms: int
     limit: int
@@ -234,8 +261,12 @@ class Expire:
 
 
 class Expired(NamedTuple):
-    """A consumer that has expired. filters: its durable ones (QoS >= 1). was_notice: it was not a
-    session, but the notice of one."""
+    """A consumer that has expired.
+
+    filters: the consumer's durable filters (QoS >= 1).
+    was_notice: the record was not a session, but the notice of one.
+    lost: what the consumer has lost, if anything.
+    """
 
     client_id: bytes
     filters: tuple[bytes, ...]
@@ -285,13 +316,15 @@ class Prune:
     upto: later entries are left alone, None = the head.
     young_ms: a needed block that was stored since then will soon be acknowledged, so the call may
         stop there. 0 = none is young.
-    fit_bytes, fit_messages: while the history is larger, neither time counts. 0 = it never is.
+    fit_bytes: while the history is larger than this, neither time counts; 0 means no such size.
+    fit_messages: the same for the number of entries.
 
     Needed entries are deleted from the old end, if one of these says so (0 = it does not):
 
     through: delete entries up to this offset.
     older_than_ms: delete blocks that were stored before this time.
-    bytes_max, messages_max: delete while the history is larger (LogState).
+    bytes_max: delete while the history is larger (LogState).
+    messages_max: delete while the history has more entries.
 
     One call has limits:
 
@@ -337,7 +370,8 @@ class DropQos0:
     """Delete indexed entries with QoS 0, the oldest of a filter first. One call is bounded.
 
     client_id: the session that they are queued for, b"" = any, the fullest filters first.
-    messages, bytes: the call stops when it has freed so much of both.
+    messages: how many entries to delete.
+    bytes: how many bytes to free. The call stops when it has reached both.
     Outcome: how many entries were deleted.
     """
 
@@ -361,13 +395,20 @@ class Erase:
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """Begin to write to the store. The owners of all consumers are gone: their records are detached
-    at ``now_ms``, or at the latest time that the store has seen. Outcome: Opened.
+    """Begin to write to the store.
 
-    db_id, generation, boot: the new identity. minted: why the generation is new, "" = it is not.
-    head: of the history on this node. bytes_max: for Opened, if the store has none yet.
-    node: the node that takes over, of those that share a log (storage.log); b"" = there is only
-        one.
+    The owners of all consumers are gone. So their records go offline at ``now_ms``, or at the
+    latest time that the store has seen.
+
+    db_id: the id of the database.
+    generation: the generation from now on.
+    boot: the number of this opening.
+    head: the head of the history on this node.
+    bytes_max: the default limit of the history, if the store has none yet.
+    minted: why the generation is new; "" means that it is not.
+    node: the cluster node that takes over (storage.log); b"" means that there is no cluster.
+
+    Outcome: Opened.
     """
 
     db_id: str

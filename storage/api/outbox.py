@@ -1,11 +1,11 @@
-"""The outbox: messages that wait to be sent, each held by one worker at a time. The contract.
+"""The outbox: messages that wait to be sent, each leased to one worker at a time. The contract.
 
 The broker *enqueues* a message. A worker *claims* it, sends it and *settles* it. A message that
 cannot be delivered becomes a *dead letter*, which an operator can *reissue*. Each of these is an
 operation of a Batch, so it can share its transaction with others; ``Store.outbox`` reads.
 
 Rule 1. Each ClaimNext gets a claim number of its own. Extend, Settle and Release state the number.
-        They are refused (ClaimNotHeld) and change nothing if the message is not held under it any
+        They are refused (ClaimNotHeld) and change nothing if the message is not leased under it any
         more: it was claimed again, superseded, settled or purged, or its lease has ended.
 Rule 2. A lease ends at ``until_ms``, whoever looks. Reap returns such messages to their queue.
 Rule 3. No operation reads a clock or draws a random number: ``now_ms`` is the caller's.
@@ -64,9 +64,9 @@ class State(IntEnum):
     """Of a message. Numbers are stored."""
 
     WAITING = 0
-    """Due at ``due_ms``; no worker holds it."""
+    """The message is due at ``due_ms``, and is leased to no worker."""
     CLAIMED = 1
-    """A worker holds it until ``until_ms``."""
+    """The message is leased to a worker until ``until_ms``."""
     DONE = 2
     """Its receiver has it."""
     DEAD = 3
@@ -168,7 +168,7 @@ SETTLED_BY: Final[dict[Failure, MessageEvent]] = {
 
 
 class Credential(NamedTuple):
-    """States under which claim a worker holds a message.
+    """States under which claim a message is leased to a worker.
 
     claim: 1, 2, 3, ... in each database: one number for each ClaimNext, never used again.
     """
@@ -181,14 +181,18 @@ class Message(NamedTuple):
     """A message of the outbox as it is stored.
 
     id: 1, 2, 3, ... in each database, never used again.
-    message: its body, None = it was erased. Its ``expires_ms`` is the deadline; its offset is 0.
-    offset: of the history entry that the message was made of, 0 = none.
+    message: the body, or None if it was erased. Its ``expires_ms`` is the deadline; its offset is
+        0.
+    offset: the history entry that the message was made of, or 0.
     destination: the receiver, if the queue has several (a client id).
-    attempts_max: 0 = no limit.
-    created_ms: when it was enqueued. due_ms: when the next attempt is, or the last one was, due.
-    until_ms: end of the lease. ended_ms: when it reached its final state. Both: 0 = not yet.
-    claim: of the last ClaimNext, 0 = none.
-    reissue_of, reissued_as: ids of the dead letter that it replaces, and of its replacement.
+    attempts_max: the number of the last attempt; 0 means no limit.
+    created_ms: when the message was enqueued.
+    due_ms: when the next attempt is due, or the last one was.
+    until_ms: the end of the lease, or 0.
+    ended_ms: when the message reached its final state, or 0.
+    claim: the number of the last ClaimNext, or 0.
+    reissue_of: the id of the dead letter that this message replaces.
+    reissued_as: the id of the message that replaces this dead letter.
     said: what the receiver answered, in a dead letter.
     """
 
@@ -221,10 +225,10 @@ class Message(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """Figures of one queue: how many messages it has in each state, until they are purged.
+    """The counts of one queue: how many messages it has in each state, until they are purged.
 
     oldest_due_ms: when the first waiting message is due, 0 = none waits.
-    dead_bytes: of the dead letters that have a body (``Entry.size``).
+    dead_bytes: the size of the dead letters that have a body (``Entry.size``).
     """
 
     queue: bytes
@@ -242,7 +246,9 @@ class Backlog(NamedTuple):
 class AuditRecord(NamedTuple):
     """One dead letter that somebody reissued or dropped.
 
-    number: 1, 2, 3, ...; actor: name of the user who asked; new_id: 0 = it was dropped.
+    number: 1, 2, 3, ... in each database.
+    actor: the name of the user who asked.
+    new_id: the message that replaces the dead letter; 0 means that it was dropped.
     """
 
     number: int
@@ -256,7 +262,8 @@ class AuditRecord(NamedTuple):
 class DeadLetter(NamedTuple):
     """A delivery that a session gives up (Advance.dead): it enters SESSIONS as a dead letter.
 
-    message: its offset is kept. erase: keep no body.
+    message: the message, which keeps its offset.
+    erase: keep no body.
     """
 
     message: Entry
@@ -276,8 +283,8 @@ class Enqueue:
     message: its body. It is not sent after its ``expires_ms``.
     not_before_ms: when it is due; 0 = at once.
     key: idempotency key. If the queue has a message with this key, in any state, nothing is added.
-    supersede_key: a live message of the queue with this key becomes superseded, even if a worker
-        holds it. Keys are stored as hashes; b"" = none.
+    supersede_key: a live message of the queue with this key becomes superseded, even if it is
+        leased. Keys are stored as hashes; b"" = none.
     attempts_max: the attempt that makes it a dead letter, 0 = no limit.
     Outcome: Enqueued.
     """
@@ -293,8 +300,11 @@ class Enqueue:
 
 
 class Enqueued(NamedTuple):
-    """Outcome of Enqueue. is_new: False = message ``id`` has the key already. superseded: id of the
-    message that it supersedes, 0 = none."""
+    """The outcome of Enqueue.
+
+    is_new: False means that message ``id`` has the key already.
+    superseded: the id of the message that the new one supersedes, or 0.
+    """
 
     id: int
     is_new: bool
@@ -308,8 +318,11 @@ class ClaimNext:
     A message whose deadline has passed becomes expired instead. One whose body cannot be read
     becomes a dead letter (UNREADABLE). One whose last lease ended is claimed alone: if it kills its
     worker, it takes no others along.
-    until_ms: end of the lease. limit: 1 to CLAIM_MESSAGES_MAX. bytes_max: of payloads, but at least
-    one message.
+
+    until_ms: the end of the lease.
+    limit: the most messages to claim, from 1 to CLAIM_MESSAGES_MAX.
+    bytes_max: the most payload bytes to claim. One message is claimed in any case.
+
     Outcome: Claimed.
     """
 
@@ -321,8 +334,12 @@ class ClaimNext:
 
 
 class Claimed(NamedTuple):
-    """Outcome of ClaimNext. expired, unreadable: ids of messages that ended instead. more: further
-    messages may be due."""
+    """The outcome of ClaimNext.
+
+    expired: the ids of the messages that have expired instead of being claimed.
+    unreadable: the ids of the messages that have become dead letters instead.
+    more: further messages may be due.
+    """
 
     messages: tuple[Message, ...]
     expired: tuple[int, ...] = ()
@@ -387,7 +404,10 @@ class Reap:
 
 
 class Reaped(NamedTuple):
-    """Outcome of Reap: ids. more: another Reap would find more."""
+    """The outcome of Reap: the ids of the messages, by their new state.
+
+    more: another Reap would find more.
+    """
 
     waiting: tuple[int, ...]
     dead: tuple[int, ...]
@@ -426,12 +446,14 @@ class Drop:
 
 @dataclass(frozen=True, slots=True)
 class Purge:
-    """Delete up to ``limit`` messages that ended before a time, oldest first, and as many audit
-    records.
+    """Delete up to ``limit`` ended messages, oldest first, and as many audit records.
 
-    dead_before_ms: for dead letters. done_before_ms: for all others. audit_before_ms: for audit
-    records. Each: 0 = none. queue: b"" = all queues.
-    Outcome: Purged.
+    done_before_ms: delete messages, except dead letters, that ended before this time.
+    dead_before_ms: delete dead letters that ended before this time.
+    queue: the queue; b"" means all queues.
+    audit_before_ms: delete audit records from before this time.
+
+    A time of 0 deletes nothing. Outcome: PurgeOutcome.
     """
 
     done_before_ms: int
@@ -442,7 +464,10 @@ class Purge:
 
 
 class PurgeOutcome(NamedTuple):
-    """Outcome of Purge. more: another Purge would delete more."""
+    """The outcome of Purge.
+
+    more: another Purge would delete more.
+    """
 
     messages: int
     audit: int
@@ -453,7 +478,11 @@ class PurgeOutcome(NamedTuple):
 class Trim:
     """Delete up to ``limit`` dead letters, oldest first, while there are too many.
 
-    queue_max, queue_bytes_max: for each queue. all_max, all_bytes_max: for all queues together.
+    queue_max: the most dead letters of one queue.
+    queue_bytes_max: the most bytes of these.
+    all_max: the most dead letters of all queues together.
+    all_bytes_max: the most bytes of these.
+
     Outcome: Trimmed.
     """
 
@@ -475,8 +504,11 @@ class Trim:
 
 
 class Trimmed(NamedTuple):
-    """Outcome of Trim. deleted: (queue, count), in the order of the names. more: another Trim would
-    delete more."""
+    """The outcome of Trim.
+
+    deleted: (queue, count), in the order of the names.
+    more: another Trim would delete more.
+    """
 
     deleted: tuple[tuple[bytes, int], ...]
     more: bool
@@ -492,14 +524,16 @@ class OutboxReads(Protocol):
     """Reads of committed batches (Store.outbox)."""
 
     async def backlog(self) -> list[Backlog]:
-        """Figures of every queue, in the order of their names. Costs two reads a queue."""
+        """Return the counts of every queue, in the order of the names. A queue costs two reads."""
         ...
 
     async def dead_letters(
         self, queue: bytes, after: tuple[int, int] = (0, 0), limit: int = 100
     ) -> list[Message]:
-        """Dead letters in the order in which they died. after: (ended_ms, id) of the last one of
-        the page before. One with a damaged body has none."""
+        """Return dead letters in the order in which they died. One with a damaged body has none.
+
+        after: (ended_ms, id) of the last dead letter of the page before.
+        """
         ...
 
     async def show(self, message_id: int) -> Message | None:

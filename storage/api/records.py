@@ -32,11 +32,11 @@ becomes the record of the first user. No MQTT user name has a NUL [MQTT-1.5.3-2]
 
 
 GROUP: Final = b"\x00share/"
-"""The client id of a group begins with this, and goes on at random. The name of the group is a
+"""The client id of a group begins with this, and continues at random. The name of the group is a
 subscription of it, with QoS 0. No MQTT client has such an id."""
 
 SINK_PREFIX: Final = b"\x00sink/"
-"""The client id of a webhook or bridge begins with this, and goes on with its name."""
+"""The client id of a webhook or bridge begins with this, and continues with its name."""
 
 NO_LOCAL: Final = 0x04
 """Bit in Subscription.options: the client does not get its own messages [MQTT5-3.8.3-3]."""
@@ -76,22 +76,22 @@ SENT: Final = 0
 RECEIVED: Final = 1
 """Delivery.state, QoS 2: the client has sent PUBREC, so the PUBLISH is not sent again."""
 RETAINED_COPY: Final = 0x80
-"""Bit in Delivery.state: the delivery is a retained message. The store holds it for this consumer,
-and ``offset`` is its number."""
+"""Bit in Delivery.state: the delivery is a retained message. The store keeps a copy for the
+consumer, and ``offset`` is its number."""
 UNSENT: Final = 0x20
-"""Bit in Delivery.state, with HELD: the message was never sent."""
+"""Bit in Delivery.state, with RETAINED_COPY: the message was never sent."""
 
 
 class Delivery(NamedTuple):
-    """A message on its way to a consumer.
+    """A message in flight to a consumer.
 
-    offset: of the entry, or with HELD the number of the retained copy.
-    packet_id: 1..65535, unique among the deliveries of a consumer; in a group, among those of one
-        member. 0 = the member has no record.
+    offset: the offset of the entry; with RETAINED_COPY, the number of the copy.
+    packet_id: 1 to 65535, unique among the deliveries of a consumer; in a group, among those of one
+        member. 0 means that the member has no record.
     qos: 1 or 2.
-    state: SENT or RECEIVED, with or without HELD; or HELD with UNSENT.
+    state: SENT or RECEIVED, with or without RETAINED_COPY; or RETAINED_COPY with UNSENT.
     attempts: how many connections ended while this was their first delivery without an
-        acknowledgement; in a group, how many members left it. 255 at most.
+        acknowledgement; in a group, how many members left it. It is 255 at most.
     """
 
     offset: int
@@ -130,7 +130,8 @@ class RetainedDue(NamedTuple):
 class Subscription(NamedTuple):
     """One topic filter of a consumer.
 
-    filter: UTF-8 bytes. qos: granted, 0..2.
+    filter: the filter, as UTF-8.
+    qos: the granted QoS.
     options: MQTT 5 subscription options byte without the QoS bits; 0 with 3.1.1.
     identifier: MQTT 5 Subscription Identifier, 0 = none.
     from_offset: the head when it was first subscribed. Only later entries are delivered.
@@ -168,13 +169,16 @@ class Subscription(NamedTuple):
 class Consumer:
     """The record of one consumer, as stored.
 
-    id: 1, 2, 3, ..., never used again. user: b"" = anonymous.
-    generation, cursor: every matching entry up to the cursor is settled or in a claim.
-    next_claim, next_copy: the number of the next claim, and of the next retained copy.
+    id: 1, 2, 3, ..., never used again.
+    user: the user that the record belongs to; b"" means anonymous.
+    generation: the generation that the cursor belongs to.
+    cursor: every matching entry up to here is settled or in a claim.
+    next_claim: the number of the next claim.
+    next_copy: the number of the next retained copy.
     next_packet_id: where the search for a free packet id begins. 0 = the client may not know yet
         that its earlier session is gone, even if the record has subscriptions or deliveries.
     expiry_s: how long the record stays without an owner, None = for ever.
-    detached_ms: when the last owner left, 0 = an owner is attached.
+    detached_ms: when the last owner left, 0 = the consumer is online.
     qos0_after: messages with QoS 0 up to this offset are not delivered again [MQTT-4.3.1-1].
     version: MQTT protocol level of the last CONNECT (3, 4, 5).
     login: the unverified user name in the last CONNECT of an anonymous client.
@@ -205,7 +209,10 @@ def may_own(owner: bytes, login: bytes, user: bytes) -> bool:
 
 
 class WillHeader(NamedTuple):
-    """A stored will without its message. message_bytes: size of the message. See Will."""
+    """A stored will without its message. See Will.
+
+    message_bytes: the size of the message.
+    """
 
     client_id: bytes
     incarnation: bytes
@@ -220,10 +227,11 @@ class WillHeader(NamedTuple):
 class Will:
     """A will message under (client id, incarnation) [MQTT-3.1.2-8].
 
-    delay_s: MQTT 5 Will Delay Interval. message.offset is 0; message.expires_ms counts from its
-        publication. user: whose permission the topic needs.
-    due_ms: when to publish it, 0 = its connection has not ended. OVERDUE = now.
-    number: a later will of the same client has a higher one.
+    user: the user whose permission the topic needs.
+    message: the message. Its offset is 0, and its ``expires_ms`` counts from its publication.
+    delay_s: the MQTT 5 Will Delay Interval.
+    due_ms: when to publish the will. 0 means that its connection has not ended, OVERDUE means now.
+    number: a later will of the same client has a higher number.
     """
 
     client_id: bytes
@@ -245,8 +253,10 @@ class Will:
 class LogState:
     """The identity of the database and the state of its history, as one transaction saw them.
 
-    head: the last offset. floor: every entry up to here is deleted; later ones may be, too.
-    bytes: size of the history on disk. messages: how many entries it has.
+    head: the last offset.
+    floor: every entry up to here is deleted; later ones may be, too.
+    bytes: the size of the history on disk.
+    messages: how many entries the history has.
     forced: no later entry was deleted without regard to who needed it.
     """
 
@@ -285,7 +295,10 @@ class ConsumerBacklog(NamedTuple):
 
 
 class CountedBacklog(NamedTuple):
-    """A backlog and its consumer. deadline_ms: when the consumer expires, 0 = it does not."""
+    """A backlog and its consumer.
+
+    deadline_ms: when the consumer expires; 0 means that it does not.
+    """
 
     client_id: bytes
     consumer_id: int
@@ -327,9 +340,12 @@ LOSSES_MAX: Final = 10_000
 class LostBacklog(NamedTuple):
     """Messages that a consumer will never receive.
 
-    kind: "reset", "skipped", "expired", "forgotten" or "denied". code: 409, 410 or 0.
+    kind: "reset", "skipped", "expired", "forgotten" or "denied".
+    code: 409, 410 or 0.
     reason: a stable name, such as that of the limit that was exceeded.
-    after, through: the loss is between these offsets. messages: how many, 0 = none or unknown.
+    after: the loss begins above this offset.
+    through: the loss ends with this offset.
+    messages: how many messages were lost; 0 means none, or that it is not known.
     filters: (filter, from_offset) each. The store keeps the first 100, within 4 KiB.
     """
 

@@ -10,7 +10,7 @@ Rule 1. A write is a ``Batch`` of entries and operations. The store applies all 
         one transaction, or nothing.
 Rule 2. An operation that names an incarnation changes nothing unless that incarnation is on the
         record (Fenced). A refused operation does not fail its batch: its outcome is the refusal.
-Rule 3. No operation reads a clock. Times are parameters, in milliseconds since 1970.
+Rule 3. No operation reads a clock. Times are parameters, in milliseconds of broker time.
 Rule 4. The committer assigns offsets before it submits a batch, without gaps.
 
 So every write appends to the history, or compares and sets the record of one consumer with its
@@ -72,11 +72,12 @@ def settle(future: asyncio.Future[T], result: T | BaseException) -> None:
 
 
 class HistoryRange(NamedTuple):
-    """A piece of history, read and checked in one transaction.
+    """A range of the history, read and checked in one transaction.
 
-    entries: (entry, qos) in the order of offsets; qos: the result of ``accept``.
+    entries: (entry, the result of ``accept``), in the order of offsets.
     through: every entry up to here was read. It is the head when the read came to the end.
-    head: as this transaction saw it. loss: of an accepted topic, above ``after``.
+    head: the head as this transaction saw it.
+    loss: the last deleted entry of an accepted topic above ``after``, if there is one.
     """
 
     entries: list[tuple[Entry, int]]
@@ -112,7 +113,8 @@ class BacklogOwner(NamedTuple):
 
     position: it needs nothing up to here.
     after: it needs the matching entries above this offset.
-    filters: (filter, from_offset) each. in_flight: offsets of its deliveries, which it needs, too.
+    filters: (filter, from_offset) each.
+    in_flight: the offsets of its deliveries, which it needs, too.
     deadline_ms: when it expires, 0 = it does not.
     """
 
@@ -177,7 +179,8 @@ class Store(Protocol):
         subscribed: the filters are stored subscriptions of a consumer, which reads at or above its
             stored position. Then the read costs only what is queued for these filters, and may
             leave out entries that no subscriber of them needs.
-        entries_max, bytes_max: of the chunk. It has at least one entry if there is one.
+        entries_max: the most entries of the range.
+        bytes_max: the most bytes of the range. It has at least one entry if there is one.
         Raises EntryDamaged if an entry is damaged that matches, or may match. The sound entries
         before it are returned first. Raises StoreUnavailable.
         """
@@ -188,8 +191,12 @@ class Store(Protocol):
         ...
 
     async def newest(self, topics: Sequence[bytes], filters: Sequence[bytes] = ()) -> list[int]:
-        """Return the offset of the newest entry of each topic with QoS >= 1. 0 = there is none, or
-        it is too far from the head. filters: of a subscriber that has not read these entries."""
+        """Return the offset of the newest entry of each topic with QoS >= 1.
+
+        The offset is 0 if there is no such entry, or it is too far from the head.
+
+        filters: those of a subscriber that has not read these entries.
+        """
         ...
 
     async def stored_ms(self, offset: int) -> int:
@@ -200,8 +207,10 @@ class Store(Protocol):
     async def backlog_owners(
         self, after: tuple[int, int] = (0, -1), limit: int = 1000
     ) -> list[BacklogOwner]:
-        """List consumers that need history, in the order of their ids. after: position and
-        consumer_id of the last one of the page before."""
+        """List consumers that need history, in the order of their ids.
+
+        after: the position and the consumer id of the last one of the page before.
+        """
         ...
 
     async def backlog(
@@ -253,11 +262,17 @@ class Store(Protocol):
         ...
 
     async def consumers(self, after: bytes | None = None, limit: int = 1000) -> list[Consumer]:
-        """List records, a page at a time. after: client id of the last one of the page before."""
+        """List records, a page at a time.
+
+        after: the client id of the last record of the page before.
+        """
         ...
 
     async def retained(self, after: bytes | None = None, limit: int = 1000) -> list[Entry]:
-        """List retained messages. after: topic of the last one of the page before."""
+        """List retained messages, a page at a time.
+
+        after: the topic of the last message of the page before.
+        """
         ...
 
     async def will(self, incarnation: bytes) -> Will | None:

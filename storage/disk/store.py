@@ -112,7 +112,7 @@ class DurableStore(ABC):
     directory: has the database, its sidecar and the lock.
     durability: "fsync" = a committed batch is on disk; "os" = the operating system has it, so a
         crash of the machine may lose it.
-    keyring: its current key seals messages (storage.encryption.database); None = an encrypted
+    keyring: its current key encrypts messages (storage.encryption.database); None = an encrypted
         database is refused.
     """
 
@@ -126,7 +126,7 @@ class DurableStore(ABC):
         self.durability = durability
         self.keyring = keyring
         self.seal_topics = False
-        """Set it before opening, with a keyring, to seal topics and filters, too."""
+        """Set it before opening, with a keyring, to encrypt topics and filters, too."""
         self.upgrade: Callable[[DurableStore], Awaitable[None]] | None = None
         """Migrates a database of an older format, while the directory is locked."""
         self._database_keys: DatabaseKeys | None = None
@@ -172,8 +172,8 @@ class DurableStore(ABC):
         return await self._opened(partial(self._boot, now_ms))
 
     async def open_replica(self) -> tuple[Applied, LogState]:
-        """Open or create the copy of a log (storage.log): only records of the log change it. Raises
-        as ``open``."""
+        """Open or create the replica of a log (storage.log): only records of the log change it.
+        Raises as ``open``."""
         self._is_replica = True
         return await self._opened(self._follow)
 
@@ -295,7 +295,7 @@ class DurableStore(ABC):
         return database, history
 
     def _follow(self, is_new: bool, database: Database) -> tuple[Applied, LogState]:
-        """Open a copy, in the thread that writes."""
+        """Open a replica, in the thread that writes."""
         database, history = self._unlock(is_new, database)
         self._remember_files()
         return database.read(read_applied), history.ends.log(history.identity)
@@ -375,8 +375,11 @@ class DurableStore(ABC):
         done: Callable[[list[Outcome] | BaseException], None],
         confirm: Callable[[Batch, WriteTxn], None] | None = None,
     ) -> None:
-        """See storage.api.Store. confirm: called right before the commit, in the thread that
-        writes. An exception of it undoes the batch. It calls ``go_on``."""
+        """See storage.api.Store.
+
+        confirm: is called right before the commit, in the thread that writes. It must call
+            ``go_on``. If it raises, the batch is undone.
+        """
         if self._writer is None or not self._is_open:
             error = StoreUnavailable("the store is not open")
             asyncio.get_running_loop().call_soon(done, error)
@@ -385,7 +388,7 @@ class DurableStore(ABC):
         self._writer.post(partial(self._commit, batch, confirm), done, is_large=is_large)
 
     def go_on(self) -> None:
-        """Let the event loop go on, for a ``confirm`` that begins to wait."""
+        """End the rest of the event loop, for a ``confirm`` that begins to wait."""
         if self._writer is not None:
             self._writer.go_on()
 
@@ -444,11 +447,11 @@ class DurableStore(ABC):
 
         await self._in_writer(job)
 
-    # ------------------------------------------------------------------------------- sealing
+    # ---------------------------------------------------------------------------- encryption
 
     async def encrypt_with(self, keyring: Keyring, *, seal_topics: bool = False) -> list[str]:
-        """Seal new rows with the current key of another ring. The ring must have every key that is
-        in use. Returns the ids of these keys, the current one first.
+        """Encrypt new rows with the current key of another ring. The ring must have every key that
+        is in use. Returns the ids of these keys, the current one first.
 
         Raises SealKeyMissing, SealKeyWrong, StoreUnavailable; then nothing changes.
         """
@@ -464,8 +467,9 @@ class DurableStore(ABC):
         return await self._ask(self._writer, job)
 
     async def reencrypt(self) -> RekeyStep:
-        """Seal some older rows with the current key, in one transaction (storage.encryption.rekey).
-        After the last step no other key is needed. Raises StoreFull, StoreUnavailable.
+        """Re-encrypt some older rows with the current key, in one transaction
+        (storage.encryption.rekey). After the last step no other key is needed. Raises StoreFull,
+        StoreUnavailable.
         """
 
         def job(database: Database) -> RekeyStep:
@@ -524,8 +528,8 @@ class DurableStore(ABC):
         missed: Missed | None = None,
         subscribed: bool = False,
     ) -> HistoryRange:
-        """See storage.api.Store. If one transaction finds nothing, the read goes on in the next
-        one."""
+        """See storage.api.Store. If one transaction finds nothing, the read continues in the
+        next."""
         work = partial(
             reading.read,
             accept=accept,

@@ -82,7 +82,10 @@ def backlog_owner_of(
 
 
 class Counting(NamedTuple):
-    """What all counts of one transaction share. now_ms: messages expire by this time."""
+    """What all counts of one transaction share.
+
+    now_ms: messages that have expired by this time do not count.
+    """
 
     txn: ReadTxn
     ends: Ends
@@ -123,7 +126,7 @@ class Counting(NamedTuple):
         only: Collection[bytes] = (),
         through: int | None = None,
     ) -> ConsumerBacklog:
-        """Count the backlog of a consumer. only, through: see storage.api.Store.backlog."""
+        """Count the backlog of a consumer. The arguments are as in storage.api.Store.backlog."""
         try:
             return _Tally(self, record, progress, subs, only, through).count(uses_index=True)
         except IndexDamaged:

@@ -116,7 +116,7 @@ _FREEING: Final = (
     outbox.Trim,
     api.TakeOver,
 )
-"""Operations that make room: a batch of these alone may use space that is kept back for them."""
+"""Operations that free space: a batch of these alone may use the space that is kept back."""
 
 
 SEEN_MS: Final = 1000
@@ -160,7 +160,7 @@ def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome
 
 
 def frees(batch: Batch) -> bool:
-    """Return whether a batch only makes room."""
+    """Return whether a batch only frees space."""
     return not batch.entries and all(isinstance(op, _FREEING) for op in batch.ops)
 
 

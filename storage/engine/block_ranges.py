@@ -29,7 +29,10 @@ RUN_BLOCKS: Final = 64
 
 
 class BlockRange(NamedTuple):
-    """The offsets of a row. block: None = it is damaged, or missing if ``raw`` is empty."""
+    """The offsets that one row of the history covers.
+
+    block: None means that the row is damaged, or missing if ``raw`` is empty.
+    """
 
     first: int
     last: int
@@ -43,8 +46,10 @@ stale."""
 
 
 def block_range_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> BlockRange:
-    """Return the block range with an offset above the floor. is_shared: other readers may want it,
-    too."""
+    """Return the block range with an offset above the floor.
+
+    is_shared: other readers may want the block, too.
+    """
     stop = U64.pack(offset + 1)
     key, raw = next(txn.scan(Space.HISTORY, stop=stop, reverse=True), (U64.pack(offset), b""))
     first = int.from_bytes(key, "big")
@@ -110,21 +115,21 @@ class UnindexedBlocks:
         )
 
     def block_ranges(
-        self, txn: ReadTxn, ends: Ends, after: int, sieve: Prefilter
+        self, txn: ReadTxn, ends: Ends, after: int, prefilter: Prefilter
     ) -> Iterator[BlockRange]:
-        """Yield the block ranges of the tail above ``after`` that may have matching entries."""
+        """Yield the unindexed block ranges above ``after`` that may have matching entries."""
         after = max(after, ends.indexed, ends.floor)
         texts: list[bytes] = []  # of the blocks from ``run_first`` through ``after``
         while after < ends.head:
             if (run := self._runs.get(after + 1)) is not None:
                 texts = []
-                if sieve.sift(run[1]) == set():
+                if prefilter.sift(run[1]) == set():
                     after = run[0]
                     continue
             if not texts:
                 run_first = after + 1
             known = self._known.get(after + 1)
-            if known is None or sieve.sift(known[1]) != set():
+            if known is None or prefilter.sift(known[1]) != set():
                 block_range = block_range_at(txn, ends, after + 1, is_shared=True)
                 if block_range.block is None:  # damaged: no reader may pass over it
                     yield block_range

@@ -254,7 +254,12 @@ def _filter_states(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterato
 def consumer_faults(
     txn: ReadTxn, record: ConsumerRow, progress: ConsumerProgress, subs: list[Subscription] | None
 ) -> Iterator[str]:
-    """Report faults of a consumer. subs: None = they are encrypted. Raises Damage."""
+    """Report the faults of a consumer.
+
+    subs: None means that the subscriptions are encrypted.
+
+    Raises Damage.
+    """
     if progress.incarnation != record.incarnation:
         yield "the journal has another incarnation"
     if not all(1 <= packet_id <= 0xFFFF for packet_id in progress.inbound):

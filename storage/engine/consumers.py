@@ -5,8 +5,8 @@ Each reads a record, compares the incarnation, and changes rows.
 Rule 1. An operation raises refusals before its first change. So before that it also reads all rows
         that may be damaged (``tests/storage/engine/test_refusals.py``).
 Rule 2. ``_save`` keeps the rows that lead to a consumer in line with its record.
-Rule 3. Only an online consumer changes (storage.engine.journal). It is active from Acquire to
-        Detach. Any other operation activates one that is offline, for as long as it takes.
+Rule 3. Only an online consumer changes (storage.engine.journal). It is online from Acquire to
+        Detach. Any other operation brings an offline one online, for as long as it takes.
 """
 
 from __future__ import annotations
@@ -76,7 +76,10 @@ def _owned(txn: ReadTxn, consumer_id: int, incarnation: bytes) -> ConsumerRow:
 
 
 def _save(txn: WriteTxn, record: ConsumerRow, before: Rows) -> None:
-    """Write a record, and change the rows that lead to it. before: those that are there."""
+    """Write a record, and change the rows that lead to it.
+
+    before: the rows that lead to the record now.
+    """
     replace_rows(txn, before, indexes(record))
     _put(txn, record)
 
@@ -431,8 +434,7 @@ def expire(txn: WriteTxn, history: WriterState, op: Expire) -> tuple[Expired, ..
 def _delete(
     txn: WriteTxn, history: WriterState, record: ConsumerRow, why: Cause | None
 ) -> tuple[tuple[bytes, ...], LostBacklog | None]:
-    """Delete a consumer with everything that only it holds. Returns its durable filters, and what
-    it has lost."""
+    """Delete a consumer with all its rows. Returns its durable filters, and what it has lost."""
     subs = subscriptions_of(txn, record.id)
     try:
         progress = progress_of(txn, history.journal, record)

@@ -107,7 +107,7 @@ class WriterState:
         return blocks
 
     def append_block(self, txn: WriteTxn, raw: bytes) -> None:
-        """Append a block of another copy. Raises Damage if it does not follow the head."""
+        """Append a block of another replica. Raises Damage if it does not follow the head."""
         block = Block(self.ends.head + 1, raw)
         self.put_block(txn, block.first, raw)
         self.ends.head = block.last

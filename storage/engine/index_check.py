@@ -65,7 +65,10 @@ class IndexCheck:
         return {} if row is None else {entry.offset: entry for entry in row.entries()}
 
     def totals(self, *, has_seen_all: bool) -> Iterator[str]:
-        """Check the sums and ranks of each filter. has_seen_all: no block was left out."""
+        """Check the sums and ranks of each filter.
+
+        has_seen_all: no block was left out.
+        """
         txn, ranks = self._txn, Counter[Space]()
         keys = (int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.FILTER_INDEX))
         for number in [number for number, _ in groupby(keys)]:

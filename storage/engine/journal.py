@@ -1,15 +1,15 @@
-"""The journal: one row a commit holds the progress of all attached consumers.
+"""The journal: one row a commit has the progress of all online consumers.
 
-A consumer is either *active* or *at rest*. The cursor, claims and inbound packet ids of an online
-one are in the journal and in the writer's memory (``ConsumerProgress``); those of one at rest are
-in its rows. ``storage.engine.consumers`` moves them between the two.
+The cursor, claims and inbound packet ids of an online consumer are in the journal and in the
+writer's memory (``ConsumerProgress``); those of an offline one are in its rows.
+``storage.engine.consumers`` moves them between the two.
 
     key    number u64, from ``Ends.journal_first`` up to ``Ends.journal_next``, without gaps
     value  the steps of one batch in MessagePack, each an array (``Step``); checksum
 
 Rule 1. Replaying the rows gives the state in memory, in the same order. So a replica that restarts
         writes the same rows as one that does not.
-Rule 2. The journal is bounded. When it has used its room, a snapshot of all online consumers
+Rule 2. The journal is bounded. When it has used its capacity, a snapshot of all online consumers
         replaces it.
 """
 
@@ -41,8 +41,9 @@ a long row, seldom has many, and would extend its file for each snapshot."""
 class Step(NamedTuple):
     """A change of one consumer, with the fields of ``Advance``. Defaults may be left out.
 
-    cursor: None = the consumer comes to rest. incarnation, next_claim: only in the step that
-    activates it, which holds its whole state.
+    cursor: None means that the consumer goes offline.
+    incarnation: set only in the step that brings the consumer online, which has its whole state.
+    next_claim: set only in that step.
     """
 
     consumer_id: int
@@ -63,7 +64,10 @@ _decode: Final = msgspec.msgpack.Decoder(list[Step]).decode
 
 @dataclass(slots=True, eq=False)
 class ConsumerProgress:
-    """The part of a consumer that changes with every delivery. inbound: an ordered set."""
+    """The part of a consumer that changes with every delivery.
+
+    inbound: the inbound QoS 2 packet ids, as an ordered set.
+    """
 
     id: int
     incarnation: bytes
@@ -125,7 +129,7 @@ class ConsumerProgress:
             self.inbound.pop(packet_id, None)
 
     def whole(self) -> Step:
-        """Return the step that activates it."""
+        """Return the step that brings the consumer online."""
         return Step(
             self.id,
             self.cursor,
@@ -141,7 +145,10 @@ class ConsumerProgress:
 
 
 class Journal:
-    """The online consumers by id, for one thread. steps: those of the current batch."""
+    """The online consumers by id, for one thread.
+
+    steps: the steps of the current batch.
+    """
 
     __slots__ = ("_next", "online", "steps")
 
@@ -177,7 +184,7 @@ class Journal:
         progress.change(step.claims, step.settled, step.received, step.released)
 
     def begin(self, progress: ConsumerProgress) -> None:
-        """Activate a consumer, or note its new incarnation."""
+        """Bring a consumer online, or note its new incarnation."""
         self.online[progress.id] = progress
         self.steps.append(progress.whole())
 
@@ -217,7 +224,7 @@ class Journal:
             ends.journal_next += 1
 
     def _snapshot(self) -> list[bytes]:
-        """Return the rows that activate all online consumers."""
+        """Return the rows that have the whole state of all online consumers."""
         steps = [progress.whole() for progress in self.online.values()]
         return [
             _encode(steps[start : start + ROW_CONSUMERS])

@@ -115,7 +115,7 @@ def losses(txn: ReadTxn) -> Iterator[Loss]:
 
 
 def loss_after(
-    txn: ReadTxn, coarse: int, after: int, sieve: Prefilter, is_missed: Missed
+    txn: ReadTxn, coarse: int, after: int, prefilter: Prefilter, is_missed: Missed
 ) -> Loss | None:
     """Return the highest deleted entry above ``after`` that a reader would have received."""
     found = None
@@ -125,7 +125,7 @@ def loss_after(
         highest = int.from_bytes(key, "big")
         if highest <= after:
             break
-        if sieve.excludes(raw) and is_sound(raw, highest):
+        if prefilter.excludes(raw) and is_sound(raw, highest):
             continue
         for topic, offset in reversed(unpack(key, raw).items()):
             if offset > after and is_missed(topic, offset):

@@ -37,7 +37,7 @@ from storage.topics.filters import covers, is_shared
 from storage.topics.prefilter import Prefilter
 
 SLICE_BYTES_MAX: Final = 4 << 20
-"""Blocks that one transaction reads. A longer search goes on in the next one, so that other reads
+"""Blocks that one transaction reads. A longer search continues in the next one, so that other reads
 get their turn, and old pages of the database can be used again."""
 NEWEST_BYTES_MAX: Final = 64 << 20
 """Blocks that a search for the newest entries of topics reads."""
@@ -67,7 +67,7 @@ def read(
     subscribed: bool = False,
     unindexed: UnindexedBlocks | None = None,
 ) -> HistoryRange:
-    """See storage.api.Store.read; but it also stops after SLICE_BYTES_MAX. So a chunk may be empty
+    """See storage.api.Store.read; but it also stops after SLICE_BYTES_MAX. So a range may be empty
     although the read is not at the head."""
     ends = read_ends(txn)
     if after >= ends.head:
@@ -129,7 +129,10 @@ def _indexed(
     filter_states: Callable[[], list[FilterState] | None],
     searched_max: int,
 ) -> Iterator[Found]:
-    """Yield the indexed blocks with entries for a subscriber. searched_max: see MANY_FILTERS."""
+    """Yield the indexed blocks with entries for a subscriber.
+
+    searched_max: see MANY_FILTERS.
+    """
     done = max(after, ends.floor)
     for block_range in islice(block_ranges_after(txn, ends, done), searched_max):
         if block_range.block is None or block_range.last > ends.indexed:
@@ -185,14 +188,16 @@ def _loss_by_topic(
     return marks.loss_after(txn, coarse, after, Prefilter(filters), is_missed)
 
 
-def matching(block: Block, after: int, sieve: Prefilter, accept: Accept) -> Sequence[int]:
-    """Return the positions of the accepted entries above an offset, in order. accept: should
-    remember its answers."""
+def matching(block: Block, after: int, prefilter: Prefilter, accept: Accept) -> Sequence[int]:
+    """Return the positions of the accepted entries above an offset, in order.
+
+    accept: should remember its answers.
+    """
     is_sifted = len(block.packed_names) > SIFT_BYTES_MIN
-    if is_sifted and sieve.excludes(block.packed_names):
+    if is_sifted and prefilter.excludes(block.packed_names):
         return ()
     begin = bisect_right(block.offsets, after)
-    topics = sieve.sift(block.text) if is_sifted else None
+    topics = prefilter.sift(block.text) if is_sifted else None
     if topics is None:
         return list(compress(range(begin, block.count), map(accept, block.topics[begin:])))
     found = [block.positions()[topic] for topic in topics if accept(topic)]
@@ -253,7 +258,10 @@ def newest(txn: ReadTxn, topics: Sequence[bytes], filters: Sequence[bytes] = ())
 def _backwards(
     txn: ReadTxn, ends: Ends, filter_states: list[FilterState] | None
 ) -> Iterator[BlockRange]:
-    """Yield spans from the head down. Below the tail only those of these filter states, if any."""
+    """Yield block ranges from the head down.
+
+    Of the indexed blocks, only those of these filter states are yielded, if any are given.
+    """
     offset = ends.head
     while offset > max(ends.floor, ends.indexed if filter_states else 0):
         yield (block_range := block_range_at(txn, ends, offset))

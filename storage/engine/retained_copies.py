@@ -1,4 +1,4 @@
-"""Retained messages that are on their way to a consumer: the store *holds* them for it.
+"""Retained copies: the store keeps a copy of each retained message that is in flight.
 
 A large payload is not copied for each consumer: the retained message *lends* it. The retained copy
 then has no payload, but the number of the retained one. When the retained message is replaced, it
@@ -25,8 +25,10 @@ LENT_BYTES_MIN: Final = 1024
 
 
 def put_copy(txn: WriteTxn, consumer_id: int, number: int, message: Entry) -> bool:
-    """Hold a message for a consumer. Its offset is the number of the retained message, 0 = none.
-    Returns whether its payload is lent."""
+    """Store a retained copy for a consumer. Returns whether its payload is lent.
+
+    message: its offset is the number of the retained message, or 0 if there is none.
+    """
     key = U64_U64.pack(consumer_id, number)
     retained = message.offset
     if len(message.payload) < LENT_BYTES_MIN or not (retained and _is_stored(txn, message)):
@@ -71,8 +73,7 @@ def whole(txn: ReadTxn, raw: bytes) -> Entry:
 
 
 def keep_lent(txn: WriteTxn, key: bytes) -> None:
-    """Keep the retained message at ``key``, which is replaced now, for the held ones that need
-    it."""
+    """Keep the retained message at ``key``, which is replaced now, for the copies that need it."""
     raw = txn.get(Space.RETAINED, key)
     if raw is None:
         return

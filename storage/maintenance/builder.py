@@ -52,7 +52,10 @@ class Builder:
         return self._history.ends
 
     def defer(self, work: Callable[[WriteTxn], object], size: int = 0) -> None:
-        """Run ``work`` in the next transaction, maybe twice. size: bytes that it writes."""
+        """Run ``work`` in the next transaction, maybe twice.
+
+        size: how many bytes ``work`` writes.
+        """
         self._pending.append(work)
         self._bytes += size + ROW_BYTES
         if self._bytes > BATCH_BYTES:
@@ -92,12 +95,6 @@ class Builder:
             lambda txn: restore(txn, self._history, record, progress, subs), rows * ROW_BYTES
         )
 
-    def block(self, entries: Sequence[Entry], stored_ms: int) -> None:
-        """Add what is left of a block. Offsets ascend; those that are left out were deleted."""
-        if entries := [entry for entry in entries if entry.offset > self.ends.floor]:
-            first = entries[0].offset
-            self.encoded_block(first, encode_sparse(first, entries[-1].offset, entries, stored_ms))
-
     def encoded_block(self, first: int, raw: bytes) -> None:
         """Add a block as it is stored. Raises Damage."""
         block = Block(first, raw)
@@ -134,7 +131,11 @@ class Builder:
         self.row(Space.WILL, will.incarnation, encode_will(will))
 
     def message(self, row: MessageRow, queue: bytes, body: bytes | None) -> None:
-        """Add a message of the outbox. queue: its name. body: as it is stored."""
+        """Add a message of the outbox.
+
+        queue: the name of the message's queue.
+        body: the body as it is stored, or None.
+        """
 
         def put(txn: WriteTxn) -> None:
             tables = Tables(txn, self.ends)

@@ -1,6 +1,6 @@
 """``check --repair``: a sound database out of what is left of a damaged one.
 
-Nothing is mended in place. Every sound row goes into a new file (storage.maintenance.builder),
+Nothing is repaired in place. Every sound row goes into a new file (storage.maintenance.builder),
 which is checked before it takes the place of the damaged one. That is kept, with a report (REPORT).
 
 history     It begins above the last damaged block, as if the rest had been pruned: a consumer that
@@ -72,9 +72,11 @@ REPORT: Final = "repair.json"
 
 @dataclass(slots=True)
 class Repaired:
-    """The report of a repair. minted: why there is a new generation, "" = there is none.
+    """The report of a repair.
 
-    lost_through: no entry up to here is left, 0 = none was lost. left_out: a sentence for each row.
+    minted: why there is a new generation; "" means that there is none.
+    lost_through: no entry up to here is left; 0 means that none was lost.
+    left_out: a sentence for each row that was left out.
     resets: client id -> why its next CONNECT begins a new session. A long id is cut.
     """
 
@@ -132,8 +134,10 @@ def _build(data: Path, kind: Kind, incoming: Path, keyring: Keyring | None, mint
 
 
 def _identified(source: Salvage, sidecar: Sidecar | None, mints: str) -> Repaired:
-    """Begin the report with the identity of the new database. mints: why the next opening would
-    mint a generation, "" = it would not."""
+    """Begin the report with the identity of the new database.
+
+    mints: why the next opening would mint a generation; "" means that it would not.
+    """
     identity = source.read(read_identity)
     if identity is None or source.read(read_ends) is None:
         mints = "its identity or its ends were damaged"
@@ -146,8 +150,8 @@ def _identified(source: Salvage, sidecar: Sidecar | None, mints: str) -> Repaire
 class _Rebuild:
     """Fills the target, which is empty, and the report.
 
-    old: the ends of the damaged database, None = they are damaged. head: the highest offset that is
-    known to have been used.
+    old: the ends of the damaged database; None means that they are damaged.
+    head: the highest offset that is known to have been used.
     """
 
     def __init__(
@@ -324,7 +328,7 @@ class _Rebuild:
                 self.builder.row(Space.AUDIT, key, raw)
 
     def _queues(self) -> dict[int, bytes]:
-        """Number -> name of each queue. It is stored twice, with the figures and by itself."""
+        """Number -> name of each queue. It is stored twice, with the counts and by itself."""
         names: dict[int, bytes] = {}
         for key, raw in self.source.all(Space.OUTBOX_QUEUE):
             if key.startswith(NAME_PREFIX):
@@ -362,7 +366,9 @@ def _journal(ends: Ends | None, txn: ReadTxn) -> Journal:
 
 
 def _consumer(journal: Journal | None, number: int, raw: bytes, txn: ReadTxn) -> Snapshot | None:
-    """Read a consumer, None = its rows do not fit together. journal: None = it is damaged.
+    """Read a consumer. Return None if its rows do not fit together.
+
+    journal: None means that the journal is damaged.
 
     Raises RecordDamaged, Damage.
     """

@@ -64,7 +64,10 @@ PICK_PART: Final = 32
 
 
 class Damage(Exception):
-    """A block or an entry is damaged. offset: of the entry, 0 = the whole block."""
+    """A block or an entry is damaged.
+
+    offset: the offset of the entry; 0 means the whole block.
+    """
 
     def __init__(self, offset: int = 0) -> None:
         super().__init__(offset)
@@ -96,7 +99,10 @@ def _unpack_table(raw: bytes, at: int, count: int) -> list[int]:
 
 
 class Encoded(NamedTuple):
-    """An encoded block. taken: how many entries it has."""
+    """An encoded block.
+
+    taken: how many entries the block has.
+    """
 
     raw: bytes
     taken: int
@@ -184,7 +190,11 @@ def _joined(
 
 
 class _Decoded(NamedTuple):
-    """table: five numbers for each entry, as in its row. starts: where each body begins."""
+    """The parts of a block.
+
+    table: five numbers for each entry, as in its row.
+    starts: where each body begins.
+    """
 
     names: list[bytes]
     table: list[int]
@@ -195,8 +205,12 @@ class _Decoded(NamedTuple):
 class Block:
     """A block as it was read. It decodes and checks its entries one by one.
 
-    An entry's *position* is its number in the block. first, last: the offsets that the block
-    covers. offsets: of its entries. Raises Damage if anything but a body is damaged.
+    An entry's *position* is its number in the block. The constructor raises Damage if anything but
+    a body is damaged.
+
+    first: the first offset that the block covers.
+    last: the last offset that it covers.
+    offsets: the offsets of its entries.
     """
 
     def __init__(self, first: int, raw: bytes) -> None:
@@ -235,7 +249,7 @@ class Block:
             table = _unpack_table(self._raw, self._table_at, self.count)
             try:
                 topics = [names[number] for number in table[3::5]]
-            except IndexError:  # a stranger wrote it
+            except IndexError:  # another program wrote it
                 raise Damage from None
             starts = list(accumulate(table[::5], initial=self._bodies_at))
             self._parts = _Decoded(names, table, topics, starts)
@@ -422,14 +436,14 @@ def _unpack(body: bytes, bits: int, entry: Entry) -> Entry:
     return entry._replace(payload=body[at:], expires_ms=expires_ms, properties=properties)
 
 
-# A single message (retained, held, will) is a block of one entry with offset 0.
+# A single message (retained, retained copy, will) is a block of one entry with offset 0.
 
 
 def encode_message(message: Entry, number: int = 0, *, note: bytes = b"") -> bytes:
     """Encode a message by itself, as a block of one entry with offset 0.
 
-    number: of a retained message. It stands where a block has its time.
-    note: about the message. It is a second entry, if the block has room.
+    number: the number of a retained message. It stands where a block has its time.
+    note: a text about the message. It is a second entry, if the block has the capacity.
     """
     _, topic, body, qos, flags, origin, expires_ms, properties = message
     if note or expires_ms or properties or origin == topic:

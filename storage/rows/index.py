@@ -85,7 +85,11 @@ class IndexSums(NamedTuple):
 
 
 class IndexRow(NamedTuple):
-    """One row. bound: the offset in its key. packed: its index entries, in order."""
+    """One row of the index.
+
+    bound: the offset in the row's key.
+    packed: the row's index entries, in order.
+    """
 
     bound: int
     summary: IndexSums

@@ -68,7 +68,7 @@ class Space(IntEnum):
     POSITION = 14
     """filter id u64, position u64, consumer id u64 -> nothing: offline subscribers"""
     EXPIRY = 15
-    """deadline_ms u64, consumer id u64 -> nothing: detached consumers that expire"""
+    """deadline_ms u64, consumer id u64 -> nothing: offline consumers that expire"""
     ATTACHED = 16
     """consumer id u64 -> nothing: consumers that have an owner"""
     RETAINED = 17
@@ -93,7 +93,7 @@ class Space(IntEnum):
     AUDIT = 26
     """number u64 -> audit record (storage.outbox.rows)"""
     LENT = 27
-    """payloads of retained messages that held ones need (storage.engine.retained_copies)"""
+    """payloads that retained copies need (storage.engine.retained_copies)"""
     LOSS = 28
     """number u64 -> lost backlog (storage.engine.losses)"""
     LATEST = 29
@@ -116,7 +116,7 @@ MESSAGE_SPACES: Final = frozenset(
         Space.LOSS,
     }
 )
-"""Spaces whose rows hold messages, or many topics. These rows are large, and they are encrypted."""
+"""Spaces whose rows have messages, or many topics. These rows are large, and they are encrypted."""
 
 TOPIC_SPACES: Final = {Space.RETAINED: 0, Space.FILTER: 0, Space.SUBSCRIPTION: 8, Space.LATEST: 0}
 """Spaces whose keys are made of a topic or a filter, from this byte on. See ``blinded``."""
@@ -163,7 +163,7 @@ class Database(Protocol):
         """Run ``work`` in a transaction and commit it. If anything raises, nothing changes.
 
         ``work`` may run again from the start, in a new transaction (LMDB grows its map so).
-        frees: ``work`` makes room, so it may use space that is kept back for that.
+        frees: ``work`` frees space, so it may use space that is kept back for that.
         Raises StoreFull, StoreUnavailable, and the exceptions of ``work``.
         """
         ...

@@ -5,7 +5,7 @@ Rows in Space.META, each with a checksum:
     b"format"    u32 FORMAT
     b"identity"  16s db_id, 16s generation, u64 boot
     b"ends"      u64 for each field of Ends
-    b"applied"   u64 sequence, 16s digest: only of a copy (storage.log)
+    b"applied"   u64 sequence, 16s digest: only of a replica (storage.log)
     b"headroom"  u64 for each field of Headroom: only after a conversion of format 3
 """
 
@@ -54,8 +54,12 @@ def _opened(txn: ReadTxn, key: bytes, layout: Struct) -> tuple[Any, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """db_id: for ever. generation: random, see storage.disk.identity. boot: openings. Hex
-    digits."""
+    """The identity of a database. The ids are hex digits.
+
+    db_id: stays for ever.
+    generation: a random name for one life of the database (storage.disk.identity).
+    boot: how often the database was opened.
+    """
 
     db_id: str
     generation: str
@@ -77,16 +81,27 @@ class Identity:
 
 @dataclass(slots=True)
 class Ends:
-    """Numbers that a commit may change.
+    """The numbers that a commit may change.
 
-    head: the last offset. floor: every entry up to here is deleted.
-    coarse, marks, marks_merged: see storage.engine.marks; the last is the count after a merge.
-    seen_ms: the latest time of a batch, to about SEEN_MS. bytes_max: see Opened, 0 = not known yet.
+    head: the last offset.
+    floor: every entry up to here is deleted.
+    coarse: one mark for all topics (storage.engine.marks).
+    seen_ms: the latest time of a batch, to about SEEN_MS.
+    bytes_max: as in Opened; 0 means that it is not known yet.
     next_...: the next ids of consumers and filter states; in the outbox, those of messages, claims,
         queues and audit records.
-    blocks, bytes, messages: of the history. journal_...: see storage.engine.journal.
-    indexed, cleaned: see storage.engine.compaction. watermark: retention has never touched a later
-        entry. released, revisited, unpinned: where the tasks RELEASE, REVISIT and PINNED continue.
+    blocks: how many blocks the history has.
+    bytes: the size of these blocks.
+    messages: how many entries the history has.
+    marks: how many marks are stored.
+    marks_merged: how many marks there were after the last merge.
+    indexed: the frontier of the index (storage.engine.compaction).
+    cleaned: the frontier up to which blocks were cleaned.
+    watermark: retention has never touched a later entry.
+    released: where the RELEASE tasks continue.
+    revisited: where the REVISIT tasks continue.
+    unpinned: where the PINNED tasks continue.
+    journal_...: see storage.engine.journal.
     lost: no filter has lost a later entry (``FilterState.lost``).
     forced: no later entry was deleted without regard to who needed it.
     """

@@ -19,7 +19,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _EMPTY: Final = b"\x00"
-"""A key cannot be empty; no MQTT string holds a NUL [MQTT-1.5.4-2]."""
+"""A key cannot be empty; no MQTT string has a NUL [MQTT-1.5.4-2]."""
 
 
 def key_of(name: bytes) -> bytes:
@@ -59,7 +59,10 @@ class NameCache(dict[K, V]):
         self._names_max = names_max
 
     def keep(self, key: K, value: V, name_bytes: int) -> None:
-        """Add a value. name_bytes: size of the names in its key."""
+        """Add a value.
+
+        name_bytes: the size of the names in the key.
+        """
         self._bytes += name_bytes
         if len(self) >= self._names_max or self._bytes > self._bytes_max:
             super().clear()

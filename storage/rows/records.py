@@ -69,8 +69,9 @@ def _opened(
 class ConsumerRow:
     """A consumer as the writer changes it; ``consumer`` is what others see of it.
 
-    While it is active, the journal has its cursor, next_claim and next_packet_id.
-    subscriptions: how many it has, so that a repair notices a missing row.
+    While the consumer is online, the journal has its cursor, next_claim and next_packet_id.
+
+    subscriptions: how many the consumer has, so that a repair notices a missing row.
     """
 
     id: int
@@ -97,7 +98,7 @@ class ConsumerRow:
 
     @property
     def deadline_ms(self) -> int | None:
-        """When it expires; None = not while it is attached, or never."""
+        """When the consumer expires; None while it is online, or if it never does."""
         if self.detached_ms == 0 or self.expiry_s is None:
             return None
         return self.detached_ms + self.expiry_s * 1000

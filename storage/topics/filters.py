@@ -103,7 +103,8 @@ def pattern_of(topic_filter: bytes) -> bytes:
 class _Look(NamedTuple):
     """A pattern. A topic matches at most one of its filters: ``template % literals(levels)``.
 
-    levels: how many the filters have, '#' not counted. is_open: they end with '#'.
+    levels: how many the filters have, '#' not counted.
+    is_open: the filters end with '#'.
     """
 
     template: bytes
@@ -197,8 +198,10 @@ class Filters(dict[bytes, T]):
         return found
 
     def _looks_of(self, levels: int, is_special: bool) -> list[_Look]:
-        """Return the patterns for topics of so many levels. is_special: the topics begin with
-        '$'."""
+        """Return the patterns for topics of so many levels.
+
+        is_special: the topics begin with '$'.
+        """
         return [
             look
             for look in map(_look_for, self.patterns)
