@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from typing import Any, Final
 
@@ -15,8 +15,9 @@ from broker_ext.history.record import Record
 from broker_ext.history.resume import EXPIRED
 from broker_ext.history.subscription import History
 from broker_ext.metrics.counters import SAMPLE_S, HourOfSamples, Metrics
-from broker_ext.metrics.events import Events
+from broker_ext.metrics.events import Events, text_of
 from broker_ext.metrics.nodes import Cluster
+from broker_ext.metrics.problems import Unacknowledged
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.limits import Retention
 from broker_ext.routing.retained import RetainedStore
@@ -261,6 +262,19 @@ class Broker:
     async def _sample(self) -> None:
         log_state = await self.store.log()
         self.hour.add(self.metrics, self.clock.now_ms(), log_state.bytes)
+        # while the store cannot write, a QoS 2 delivery waits for the broker and not for its client
+        unacknowledged = self._unacknowledged() if self.is_writing else ()
+        self.events.problems.sample_deliveries(unacknowledged, self.clock.now_ms())
+
+    def _unacknowledged(self) -> Iterator[Unacknowledged]:
+        """Yield the oldest in-flight message of each online client that has one."""
+        for client_id, session in self.registry.owners.items():
+            window = session.subscriber.window
+            if window.sent:
+                packet_id = next((key for key, one in window.inflights.items() if one.sent), 0)
+                # a persistent session keeps its packet ids from one connection to the next
+                delivery = session.consumer_id or -session.arrival, packet_id
+                yield Unacknowledged(text_of(client_id), delivery, window.sent)
 
     # ------------------------------------------------------------------- for an operator
 

@@ -9,6 +9,7 @@ last page.
 from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
 
 from broker_ext.admin.compat import Counts, RecordKeys
+from broker_ext.metrics.problems import ProblemKind
 
 
 class Problem(TypedDict):
@@ -105,6 +106,7 @@ class EventRow(TypedDict):
 
     version: The MQTT protocol level of the connection.
     about: The details, which depend on the kind.
+    text: The event as a sentence. Its wording may change.
     """
 
     number: int
@@ -115,6 +117,7 @@ class EventRow(TypedDict):
     address: str
     version: int
     about: dict[str, Any]
+    text: str
 
 
 class EventPage(TypedDict):
@@ -176,7 +179,64 @@ class Deleted(TypedDict):
     deleted: bool
 
 
+class Published(TypedDict):
+    """A message was published.
+
+    offset: The offset of the message in the history, or 0 if no persistent subscriber needs it.
+    has_subscribers: Whether any subscription matches the topic.
+    """
+
+    offset: int
+    has_subscribers: bool
+
+
 # --------------------------------------------------------------------------------- sessions
+
+
+class ProblemRow(TypedDict):
+    """Why a client does not work.
+
+    times: The number of refusals, takeovers or connects; for no_acks, of in-flight messages.
+    since_ms: When the problem began.
+    last_ms: When the problem last occurred.
+    text: What is wrong, for a person. Its wording may change.
+    """
+
+    client_id: str
+    kind: ProblemKind
+    times: int
+    since_ms: int
+    last_ms: int
+    text: str
+
+
+class ProblemReport(TypedDict):
+    """The problems of clients.
+
+    counts: The number of clients with each kind of problem, including those beyond the limit.
+    more: Whether the list is cut.
+    """
+
+    counts: dict[str, int]
+    problems: list[ProblemRow]
+    more: bool
+
+
+class SessionCounts(TypedDict):
+    """The number of sessions.
+
+    online: The number of connected clients.
+    clean: How many of those have a clean session.
+    offline: The number of persistent sessions without a connection.
+    counted_ms: When stored sessions were counted. While this is 0, offline is a lower bound.
+    is_counting: Whether a count is in progress, which the next request continues.
+    """
+
+    online: int
+    clean: int
+    offline: int
+    counted_ms: int
+    is_counting: bool
 
 
 class Outlook(TypedDict):
@@ -247,8 +307,11 @@ class SessionRow(RecordKeys):
     Only the operation `session` returns the lists.
 
     since_ms: When the client connected or went offline.
-    waits: The number of queued and in-flight messages, counted up to 10,000.
-    holds: The size of the queued messages in bytes.
+    address: The address of the client. For an offline client it is "" once its events are gone.
+    topics: The topics of the oldest 10,000 or so queued messages.
+    problems: Why the client does not work, if the broker knows a reason.
+    waits: The number of queued and in-flight messages.
+    holds: The bytes that those messages take in the history, which max_held_bytes limits.
     loses_ms: When the session will lose messages, if that is within a day.
     near_limit: The option whose limit the session is about to exceed.
     """
@@ -259,6 +322,8 @@ class SessionRow(RecordKeys):
     connected: bool
     since_ms: int
     version: int
+    address: str
+    problems: list[ProblemRow]
     waits: NotRequired[int]
     oldest_ms: NotRequired[int]
     holds: NotRequired[int]

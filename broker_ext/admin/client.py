@@ -19,6 +19,8 @@ ADDRESS_BYTES_MAX: Final = 103
 """Longest path of a Unix socket that every POSIX system takes (Linux: 107)."""
 PAGE: Final = 100
 """Rows per request. Each may take the broker some milliseconds."""
+PAYLOAD_BYTES_MAX: Final = 256 << 10
+"""The largest payload of the operation ``publish``. In base64 it fits into a request."""
 ANSWER_S: Final = 30.0
 """How long a broker may take to answer."""
 

@@ -27,7 +27,12 @@ RECENT_MAX: Final = 20
 
 
 class Usage(NamedTuple):
-    """How much of a limit is used. limit: the name of its option. maximum: 0 = unlimited."""
+    """How much of a limit is used.
+
+    limit: The name of the limit's option.
+    used: The amount that counts against the limit.
+    maximum: The value of the limit; 0 means no limit.
+    """
 
     limit: str
     used: int
@@ -59,10 +64,13 @@ def history_usage(broker: Broker, log: LogState) -> Usage:
 
 
 class Forecast(NamedTuple):
-    """Subscribers by their id in the store, the most urgent first.
+    """The subscribers that are about to lose messages, by their id in the store, most urgent first.
 
-    backlogs: as counted at ``counted_ms``. largest: b"" = none. deadlines: when a session will lose
-    messages, if within a day. near_limit: those that a little more traffic would hit.
+    backlogs: The backlog of each session at ``counted_ms``.
+    counted_ms: When the backlogs were counted.
+    largest: The session with the largest backlog, or b"" if none has one.
+    deadlines: When each subscriber will lose messages, if that is within a day.
+    near_limit: The subscribers that a little more traffic would take beyond a limit.
     """
 
     backlogs: dict[bytes, BacklogSize]
@@ -101,8 +109,10 @@ async def forecast(broker: Broker) -> Forecast:
 async def _first_to_lose(
     broker: Broker, sessions: Mapping[bytes, BacklogSize], limit: str
 ) -> bytes:
-    """The session, sink or shared subscription that holds most of what a limit on the history
-    measures, b"" = nothing is queued."""
+    """Return the session, sink or group that takes most of a limit on the history.
+
+    Returns b"" if nothing is queued.
+    """
     amount = attrgetter(limit.removeprefix("max_"))
     amounts = {name: amount(backlog) for name, backlog in sessions.items()}
     for name in [*(sink.client_id for sink in broker.sinks.sinks), *group_names(broker)]:
@@ -118,7 +128,7 @@ def _unwanted(broker: Broker) -> Iterator[LostBacklog]:
 
 
 def lost_today(broker: Broker) -> dict[bytes, int]:
-    """Who lost messages within a day, and when last; newest first."""
+    """Return when each subscriber last lost messages within a day, newest first."""
     since_ms = broker.clock.now_ms() - DAY_MS
     groups = group_names(broker)  # a group's losses are recorded under its id or its name
     found: dict[bytes, int] = {}
@@ -168,7 +178,7 @@ def loss_rows(broker: Broker, newest_first: Iterable[LostBacklog]) -> list[answe
 
 
 def group_names(broker: Broker) -> dict[bytes, bytes]:
-    """The id of each shared subscription's record -> its name."""
+    """Return the name of each shared subscription, by the id of its record."""
     groups = broker.groups.groups.items()
     return {group.record.client_id: name for name, group in groups if group.durable}
 

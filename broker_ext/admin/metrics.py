@@ -1,6 +1,6 @@
 """The metrics of one broker in the format of Prometheus.
 
-They are read when somebody asks, so they cost nothing otherwise.
+The values are read at each scrape, so they cost nothing otherwise.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from broker_ext.admin.answers import QueueRow
 from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import session_usage
 from broker_ext.admin.outbox import outbox_backlog
+from broker_ext.admin.problems import problem_counts
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
@@ -25,7 +26,7 @@ from broker_ext.retention.urgency import BacklogSize
 from storage.api import LogState
 
 BACKLOG_OWNERS_MAX: Final = 10
-"""Sessions with a series of their own."""
+"""How many sessions have a series of their own."""
 
 COUNTERS: Final = {
     "connections": "Network connections that were accepted.",
@@ -52,7 +53,7 @@ COUNTERS: Final = {
     "pruned_blocks": "Blocks of the history that were deleted.",
     "wills": "Wills that were published.",
 }
-"""Count of ``Metrics`` -> what it is."""
+"""The help text of each counter of ``Metrics``."""
 
 LABELLED: Final = {
     ("dropped", "reason", "Accepted messages that did not reach a subscriber."): {
@@ -64,7 +65,7 @@ LABELLED: Final = {
         "refused_topics": "topic_too_long",
     },
 }
-"""Name, label and meaning of a counter -> counts of ``Metrics`` -> value of the label."""
+"""By a metric's name, label and help text: the label's value for each counter of ``Metrics``."""
 
 RESETS: Final = (
     "history-pruned",
@@ -89,7 +90,7 @@ SINKS: Final = {
     "resets": "Times that a sink lost its place in the history.",
     "gaps": "Gaps in the history that a sink skipped.",
 }
-"""Count of ``SinkFigures`` -> what it is."""
+"""The help text of each counter of ``SinkFigures``."""
 
 
 class _Families:
@@ -105,13 +106,17 @@ class _Families:
 async def exposition(
     broker: Broker, accept: str, urgent: Mapping[bytes, BacklogSize]
 ) -> tuple[bytes, str]:
-    """Tell everything that is measured. accept: header of the request. urgent: sessions, the most
-    urgent first. Returns text and its type."""
+    """Return the text of all metrics, and its content type.
+
+    accept: The Accept header of the request.
+    urgent: The backlogs of the most urgent sessions, in that order.
+    """
     registry = CollectorRegistry(auto_describe=False)
     families = list(_counters(broker))
     if broker.is_loaded:
         families += [*_gauges(broker, await broker.store.log()), *_backlog_owners(urgent)]
         families += [*_risk(broker, urgent), *_sinks(await outbox_backlog(broker))]
+        families.append(_problems(broker))
     if broker.cluster is not None:
         families += _nodes(broker.cluster, await servers_of(broker.cluster))
     registry.register(_Families(families))
@@ -126,8 +131,8 @@ def _counters(broker: Broker) -> Iterator[Metric]:
         yield CounterMetricFamily(_named(name), meaning, value=getattr(metrics, name))
     for (name, label, meaning), reasons in LABELLED.items():
         family = CounterMetricFamily(_named(name), meaning, labels=[label])
-        for figure, reason in reasons.items():
-            family.add_metric([reason], getattr(metrics, figure))
+        for counter, reason in reasons.items():
+            family.add_metric([reason], getattr(metrics, counter))
         yield family
     resets = CounterMetricFamily(_named("resets"), "Sessions that were reset.", labels=["reason"])
     for reason, times in (dict.fromkeys(RESETS, 0) | metrics.resets).items():
@@ -142,7 +147,7 @@ def _counters(broker: Broker) -> Iterator[Metric]:
 
 def _backlog_owners(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
     """The most urgent sessions: a few, because each label is a series of its own."""
-    waiting, held = (
+    backlog_messages, backlog_bytes = (
         GaugeMetricFamily(
             _named(name), f"{meaning}, for the most urgent ones.", labels=["client_id"]
         )
@@ -152,16 +157,16 @@ def _backlog_owners(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
         )
     )
     for client_id, backlog in islice(urgent.items(), BACKLOG_OWNERS_MAX):
-        waiting.add_metric([_label(text_of(client_id))], backlog.messages)
-        held.add_metric([_label(text_of(client_id))], backlog.bytes)
-    return [waiting, held]
+        backlog_messages.add_metric([_label(text_of(client_id))], backlog.messages)
+        backlog_bytes.add_metric([_label(text_of(client_id))], backlog.bytes)
+    return [backlog_messages, backlog_bytes]
 
 
 def _risk(broker: Broker, urgent: Mapping[bytes, BacklogSize]) -> Iterator[Metric]:
     counted_ms = broker.retention.urgency.counted_ms
     if not counted_ms:
         return  # the first count is still running, and 0 would say that all is well
-    shares = (session_usage(broker.settings, held).share for held in urgent.values())
+    shares = (session_usage(broker.settings, backlog).share for backlog in urgent.values())
     yield GaugeMetricFamily(
         _named("session_limit_ratio"),
         "The fullest backlog, as a share of max_held_messages or max_held_bytes.",
@@ -172,6 +177,15 @@ def _risk(broker: Broker, urgent: Mapping[bytes, BacklogSize]) -> Iterator[Metri
         "Time since the backlogs of sessions were counted.",
         value=(broker.clock.now_ms() - counted_ms) / 1000,
     )
+
+
+def _problems(broker: Broker) -> Metric:
+    family = GaugeMetricFamily(
+        _named("client_problems"), "Clients that have a problem of this kind.", labels=["kind"]
+    )
+    for kind, clients in problem_counts(broker).items():
+        family.add_metric([kind], clients)
+    return family
 
 
 def _sinks(queues: Iterable[QueueRow]) -> list[Metric]:

@@ -20,6 +20,9 @@ import msgspec
 from broker_ext.admin import cluster, losses, outbox, overview, sessions
 from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.problems import problems
+from broker_ext.admin.publish import publish
+from broker_ext.admin.session_scan import session_counts
 from broker_ext.admin.trace import trace
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import owner_of
@@ -28,6 +31,9 @@ from storage.api.errors import StoreError, StoreUnavailable
 OPERATIONS: Final[dict[str, Operation]] = {
     "sessions": sessions.sessions,
     "session": sessions.session,
+    "session_counts": session_counts,
+    "problems": problems,
+    "publish": publish,
     "losses": losses.losses,
     "trace": trace,
     "events": overview.events,
@@ -55,6 +61,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
 WRITES: Final = frozenset(
     {
         "kick",
+        "publish",
         "assign",
         "forget",
         "retained_delete",
@@ -74,6 +81,8 @@ log = logging.getLogger("amqtt_durable.control")
 
 LOGGED_MAX: Final = 300
 """The most characters of a call's arguments that are logged."""
+NEVER_LOGGED: Final = frozenset({"payload", "correlation_data", "user_properties"})
+"""Arguments that hold the content of a message (P13)."""
 
 
 class Caller(NamedTuple):
@@ -114,7 +123,8 @@ class Operations:
             return error(refusal.code, str(refusal))
         status, answer = await self._carry_out(name, operation, given)
         if name in WRITES:
-            arguments = " ".join(f"{key}={value!r}" for key, value in given.items())[:LOGGED_MAX]
+            logged = (item for item in given.items() if item[0] not in NEVER_LOGGED)
+            arguments = " ".join(f"{key}={value!r}" for key, value in logged)[:LOGGED_MAX]
             log.info("%s asked for %s %s: %d", caller.name, name, arguments, status)
         return status, answer
 

@@ -10,6 +10,7 @@ from typing import Final, cast
 from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.sentences import event_row
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import Sample
 from broker_ext.metrics.events import LEVELS, text_of
@@ -99,7 +100,7 @@ async def events(
                 found = broker.events.after(after, client_id, kind)
     page = found[:limit] if after else found[-limit:]
     return {
-        "events": [cast("answers.EventRow", event._asdict()) for event in page],
+        "events": [event_row(event) for event in page],
         "next": page[-1].number if page else after,
     }
 

@@ -1,25 +1,27 @@
-"""Sessions, as an operator asks about them: what waits for each, since when, and what its client
-would be told if it came now.
+"""Operations on sessions: listing and describing them, and `kick`, `forget` and `assign`.
 
-What its client would be told is decided by the code that decides it at a CONNECT.
+What a client would get on reconnect is decided by the code that decides it at a CONNECT.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import heapq
 from collections.abc import Awaitable, Iterable
-from typing import Final, Protocol, cast
+from typing import Final, Literal, Protocol
 
 from broker_ext.admin import answers, compat
-from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
+from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today
+from broker_ext.admin.problems import problems_of, troubled_clients
+from broker_ext.admin.sentences import event_row
 from broker_ext.admin.session_backlog import queued_topics
+from broker_ext.admin.session_list import SessionQuery, list_page
 from broker_ext.broker import Broker
+from broker_ext.connections.connection import Connection
 from broker_ext.history.reader import began
-from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_blank, is_untold, verdict
+from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_untold, verdict
 from broker_ext.metrics.events import text_of
 from broker_ext.sessions.connect import GaveUpError
 from broker_ext.sessions.peer import End, EndKind
@@ -30,19 +32,16 @@ from storage.api import (
     RETAINED_COPY,
     UNCLAIMED,
     UNSENT,
-    Consumer,
     Delivery,
     Snapshot,
     Store,
 )
-from storage.api.errors import EntryDamaged, EntryGone, RecordDamaged
+from storage.api.errors import EntryDamaged, EntryGone
 from storage.system.clock import Clock
 
 LISTED_MAX: Final = 100
 """Topics, and deliveries in flight, that are listed for one session."""
 
-URGENT, STORED, TRANSIENT = "u", "s", "t"
-"""What a page of ``sessions`` goes on with."""
 KICKED: Final = End(EndKind.KICKED, reason=Reason.ADMINISTRATIVE_ACTION)
 """An operator closed the connection; its will is published, as for every other close by the
 server [MQTT-3.1.2-8]."""
@@ -70,8 +69,10 @@ class SessionSource(Protocol):
     clock: Clock
 
     async def forget(self, client_id: bytes) -> bool:
-        """Delete a session, connected or not; whether there was one. Raises StoreError,
-        GaveUpError."""
+        """Delete a session, online or offline. Returns whether there was one.
+
+        Raises StoreError, GaveUpError.
+        """
         ...
 
     async def assign(self, client_id: bytes, user: bytes) -> bool:
@@ -79,71 +80,57 @@ class SessionSource(Protocol):
         ...
 
 
-async def sessions(broker: Broker, *, after: str = "", limit: int = 100) -> answers.SessionPage:
+async def sessions(
+    broker: Broker,
+    *,
+    search: str = "",
+    user: str | None = None,
+    state: Literal["online", "offline"] | None = None,
+    after: str = "",
+    limit: int = 100,
+) -> answers.SessionPage:
     """List sessions: the most urgent first, then persistent and clean sessions by client id.
 
-    A session that becomes urgent between two pages may be listed twice, or not at all.
+    One request reads 5,000 stored sessions at most, so a page may be short or empty although next
+    is not. A session that becomes urgent between two pages may be listed twice, or not at all.
+
+    search: Only client ids that contain this text are listed, in upper or lower case.
+    user: Only this user's sessions are listed; "" is the anonymous user.
+    state: Only online or only offline sessions are listed.
     """
     limit = min(max(limit, 1), PAGE_MAX)
+    query = SessionQuery(search.casefold(), None if user is None else name_of(user), state)
     ahead = await forecast(broker)
-    urgent = _urgent(broker, ahead)
+    client_ids, following = await list_page(broker, query, _urgent(broker, ahead), after, limit)
     rows: list[answers.SessionRow] = []
-    place = after or URGENT
-    while place and len(rows) < limit:
-        names, place = await _names(broker, urgent, place, limit - len(rows))
-        for name in names:
-            owner = broker.registry.owners.get(name)
-            if owner is not None and not owner.durable:
-                rows.append(_transient(owner))
-            elif (snapshot := await broker.store.snapshot(name)) is not None:
-                rows.append(await _stored(broker, snapshot, ahead))
-    return {"sessions": rows, "next": place}
+    for client_id in client_ids:
+        owner = broker.registry.owners.get(client_id)
+        if owner is not None and not owner.durable:
+            rows.append(_transient(broker, owner))
+        elif (snapshot := await broker.store.snapshot(client_id)) is not None:
+            rows.append(await _stored(broker, snapshot, ahead))
+    return {"sessions": rows, "next": following}
 
 
 def _urgent(broker: Broker, ahead: Forecast) -> list[bytes]:
-    """The most urgent sessions: those about to lose messages, those that were reset and whose
-    client does not know yet, then the largest backlogs."""
+    """Return the client ids that are listed first.
+
+    Their order is: sessions about to lose messages, clients that do not work, sessions whose client
+    does not know of its reset yet, and the largest backlogs.
+    """
     lost = [name for name in lost_today(broker) if name in broker.losses.resets_to_report]
-    names = dict.fromkeys([*ahead.near_limit, *ahead.deadlines, *lost, *ahead.backlogs])
-    return [name for name in names if name[:1] != b"\x00"]
-
-
-async def _names(
-    broker: Broker, urgent: list[bytes], place: str, limit: int
-) -> tuple[list[bytes], str]:
-    """Some client ids from a place in the list on, and the next place."""
-    kind, last = place[:1], place[1:]
-    if kind == URGENT:
-        begin = number_of(last or "0")
-        end = begin + limit
-        following = f"{URGENT}{end}" if end < len(urgent) else STORED
-        return urgent[begin:end], following
-    if kind == STORED:
-        records = await broker.store.consumers(name_of(last) if last else None, limit)
-        known = set(urgent)
-        found = [
-            r.client_id for r in records if r.client_id not in known and await is_session(broker, r)
-        ]
-        is_over = len(records) < limit
-        return found, TRANSIENT if is_over else STORED + records[-1].client_id.decode()
-    if kind != TRANSIENT:
-        raise OperationRefused(400, "'after' must be the 'next' of the previous page")
-    begin_name = name_of(last)
-    names = (n for n, s in broker.registry.owners.items() if not s.durable and n > begin_name)
-    page = heapq.nsmallest(limit + 1, names)
-    return page[:limit], TRANSIENT + page[limit - 1].decode() if len(page) > limit else ""
+    troubled = troubled_clients(broker, LISTED_MAX)
+    names = dict.fromkeys([*ahead.near_limit, *ahead.deadlines, *troubled, *lost, *ahead.backlogs])
+    return [name for name in names if name[:1] not in {b"", b"\x00"}]
 
 
 async def session(broker: Broker, *, client_id: str) -> answers.SessionRow:
     """Get one session with its subscriptions, backlog, in-flight messages and events."""
     name = name_of(client_id)
-    events = [
-        cast("answers.EventRow", event._asdict())
-        for event in broker.events.after(0, client_id)[-LISTED_MAX:]
-    ]
+    events = [event_row(event) for event in broker.events.after(0, client_id)[-LISTED_MAX:]]
     owner = broker.registry.owners.get(name)
     if owner is not None and not owner.durable:
-        return {**_transient(owner), "events": events}
+        return {**_transient(broker, owner), "events": events}
     snapshot = None if name[:1] == b"\x00" else await broker.store.snapshot(name)
     if snapshot is None:
         raise OperationRefused(404, f"there is no session {client_id!r}")
@@ -160,21 +147,24 @@ async def kick(broker: Broker, *, client_id: str) -> answers.Kicked:
 
 
 async def forget(
-    place: SessionSource,
+    source: SessionSource,
     *,
     client_id: str | None = None,
     user: str | None = None,
     older_than_ms: int = 0,
     after: str | None = None,
 ) -> answers.Forgotten:
-    """Delete one session, or the persistent sessions of a user (null = any) that have been offline
-    for older_than_ms."""
-    names, more = await _select(place, client_id, user, after, older_than_ms)
-    return {"forgotten": await _count(map(place.forget, names)), "next": more}
+    """Delete one session, or the persistent sessions that match user and older_than_ms.
+
+    user: The sessions belong to this user; null means any user.
+    older_than_ms: The sessions have been offline for at least so long.
+    """
+    names, more = await _select(source, client_id, user, after, older_than_ms)
+    return {"forgotten": await _count(map(source.forget, names)), "next": more}
 
 
 async def assign(
-    place: SessionSource,
+    source: SessionSource,
     *,
     user: str,
     client_id: str | None = None,
@@ -191,23 +181,26 @@ async def assign(
     owner = name_of(user)
     if len(owner) > USER_BYTES_MAX or b"\x00" in owner:
         raise OperationRefused(400, "that is not a valid MQTT user name")
-    names, more = await _select(place, client_id, from_user, after)
-    return {"assigned": await _count(place.assign(name, owner) for name in names), "next": more}
+    names, more = await _select(source, client_id, from_user, after)
+    return {"assigned": await _count(source.assign(name, owner) for name in names), "next": more}
 
 
 async def _select(
-    place: SessionSource,
+    source: SessionSource,
     client_id: str | None,
     user: str | None,
     after: str | None,
     offline_ms: int = 0,
 ) -> tuple[list[bytes], str | None]:
-    """One session, or a page of those of a user (None = any); and where the next page begins."""
+    """Return one session or a page of sessions, and where the next page begins.
+
+    user: The sessions belong to this user; None means any user.
+    """
     if client_id is not None:
         return [] if client_id.startswith("\x00") else [name_of(client_id)], None
-    page = await place.store.consumers(None if after is None else name_of(after), CHANGED_MAX)
+    page = await source.store.consumers(None if after is None else name_of(after), CHANGED_MAX)
     owner = None if user is None else name_of(user)
-    before_ms = place.clock.now_ms() - offline_ms
+    before_ms = source.clock.now_ms() - offline_ms
     chosen = [
         consumer.client_id
         for consumer in page
@@ -226,36 +219,28 @@ async def _count(changes: Iterable[Awaitable[bool]]) -> int:
         raise OperationRefused(409, "a session is busy connecting; try again") from None
 
 
-async def is_session(broker: Broker, record: Consumer) -> bool:
-    """Not a group or a sink, nor a record that only says that a session is gone."""
-    if record.client_id[:1] == b"\x00":
-        return False
-    if record.next_packet_id or record.client_id in broker.registry.owners:
-        return True
-    try:
-        snapshot = await broker.store.snapshot(record.client_id)
-    except RecordDamaged:
-        return True  # it has rows besides its record
-    return snapshot is not None and not is_blank(snapshot)
-
-
 async def _stored(
     broker: Broker, snapshot: Snapshot, ahead: Forecast, *, has_details: bool = False
 ) -> answers.SessionRow:
-    """A persistent session. has_details: with its subscriptions, topics and deliveries."""
+    """Describe a persistent session.
+
+    has_details: Whether its subscriptions, topics, losses and deliveries are listed too.
+    """
     consumer = snapshot.consumer
     owner = broker.registry.owners.get(consumer.client_id)
     expires = owner is None and consumer.expiry_s is not None
     near = ahead.near_limit.get(consumer.client_id)
     owed = await broker.store.backlog(consumer.client_id, broker.clock.now_ms())
     in_flight = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
-    told: answers.SessionRow = {
+    row: answers.SessionRow = {
         "client_id": text_of(consumer.client_id),
         "user": "" if consumer.user == UNCLAIMED else text_of(consumer.user),
         "kind": "durable",
         "connected": owner is not None,
         "since_ms": consumer.detached_ms if owner is None else owner.peer.since_ms,
         "version": consumer.version,
+        "address": _address(broker, consumer.client_id),
+        "problems": problems_of(broker, consumer.client_id),
         "waits": owed.messages,
         "oldest_ms": await broker.store.stored_ms(owed.oldest) if owed.oldest else 0,
         "holds": owed.bytes,
@@ -265,11 +250,11 @@ async def _stored(
         "now": await _outlook(broker, snapshot),
     }
     position = consumer.cursor if owner is None else owner.subscriber.cursor.at
-    compat.add_record_keys(told, consumer, broker.committer.head - position)
+    compat.add_record_keys(row, consumer, broker.committer.head - position)
     if has_details:
         topics = await queued_topics(broker, snapshot)
         lost = [one for one in broker.losses.recent if one.client_id == consumer.client_id]
-        told |= {
+        row |= {
             "subscriptions": [
                 {
                     "filter": text_of(s.filter),
@@ -287,11 +272,11 @@ async def _stored(
             "under_way_count": len(in_flight),
             "under_way": [await _delivery(broker, snapshot, one) for one in in_flight[:LISTED_MAX]],
         }
-    return told
+    return row
 
 
-def _transient(session: Session) -> answers.SessionRow:
-    """One that is in memory only, and connected."""
+def _transient(broker: Broker, session: Session) -> answers.SessionRow:
+    """Describe a clean session."""
     return {
         "client_id": text_of(session.client_id),
         "user": text_of(session.user),
@@ -299,16 +284,26 @@ def _transient(session: Session) -> answers.SessionRow:
         "connected": True,
         "since_ms": session.peer.since_ms,
         "version": session.peer.version,
+        "address": _address(broker, session.client_id),
+        "problems": problems_of(broker, session.client_id),
     }
 
 
+def _address(broker: Broker, client_id: bytes) -> str:
+    """Return the address of a client's connection, or of its last one; "" if it is unknown."""
+    owner = broker.registry.owners.get(client_id)
+    if owner is not None and isinstance(owner.peer, Connection):
+        return owner.peer.peername
+    return broker.events.last_address(text_of(client_id))
+
+
 async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
-    """What a client would be told if it came now, and did not ask for a clean start."""
+    """Return what the client would get if it reconnected now without Clean Start."""
     if is_untold(snapshot):  # an earlier session is gone, and its client does not know it yet
         reason_string = broker.losses.resets_to_report.get(snapshot.consumer.client_id, GONE)
         code, _, reason = dict(reason_string.pairs)[b"resume"].decode().partition(" ")
-        is_worded = reason_string in (DELETED, EXPIRED, GONE)
-        why = reason_string.text.decode() if is_worded else f"{LOST[code]} ({reason})"
+        has_own_text = reason_string in (DELETED, EXPIRED, GONE)
+        why = reason_string.text.decode() if has_own_text else f"{LOST[code]} ({reason})"
         text = f"{OUTLOOK[Verdict.RESET]}: {why}"
         return {"code": int(code), "session_present": False, "reason": reason, "text": text}
     finding = verdict(

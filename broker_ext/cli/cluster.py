@@ -12,7 +12,8 @@ import typer
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker
 from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption
-from broker_ext.cli.printing import print_json, readable, rows
+from broker_ext.cli.printing import print_json, readable
+from broker_ext.cli.tables import print_table
 
 app = typer.Typer()
 
@@ -47,7 +48,9 @@ def show_cluster(
         print_json(found)
     else:
         columns = ("node", "role", "behind", "address", "trouble")
-        rows(columns, [[readable(str(node[name])) for name in columns] for node in found["nodes"]])
+        print_table(
+            columns, [[readable(str(node[name])) for name in columns] for node in found["nodes"]]
+        )
         for node in found["nodes"]:
             for line in filter(
                 None, [node.get("forwarding_trouble"), *node.get("differences", ())]
@@ -55,7 +58,7 @@ def show_cluster(
                 typer.echo(readable(f"{node['node']}: {line}"))
         typer.echo()
         servers = [(readable(server["name"]), server["state"]) for server in found["servers"]]
-        rows(("NATS server", "state"), servers or [("none answers", "")])
+        print_table(("NATS server", "state"), servers or [("none answers", "")])
     if not found["owner"]:
         raise typer.Exit(1)
 

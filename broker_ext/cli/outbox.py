@@ -15,7 +15,8 @@ from broker_ext.admin.errors import CannotOperate, OperationRefused
 from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
 from broker_ext.cli.compat import DaysOption, UnmaskOption, kept_ms
 from broker_ext.cli.options import JsonOption, LimitOption, duration
-from broker_ext.cli.printing import date, print_json, readable, rows, sink_state
+from broker_ext.cli.printing import date, print_json, readable, sink_state
+from broker_ext.cli.tables import print_table
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, pretty_exceptions_enable=False)
 
@@ -226,7 +227,7 @@ def _print(found: list[dict[str, Any]], columns: Columns, *, as_json: bool) -> N
     if as_json:
         print_json(found)
     else:
-        rows(tuple(columns), [[cell(one) for cell in columns.values()] for one in found])
+        print_table(tuple(columns), [[cell(one) for cell in columns.values()] for one in found])
 
 
 def _queues(target: BrokerOrStore, only: str | None) -> list[str]:

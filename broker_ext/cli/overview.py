@@ -20,6 +20,7 @@ from broker_ext.cli.printing import (
     print_json,
     readable,
 )
+from broker_ext.cli.tables import print_wrapped
 
 app = typer.Typer()
 
@@ -49,7 +50,7 @@ def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> Non
         print_json({**found, "losses": losses})
         return
     for line in (history_line(found, losses), *loss_lines(losses, call(data, "outbox_backlog"))):
-        typer.echo(line)
+        print_wrapped(line)
 
 
 @app.command()

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import typer
 
 from broker_ext.admin.client import pages
+from broker_ext.cli.tables import print_table
 
 STALE_MS: Final = 30_000
 """Older numbers are printed with their age."""
@@ -97,10 +98,13 @@ def _and_others(loss: dict[str, Any]) -> str:
 
 
 def event_line(found: dict[str, Any]) -> str:
-    """An event of the broker."""
-    from broker_ext.metrics.events import Event  # noqa: PLC0415 - the store comes with it
+    """Describe an event with its time."""
+    return f"{date(found['at_ms'])}  {escaped(found['text'])}"
 
-    return f"{date(found['at_ms'])} {Event(**found)}"
+
+def escaped(sentence: str) -> str:
+    """Escape the control characters of names within a sentence."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in sentence)
 
 
 def print_json(found: object) -> None:
@@ -111,22 +115,6 @@ def print_json(found: object) -> None:
 def readable(text: str) -> str:
     """Quote text that has control characters, which a terminal would interpret."""
     return text if text.isprintable() else repr(text)
-
-
-WIDTH_MAX: Final = 60
-
-
-def rows(heads: Sequence[str], lines: Sequence[Sequence[str]]) -> None:
-    """Print columns, each as wide as its widest entry; a very long one moves its own line only."""
-    columns = zip(heads, *lines, strict=True)
-    widths = [min(max(map(len, column)), WIDTH_MAX) for column in columns]
-
-    def line(cells: Sequence[str]) -> str:
-        padded: Iterator[str] = (c.ljust(w) for c, w in zip(cells, widths, strict=True))
-        return "  ".join(padded).rstrip()
-
-    for cells in (heads, *lines):
-        typer.echo(line(cells))
 
 
 def listing(
@@ -144,6 +132,6 @@ def listing(
     if as_json:
         print_json({operation: found, "more": more})
         return
-    rows(heads, [cells_of(row) for row in found])
+    print_table(heads, [cells_of(row) for row in found])
     if more:
         typer.echo(f"and more; `--limit` is {limit}")

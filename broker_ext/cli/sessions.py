@@ -1,39 +1,40 @@
-"""`sessions`, `session`, `kick`, `forget` and `assign`."""
+"""`sessions`, `session`, `problems`, `kick`, `forget` and `assign`."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Any, Final
+from http import HTTPStatus
+from pathlib import Path
+from typing import Annotated, Any, Literal
 
 import typer
 
-from broker_ext.admin.client import call
+from broker_ext.admin.client import call, pages
+from broker_ext.admin.errors import OperationRefused
+from broker_ext.cli import session_views as views
 from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
 from broker_ext.cli.compat import UnmaskOption
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, duration
-from broker_ext.cli.printing import (
-    ago,
-    date,
-    event_line,
-    lasting,
-    listing,
-    print_json,
-    readable,
-    rows,
-    size,
-)
+from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, LimitOption, duration
+from broker_ext.cli.printing import print_json, readable
 
 app = typer.Typer()
-
-COLUMNS: Final = ("client id", "state", "for", "backlog", "oldest", "size", "on reconnect")
-MOST: Final = 10_000
-"""What a broker counts for a session."""
 
 
 @app.command()
 def sessions(
+    search: Annotated[str, typer.Argument(metavar="[PART_OF_ID]", show_default=False)] = "",
+    *,
+    user: Annotated[
+        str | None,
+        typer.Option("--user", metavar="USER", help="Only this user's; '' is anonymous."),
+    ] = None,
+    state: Annotated[
+        Literal["online", "offline"] | None, typer.Option(help="Only those in this state.")
+    ] = None,
+    count: Annotated[
+        bool, typer.Option("--count", help="Count all online and offline sessions instead.")
+    ] = False,
     data: DataOption = DEFAULT_DATA,
     limit: Annotated[
         int | None,
@@ -44,26 +45,32 @@ def sessions(
 ) -> None:
     """List sessions and their backlogs, the most urgent first.
 
-    backlog: queued and in-flight messages. size: bytes of those that are queued.
+    The backlog counts queued and in-flight messages. The status says what is wrong with the client,
+    or else what it would get if it reconnected now.
     """
+    if count:
+        if search or user is not None or state is not None:
+            raise typer.BadParameter("--count counts all sessions, and takes no search")
+        _print_counts(data, as_json=as_json)
+        return
     limit = limit or (1000 if as_json else 100)
-    listing(data, "sessions", COLUMNS, columns, limit=limit, as_json=as_json)
+    found, more = pages(data, "sessions", limit, search=search, user=user, state=state)
+    if as_json:
+        print_json({"sessions": found, "more": more})
+        return
+    views.print_sessions(found)
+    if more:
+        typer.echo(f"and more; `--limit` is {limit}")
 
 
-def columns(row: dict[str, Any]) -> tuple[str, ...]:
-    """A session in one line."""
-    state = "connected" if row["connected"] else "offline"
-    head = readable(row["client_id"]), state, ago(row["since_ms"])
-    if row["kind"] == "transient":
-        return (*head, "-", "-", "-", "clean session")
-    backlog = f"{MOST:,} or more" if row["waits"] == MOST else f"{row['waits']:,}"
-    queued_size = size(row["holds"]) if row["holds"] else "-"
-    outlook = row["now"]["text"]
-    if row["loses_ms"]:
-        outlook += f"; loses messages in {lasting(row['loses_ms'] - time.time() * 1000)}"
-    if row["near_limit"]:
-        outlook += f"; near {row['near_limit']}"
-    return (*head, backlog, ago(row["oldest_ms"]), queued_size, outlook)
+def _print_counts(data: Path, *, as_json: bool) -> None:
+    counts = call(data, "session_counts")
+    while counts["is_counting"]:
+        counts = call(data, "session_counts")
+    if as_json:
+        print_json(counts)
+    else:
+        typer.echo(views.counts_line(counts))
 
 
 @app.command()
@@ -72,41 +79,39 @@ def session(
     data: DataOption = DEFAULT_DATA,
     as_json: JsonOption = False,
 ) -> None:
-    """Show a session's subscriptions, backlog and events."""
-    found = call(data, "session", client_id=client_id)
+    """Show a client's problems, backlog and events.
+
+    Exits with 1 if the client has no session. Its problems and events are still shown.
+    """
+    try:
+        found = call(data, "session", client_id=client_id)
+    except OperationRefused as refusal:
+        if refusal.code == HTTPStatus.NOT_FOUND and client_id and not as_json:
+            views.print_without_session(
+                call(data, "problems", client_id=client_id)["problems"],
+                call(data, "events", client_id=client_id)["events"],
+            )
+        raise
     if as_json:
         print_json(found)
-        return
-    rows(COLUMNS, [columns(found)])
-    if found["kind"] == "durable":
-        _print_details(found)
-    typer.echo("\nevents")
-    for event in found["events"]:
-        typer.echo(f"  {event_line(event)}")
+    else:
+        views.print_session(found)
 
 
-def _print_details(found: dict[str, Any]) -> None:
-    if found["expires_ms"]:
-        typer.echo(f"\nexpires        {date(found['expires_ms'])}")
-    typer.echo(f"\nuser           {readable(found['user']) or '-'}")
-    if found["losses"]:
-        typer.echo("\nlosses")
-        for one in found["losses"]:
-            amount = f", {one['messages']:,} messages" if one["messages"] else ""
-            typer.echo(f"  {date(one['at_ms'])} {one['kind']} ({one['reason']}){amount}")
-    typer.echo("\nsubscriptions")
-    for one in found["subscriptions"]:
-        denied = f", denied for {ago(one['denied_ms'])}" if one["denied_ms"] else ""
-        typer.echo(f"  {readable(one['filter'])} (QoS {one['qos']}{denied})")
-    if found["topics"]:
-        typer.echo("\nqueued")
-        for one in found["topics"]:
-            typer.echo(f"  {one['waits']:>6,}  {readable(one['topic'])}")
-    if found["under_way"]:
-        typer.echo(f"\nin flight: {found['under_way_count']}")
-        heads = "offset", "topic", "packet id", "QoS", "state", "attempts"
-        names = "offset", "topic", "packet_id", "qos", "state", "attempts"
-        rows(heads, [[readable(str(one[name])) for name in names] for one in found["under_way"]])
+@app.command()
+def problems(
+    data: DataOption = DEFAULT_DATA, limit: LimitOption = 100, as_json: JsonOption = False
+) -> None:
+    """List the clients that do not work, and why.
+
+    These are clients that are locked out, share a client id, do not acknowledge messages, or use
+    MQTT 5 with Clean Start 0 and no session expiry.
+    """
+    found = call(data, "problems", limit=limit)
+    if as_json:
+        print_json(found)
+    else:
+        views.print_problems(found)
 
 
 @app.command()

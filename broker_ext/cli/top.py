@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
-from rich.table import Table
 from rich.text import Text
 
 from broker_ext.admin.client import call
-from broker_ext.cli.printing import history_line, loss_lines, readable
-from broker_ext.cli.sessions import COLUMNS, columns
+from broker_ext.cli import session_views as views
+from broker_ext.cli.printing import history_line, loss_lines
+from broker_ext.cli.tables import Table, wrapped
 
-MARGIN: Final = 3
-"""Lines kept free for the table's header and for lines that wrap."""
 ROWS_MAX: Final = 100
 
 
@@ -56,6 +55,27 @@ class _MetricsSample:
 def _frame(
     data: Path, console: Console, now: _MetricsSample, before: _MetricsSample | None
 ) -> RenderableType:
+    lines = [
+        Text(line, style)
+        for text, style in _summary(data, now, before)
+        for line in wrapped(text, console.width, more="  ")
+    ]
+    lines.append(Text())
+    limit = min(max(console.height - len(lines) - 1, 1), ROWS_MAX)
+    sessions = call(data, "sessions", limit=limit)["sessions"]
+    rows = [views.cells(session) for session in sessions]
+    table = Table(views.COLUMNS, rows, console.width)
+    lines += [Text(line, "bold") for line in table.heading()]
+    for session, cells in zip(sessions, rows, strict=True):
+        style = "red" if views.is_at_risk(session) else "yellow" if session["problems"] else ""
+        lines += [Text(line, style) for line in table.lines(cells, views.notes(session))]
+    return Group(*lines)
+
+
+def _summary(
+    data: Path, now: _MetricsSample, before: _MetricsSample | None
+) -> Iterator[tuple[str, str]]:
+    """Yield the text and the style of each line above the sessions."""
     flow = [f"{now.connections:,} connections"]
     flow += [now.flow(name, before) for name in ("published", "delivered")]
     queues, losses = call(data, "outbox_backlog"), call(data, "losses")
@@ -64,14 +84,10 @@ def _frame(
     dead = sum(queue["dead"] for queue in queues)
     if dead:
         flow.append(f"{dead:,} dead letter{'' if dead == 1 else 's'}")
-    lines = [history_line(call(data, "history"), losses), ", ".join(flow)]
-    lines += [*loss_lines(losses, queues), ""]
-    limit = min(max(console.height - len(lines) - MARGIN, 1), ROWS_MAX)
-    table = Table(*COLUMNS, box=None, pad_edge=False, header_style="bold")
-    for row in call(data, "sessions", limit=limit)["sessions"]:
-        loses = row["kind"] == "durable" and (
-            row["loses_ms"] or row["near_limit"] or not row["now"]["session_present"]
-        )
-        cells = [Text(readable(cell), overflow="ellipsis", no_wrap=True) for cell in columns(row)]
-        table.add_row(*cells, style="red" if loses else "")
-    return Group(*map(Text, lines), table)
+    yield history_line(call(data, "history"), losses), ""
+    yield ", ".join(flow), ""
+    yield views.counts_line(call(data, "session_counts")), ""
+    for line in loss_lines(losses, queues):
+        yield line, ""
+    for line in views.problem_lines(call(data, "problems", limit=len(views.PROBLEMS))):
+        yield line, "yellow"

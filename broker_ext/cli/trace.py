@@ -8,7 +8,8 @@ import typer
 
 from broker_ext.admin.client import call
 from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, LimitOption, moment
-from broker_ext.cli.printing import date, print_json, readable, rows
+from broker_ext.cli.printing import date, print_json, readable
+from broker_ext.cli.tables import print_table
 
 app = typer.Typer()
 
@@ -49,7 +50,7 @@ def trace(
         f"{count:,} {LABELS.get(outcome, outcome)}" for outcome, count in found["counts"].items()
     ]
     typer.echo(f"{', '.join(counts) or 'no persistent subscriber on record'}\n")
-    rows(
+    print_table(
         ("subscriber", "outcome", "why"),
         [
             (readable(r["client_id"]), LABELS.get(r["outcome"], r["outcome"]), r["why"])

@@ -273,7 +273,9 @@ class Connection(asyncio.Protocol):
         self._names = connect.client_id, session.user
         self.since_ms = self.registry.committer.clock.now_ms()
         made = "new" if session.durable else "transient"
-        self._note("connected", session="resumed" if session_present else made)
+        has_no_expiry = self.mqtt5 and not (connect.clean_start or self.mqtt5.options.expiry_s)
+        mistake = {"no_expiry": True} if has_no_expiry else {}
+        self._note("connected", session="resumed" if session_present else made, **mistake)
         if self.mqtt5 is None:
             self.channel.write(_CONNACKS[session_present])
         else:

@@ -15,6 +15,7 @@ from collections import OrderedDict
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
+from broker_ext.metrics.problems import ClientProblems
 from storage.system.clock import Clock
 
 EVENTS_MAX: Final = 10_000
@@ -99,10 +100,14 @@ class Event(NamedTuple):
 
 
 class Events:
-    """The newest events of one broker."""
+    """The newest events of one broker.
+
+    problems: What the events say about clients that do not work.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self.problems = ClientProblems(UNAUTHENTICATED_TEXT_MAX)
         self._kept: OrderedDict[int, Event] = OrderedDict()
         self._by_source: dict[str, list[int]] = {}
         """The numbers of the kept events, by source: a client id, or NUL and a kind."""
@@ -136,6 +141,7 @@ class Events:
             record = logger.makeRecord(logger.name, level, __name__, 0, str(event), (), None)
             record.event = event
             logger.handle(record)
+        self.problems.observe(event)
         if self._added is not None:
             self._added.set()
             self._added = None
@@ -182,6 +188,11 @@ class Events:
             if client_id in ("", event.client_id) and kind in ("", event.kind)
         ]
         return found[::-1]
+
+    def last_address(self, client_id: str) -> str:
+        """Return the address of a client's last connection, or "" if no kept event has it."""
+        newest_first = (self._kept[n] for n in reversed(self._by_source.get(client_id, ())))
+        return next((event.address for event in newest_first if event.address), "")
 
     async def next(self) -> None:
         """Wait for the next event."""

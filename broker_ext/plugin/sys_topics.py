@@ -12,7 +12,7 @@ from typing import Any, Final
 from amqtt.events import BrokerEvents, MQTTEvents
 from amqtt.plugins.sys import broker as amqtt_sys
 
-from broker_ext.admin.sessions import is_session
+from broker_ext.admin.session_scan import is_session
 from broker_ext.broker import Broker
 from broker_ext.connections.connection_set import Traffic
 from broker_ext.plugin.amqtt_plugins import Plugins

@@ -93,7 +93,9 @@ def asked() -> Iterator[Asked]:
         where = ("--bind", "127.0.0.1:0", "--admin", "127.0.0.1:0")
         with serving(*data, *where, "--config", str(config)) as broker:
             end_s = time.monotonic() + START_S
-            while "reset client='pump'" not in run("events", "--kind", "reset", *data).out:
+            while (
+                "The session of pump was reset" not in run("events", "--kind", "reset", *data).out
+            ):
                 assert time.monotonic() < end_s
             token = (folder / "data" / "admin.token").read_text().strip()
             yield Asked(data, broker.line.split()[-1], token)
@@ -110,13 +112,16 @@ def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
     assert re.fullmatch(r"meter will lose messages in [23]\.\d h", following)
     # 2 and 3
     lines = run("sessions", "--limit", "4", *data).out.splitlines()
-    heads, meter, pump, gateway, healthy, _ = [re.split("  +", line) for line in lines]
-    assert heads == ["client id", "state", "for", "backlog", "oldest", "size", "on reconnect"]
-    assert (meter[0], meter[3], meter[5]) == ("meter", "5", "500 B")
-    assert meter[6].startswith("resumes; loses messages in ")
-    why = "queued messages were deleted (max_held_messages)"
-    assert (pump[0], pump[3], pump[6]) == ("pump", "0", f"is reset: {why}")
-    assert (gateway[0], gateway[3], gateway[5]) == ("gateway", "3,000", "300 kB")
+    notes = " ".join(line.strip() for line in lines if line.startswith(" "))
+    rows = [re.split("  +", line) for line in lines if not line.startswith(" ")]
+    heads, meter, pump, gateway, healthy, _ = rows
+    assert heads == ["client id", "state", "for", "backlog", "oldest", "size", "status"]
+    assert (meter[0], meter[3], meter[5]) == ("meter", "5", "565 B")
+    assert meter[6] == "resumes"
+    assert notes.startswith("The session loses messages in ")
+    assert notes.endswith("is reset: queued messages were deleted (max_held_messages).")
+    assert (pump[0], pump[3], pump[6]) == ("pump", "0", "is reset")
+    assert (gateway[0], gateway[3], gateway[5]) == ("gateway", "3,000", "339 kB")
     assert gateway[6] == "resumes"
     assert (healthy[0], healthy[3], healthy[6]) == ("dev-0000", "0", "resumes")
     assert "3,000  g/1" in run("session", "gateway", *data).out
@@ -141,11 +146,11 @@ def test_the_page_answers_the_five_questions(asked: Asked, chromium: WebDriver) 
     page.shows("1 dead letter", ".facts")
     # 2 and 3
     meter, pump, gateway, healthy = page.rows("section:has(#sessions)")[:4]
-    assert (meter[0], meter[2], meter[4]) == ("meter", "5", "500 B")
-    assert re.fullmatch("resumes for [23] h", meter[5])
-    assert (pump[0], pump[2], pump[5]) == ("pump", "", "is reset")
-    assert (gateway[0], gateway[2], gateway[4:]) == ("gateway", "3,000", ["300 kB", "resumes"])
-    assert (healthy[0], healthy[2], healthy[5]) == ("dev-0000", "", "resumes")
+    assert (meter[0], meter[3], meter[5]) == ("meter", "5", "565 B")
+    assert re.fullmatch("resumes for [23] h", meter[6])
+    assert (pump[0], pump[3], pump[6]) == ("pump", "", "is reset")
+    assert (gateway[0], gateway[3], gateway[5:]) == ("gateway", "3,000", ["339 kB", "resumes"])
+    assert (healthy[0], healthy[3], healthy[6]) == ("dev-0000", "", "resumes")
     page.click("pump")
     page.shows("is reset: queued messages were deleted", "dialog[open]")
     ActionChains(chromium).send_keys(Keys.ESCAPE).perform()

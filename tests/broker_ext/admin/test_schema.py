@@ -13,6 +13,7 @@ ARGUMENTS = {
     "trace": {"topic": "a"},
     "cluster_move": {"node": "site-1"},
     "kick": {"client_id": "online"},
+    "publish": {"topic": "a", "payload": "1", "user_properties": [["k", "v"]]},
     "retained_delete": {"topic": "r"},
     "assign": {"user": "alice", "client_id": "offline"},
     "forget": {"client_id": "offline"},
@@ -32,6 +33,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
     await publisher.deliver(b"a", b"1")
     for topic in (b"x", b"y"):
         await dead_letter(broker, topic)
+    await broker.connect(b"forgetful", version=5, expiry=0)
     broker.core.cluster = FakeCluster()
     async with admin_listener_of(broker, tmp_path) as operator:
         _, document = await operator.ask("GET", "/openapi.json")

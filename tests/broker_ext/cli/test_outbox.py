@@ -105,7 +105,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
             assert (told["queue"], told["done"]) == ("alerts", 2)
             assert told["destination"] == "http://" + url[7:].partition("/")[0]
             listed = run("outbox", "dead-letters", *at)
-            assert "rejected  HTTP 422: this is bad\n" in listed.out
+            assert "rejected\n  response: HTTP 422: this is bad\n" in listed.out
             first, second = json.loads(run("outbox", "dead-letters", *at, "--json").out)
             server.strict = False
             ended = run("outbox", "reissue", str(first["id"]), *at)

@@ -28,13 +28,13 @@ def test_sessions_are_listed_and_kicked(tmp_path: Path, store: str) -> None:
     data = ("--data", str(tmp_path / "data"))
     with serving(*data, "--bind", "127.0.0.1:0", "--store", store) as broker:
         heads = " ".join(run("sessions", *data).out.split())
-        assert heads == "client id state for backlog oldest size on reconnect"
+        assert heads == "client id state for backlog oldest size status"
         with broker.connect() as client:
             connected(client)
             ended = run("sessions", *data)
             assert ended.code == 0
-            assert "thermometer-1  connected" in ended.out
-            assert "session='new'" in run("session", "thermometer-1", *data).out
+            assert "thermometer-1  online" in ended.out
+            assert "new persistent session" in run("session", "thermometer-1", *data).out
             told = json.loads(run("sessions", *data, "--json").out)
             assert told["more"] is False
             assert [row["client_id"] for row in told["sessions"]] == ["thermometer-1"]
@@ -50,7 +50,7 @@ def test_sessions_are_listed_and_kicked(tmp_path: Path, store: str) -> None:
         ]
         assert [event["kind"] for event in told] == ["connected", "disconnected"]
         assert told[1]["about"]["reason"] == "kicked"
-        assert "reason='kicked'" in run("events", *data).out
+        assert "disconnected by an operator" in run("events", *data).out
 
 
 def test_metrics_are_told(tmp_path: Path) -> None:
@@ -125,6 +125,7 @@ def test_events_are_followed_and_logged_as_json(tmp_path: Path) -> None:
         assert (followed["kind"], followed["client_id"]) == ("connected", "thermometer-1")
         broker.signal(signal.SIGTERM)
         lines = [json.loads(line) for line in broker.err.read().splitlines()]
+    del followed["text"]  # the log has its own line
     assert followed in [line.get("event") for line in lines]
 
 

@@ -1,0 +1,91 @@
+"""The operation that says why clients do not work. ``broker_ext.metrics.problems`` finds out."""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from typing import Final
+
+from broker_ext.admin import answers
+from broker_ext.admin.arguments import PAGE_MAX, name_of
+from broker_ext.broker import Broker
+from broker_ext.metrics.events import text_of
+from broker_ext.metrics.problems import ClientProblem, ProblemKind
+
+_RANKS: Final = {kind: rank for rank, kind in enumerate(ProblemKind)}
+
+
+async def problems(
+    broker: Broker, *, client_id: str | None = None, limit: int = 100
+) -> answers.ProblemReport:
+    """List the clients that are locked out, share a client id, do not acknowledge, or set no
+    session expiry.
+
+    client_id: Only this client's problems are listed, also those older than 15 minutes.
+    """
+    limit = min(max(limit, 1), PAGE_MAX)
+    if client_id is None:
+        counts, rows = problem_counts(broker), [_row(one) for one in _worst(broker, limit)]
+    else:
+        rows = problems_of(broker, name_of(client_id))
+        counts = _with_all_kinds(Counter(row["kind"] for row in rows))
+    return {"counts": counts, "problems": rows[:limit], "more": sum(counts.values()) > limit}
+
+
+def problem_counts(broker: Broker) -> dict[str, int]:
+    """Return the number of clients that have a problem now, for every kind."""
+    current = broker.events.problems.current(broker.clock.now_ms(), broker.registry.owners)
+    return _with_all_kinds(Counter(kind for kind, _, _ in current))
+
+
+def problems_of(broker: Broker, client_id: bytes) -> list[answers.ProblemRow]:
+    """Describe the problems of one client."""
+    return [_row(problem) for problem in _of(broker, client_id)]
+
+
+def troubled_clients(broker: Broker, limit: int) -> list[bytes]:
+    """Return the client ids of the worst current problems."""
+    return [problem.client_id.encode() for problem in _worst(broker, limit)]
+
+
+def _of(broker: Broker, client_id: bytes) -> list[ClientProblem]:
+    is_online = client_id in broker.registry.owners
+    return broker.events.problems.of(text_of(client_id), broker.clock.now_ms(), is_online=is_online)
+
+
+def _worst(broker: Broker, limit: int) -> list[ClientProblem]:
+    """Return up to ``limit`` current problems, by kind.
+
+    The kinds take turns for the places, so that a flood of refusals hides no other problem.
+    """
+    by_kind: dict[ProblemKind, list[tuple[int, str]]] = {kind: [] for kind in ProblemKind}
+    current = broker.events.problems.current(broker.clock.now_ms(), broker.registry.owners)
+    for kind, times, client_id in current:
+        by_kind[kind].append((-times, client_id))
+    turns = [
+        (turn, _RANKS[kind], client_id, kind)
+        for kind, clients in by_kind.items()
+        for turn, (_, client_id) in enumerate(heapq.nsmallest(limit, clients))
+    ]
+    chosen = sorted(heapq.nsmallest(limit, turns), key=lambda turn: _RANKS[turn[3]])
+    return [
+        problem
+        for _, _, client_id, kind in chosen
+        for problem in _of(broker, client_id.encode())
+        if problem.kind is kind
+    ]
+
+
+def _with_all_kinds(counts: Counter[ProblemKind]) -> dict[str, int]:
+    return {kind.value: counts[kind] for kind in ProblemKind}
+
+
+def _row(problem: ClientProblem) -> answers.ProblemRow:
+    return {
+        "client_id": problem.client_id,
+        "kind": problem.kind,
+        "times": problem.times,
+        "since_ms": problem.since_ms,
+        "last_ms": problem.last_ms,
+        "text": problem.text,
+    }

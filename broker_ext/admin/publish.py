@@ -1,0 +1,161 @@
+"""Publishes a message for an operator, with the promise of a PUBACK (P1).
+
+The caller has the admin token, so no ACL is asked whether it may publish. The ACL of each
+subscriber applies as always. Topics that begin with ``$`` stay the broker's own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from broker_ext.admin import answers
+from broker_ext.admin.arguments import name_of
+from broker_ext.admin.client import PAYLOAD_BYTES_MAX
+from broker_ext.admin.errors import OperationRefused
+from broker_ext.broker import Broker
+from broker_ext.sessions.on_behalf import STRING_BYTES_MAX
+from broker_ext.wire import (
+    MalformedPacket,
+    Properties,
+    Property,
+    PropertyValue,
+    check_text,
+    check_topic,
+)
+
+EXPIRY_S_MAX: Final = (1 << 32) - 1
+"""The largest Message Expiry Interval of MQTT 5."""
+
+
+async def publish(  # noqa: PLR0913 - each is a key of the request
+    broker: Broker,
+    *,
+    topic: str,
+    payload: str = "",
+    encoding: Literal["utf-8", "base64"] = "utf-8",
+    qos: Literal[0, 1, 2] = 1,
+    retain: bool = False,
+    expiry_s: Annotated[int, msgspec.Meta(ge=0, le=EXPIRY_S_MAX)] = 0,
+    content_type: str = "",
+    response_topic: str = "",
+    correlation_data: str = "",
+    user_properties: tuple[tuple[str, str], ...] = (),
+) -> answers.Published:
+    """Publish a message. The response comes after the commit that stores it.
+
+    After a timeout or a lost connection, the message may have been published all the same.
+
+    encoding: How payload and correlation_data are written.
+    expiry_s: The Message Expiry Interval; 0 means that the message does not expire.
+    user_properties: Pairs of a name and a value.
+    """
+    name = _topic(topic, "topic")
+    content = _decode(payload, encoding, "payload")
+    correlation = _decode(correlation_data, encoding, "correlation_data")
+    properties = _properties(content_type, response_topic, correlation, user_properties)
+    _check_limits(broker, name, len(content), len(properties), qos, retain=retain)
+    await _wait_for_capacity(broker)
+    # Nothing is awaited from here to the commit, so the checks still hold when it is routed.
+    audience = broker.router.audience(name)
+    assert audience is not None, "the limits of topics were checked"
+    if retain and not broker.retained.takes(name, content, properties):
+        raise OperationRefused(409, "max_retained_messages or max_retained_bytes is reached")
+    committer = broker.committer
+    has_subscribers, offset = not audience.is_empty, committer.last + 1
+    expires_ms = broker.clock.now_ms() + expiry_s * 1000 if expiry_s else 0
+    broker.metrics.published += 1
+    is_stored = broker.router.publish(
+        name, content, qos, retain=retain, expires_ms=expires_ms, properties=properties
+    )
+    is_logged = audience.log and committer.last >= offset
+    if is_stored or is_logged:
+        committed = asyncio.Event()
+        committer.after(committed.set)
+        await committed.wait()
+    return {"offset": offset if is_logged else 0, "has_subscribers": has_subscribers}
+
+
+def _check_limits(
+    broker: Broker, topic: bytes, payload_bytes: int, property_bytes: int, qos: int, *, retain: bool
+) -> None:
+    """Raise OperationRefused for a message that a client could not publish either."""
+    settings = broker.settings
+    if topic.startswith(b"$"):
+        raise OperationRefused(400, "topics that begin with $ are reserved for the broker")
+    if not settings.allows_name(topic):
+        raise OperationRefused(400, "the topic exceeds max_topic_bytes or max_topic_levels")
+    if qos > settings.max_qos:
+        raise OperationRefused(400, f"the QoS exceeds max_qos, which is {settings.max_qos}")
+    if retain and not settings.retain_available:
+        raise OperationRefused(400, "this broker is configured without retained messages")
+    if payload_bytes > PAYLOAD_BYTES_MAX:
+        raise OperationRefused(413, f"the payload exceeds {PAYLOAD_BYTES_MAX:,} bytes")
+    if len(topic) + payload_bytes + property_bytes > settings.max_packet_bytes:
+        raise OperationRefused(413, "the message exceeds max_packet_bytes")
+
+
+async def _wait_for_capacity(broker: Broker) -> None:
+    """Wait as a publishing client is paused. Raises OperationRefused if nothing can be stored."""
+    while True:
+        if broker.registry.stopping or not broker.is_writing:
+            raise OperationRefused(503, "the store cannot write; nothing was published")
+        if not broker.committer.must_wait():
+            return
+        has_capacity = asyncio.Event()
+        broker.committer.when_has_capacity(has_capacity.set)
+        await has_capacity.wait()
+
+
+def _properties(
+    content_type: str,
+    response_topic: str,
+    correlation_data: bytes,
+    user_properties: tuple[tuple[str, str], ...],
+) -> bytes:
+    """Encode the MQTT 5 properties that go with the message. Raises OperationRefused."""
+    pairs: list[tuple[int, PropertyValue]] = []
+    if content_type:
+        pairs.append((Property.CONTENT_TYPE, _string(content_type, "content_type")))
+    if response_topic:
+        pairs.append((Property.RESPONSE_TOPIC, _topic(response_topic, "response_topic")))
+    if correlation_data:
+        pairs.append((Property.CORRELATION_DATA, _field(correlation_data, "correlation_data")))
+    for name, value in user_properties:
+        pair = _string(name, "user_properties"), _string(value, "user_properties")
+        pairs.append((Property.USER_PROPERTY, pair))
+    return Properties(tuple(pairs)).forwarded()
+
+
+def _decode(text: str, encoding: str, argument: str) -> bytes:
+    try:
+        return base64.b64decode(text, validate=True) if encoding == "base64" else text.encode()
+    except ValueError:
+        raise OperationRefused(400, f"{argument} is not valid {encoding}") from None
+
+
+def _field(value: bytes, argument: str) -> bytes:
+    if len(value) > STRING_BYTES_MAX:
+        raise OperationRefused(400, f"{argument} exceeds {STRING_BYTES_MAX:,} bytes")
+    return value
+
+
+def _string(text: str, argument: str) -> bytes:
+    value = _field(name_of(text), argument)
+    try:
+        check_text(value)
+    except MalformedPacket as error:
+        raise OperationRefused(400, f"{argument}: {error.what}") from None
+    return value
+
+
+def _topic(text: str, argument: str) -> bytes:
+    value = _field(name_of(text), argument)
+    try:
+        check_topic(value)
+    except MalformedPacket as error:
+        raise OperationRefused(400, f"{argument}: {error.what}") from None
+    return value

@@ -1,0 +1,115 @@
+"""Events as sentences for people. The log has the same events as fields."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from broker_ext.admin import answers
+from broker_ext.metrics.events import Event
+
+VERSIONS: Final = {3: "3.1", 4: "3.1.1", 5: "5"}
+SESSIONS: Final = {
+    "resumed": "resumed its session",
+    "new": "began a new persistent session",
+    "transient": "began a clean session",
+}
+ENDS: Final = {
+    "disconnect": "disconnected",
+    "disconnect with will": "disconnected and asked for its will to be published",
+    "disconnect with an error": "disconnected with an error",
+    "connection lost": "lost its connection",
+    "keep alive": "missed its keep alive and was disconnected",
+    "taken over": "was taken over by a new connection with its client id",
+    "kicked": "was disconnected by an operator",
+    "resume refused": "was disconnected because it cannot resume",
+    "access revoked": "lost its access and was disconnected",
+    "shutdown": "was disconnected by the broker's shutdown",
+}
+"""What a client did or suffered, by the ``reason`` of the event ``disconnected``."""
+
+TEMPLATES: Final = {
+    "refused": "{client} was refused{origin}: {why}.",
+    "expired": "The session of {client} expired.",
+    "forgotten": "An operator deleted the session of {client}.",
+    "unchecked": "{client} resumed unchecked: {why}.",
+    "reset": "The session of {client} was reset ({code} {reason}): {why}.",
+    "skipped": "{client} lost messages: {why}.",
+    "capped": "A limit deleted messages: {why}.",
+    "denied": "The ACL denies {client} its {why}.",
+    "allowed": "The ACL allows {client} its {why} again.",
+    "assigned": "An operator gave the session of {client} to {owner}.",
+    "will_recovered": "The will of {client} from before a restart became due: {outcome}.",
+    "handshake_failed": "A handshake{origin} failed on listener {listener}: {reason}.",
+    "reloaded": "The broker reloaded its files.",
+    "reload_failed": "A reload failed: {reason}.",
+    "sink_paused": "Sink {sink} cannot deliver to {to}: {why}.",
+    "sink_resumed": "Sink {sink} delivers to {to} again.",
+    "owner": "Node {node} owns the sessions.",
+    "node_came": "Node {node} joined the cluster.",
+    "node_left": "Node {node} left the cluster.",
+    "node_unfit": "Node {node} cannot take over: {why}.",
+    "store_stopped": "The store cannot write: {why}.",
+    "store_writes": "The store writes again.",
+}
+"""The sentence of each other kind. Its fields are those of ``Event.about`` and ``_subjects``."""
+
+
+def event_row(event: Event) -> answers.EventRow:
+    """Return an event as the admin API has it."""
+    return {
+        "number": event.number,
+        "at_ms": event.at_ms,
+        "kind": event.kind,
+        "client_id": event.client_id,
+        "user": event.user,
+        "address": event.address,
+        "version": event.version,
+        "about": event.about,
+        "text": sentence(event),
+    }
+
+
+def sentence(event: Event) -> str:
+    """Describe an event. Without a template, or a field that it needs, that is the log line."""
+    with suppress(KeyError):
+        if event.kind == "connected":
+            return _connected(event)
+        if event.kind == "disconnected":
+            return _disconnected(event)
+        return TEMPLATES[event.kind].format_map(_subjects(event) | event.about)
+    return str(event)
+
+
+def _subjects(event: Event) -> dict[str, str]:
+    address = f" from {event.address}" if event.address else ""
+    return {
+        "client": event.client_id or "A client without an id",
+        "origin": address + (f" as user {event.user}" if event.user else ""),
+        "owner": f"user {event.user}" if event.user else "the anonymous user",
+    }
+
+
+def _connected(event: Event) -> str:
+    session = SESSIONS[event.about["session"]]
+    if "no_expiry" in event.about:
+        session = "set no session expiry, so its session ends with the connection"
+    origin, version = _subjects(event)["origin"], VERSIONS[event.version]
+    return f"{event.client_id} connected{origin} with MQTT {version} and {session}."
+
+
+def _disconnected(event: Event) -> str:
+    about = event.about
+    end = ENDS.get(about["reason"], f"was disconnected ({about['reason']})")
+    why = f" ({about['why']})" if "why" in about else ""
+    return (
+        f"{event.client_id} {end} after {_duration(about['seconds'])}{why}. "
+        f"Messages: {about['published']:,} published, {about['delivered']:,} delivered."
+    )
+
+
+def _duration(seconds: float) -> str:
+    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.1f} s"

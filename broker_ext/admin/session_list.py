@@ -1,0 +1,143 @@
+"""Which sessions a page of the operation `sessions` has.
+
+The list has three parts: the urgent sessions, the stored ones, and the online ones that the second
+part has not listed. A page token is the letter of a part, and the position in that part.
+"""
+
+from __future__ import annotations
+
+import heapq
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from broker_ext.admin.arguments import name_of, number_of
+from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.session_scan import SNAPSHOT_COST, Scan
+from broker_ext.broker import Broker
+from broker_ext.metrics.events import text_of
+from storage.api import UNCLAIMED, Consumer
+from storage.api.errors import RecordDamaged
+
+URGENT: Final = "u"
+STORED: Final = "s"
+ONLINE: Final = "t"
+
+
+@dataclass(frozen=True, slots=True)
+class SessionQuery:
+    """What the listed sessions have in common.
+
+    text: A part of the client id, case-folded.
+    user: The user, or None for any.
+    state: The state, or None for both.
+    """
+
+    text: str = ""
+    user: bytes | None = None
+    state: Literal["online", "offline"] | None = None
+
+    def matches(self, client_id: bytes, user: bytes, *, is_online: bool) -> bool:
+        """Return whether a session is listed."""
+        return (
+            self.state in {None, "online" if is_online else "offline"}
+            and self.user in {None, b"" if user == UNCLAIMED else user}
+            and self.text in text_of(client_id).casefold()
+        )
+
+
+async def list_page(
+    broker: Broker, query: SessionQuery, urgent: list[bytes], token: str, limit: int
+) -> tuple[list[bytes], str]:
+    """Return the client ids of one page, and the token of the next page or "".
+
+    urgent: The client ids that come first. Some of them may have no session.
+    token: Where the page begins; "" is the beginning of the list.
+    Raises OperationRefused for a token that no page has returned.
+    """
+    page = _Page(broker, query, urgent, limit)
+    token = token or URGENT
+    if token[0] not in {URGENT, STORED, ONLINE}:
+        raise OperationRefused(400, "'after' must be the 'next' of the previous page")
+    if token[0] == URGENT:
+        token = await page.add_urgent(number_of(token[1:] or "0"))
+    if token[0] == STORED and page.missing:
+        token = await page.add_stored(name_of(token[1:]) or None)
+    if token[0] == ONLINE and page.missing:
+        token = page.add_online(name_of(token[1:]))
+    return page.client_ids, token
+
+
+class _Page:
+    """A page that is being filled. Each ``add_`` method returns the token for what follows."""
+
+    def __init__(
+        self, broker: Broker, query: SessionQuery, urgent: list[bytes], limit: int
+    ) -> None:
+        self.client_ids: list[bytes] = []
+        self._broker = broker
+        self._online = broker.registry.owners
+        self._query = query
+        self._urgent = dict.fromkeys(urgent)
+        self._limit = limit
+        self._scan = Scan(broker)
+
+    @property
+    def missing(self) -> int:
+        """How many more sessions the page takes."""
+        return self._limit - len(self.client_ids)
+
+    async def add_urgent(self, begin: int) -> str:
+        for position, client_id in enumerate(list(self._urgent)[begin:], begin):
+            if not self.missing or self._scan.budget <= 0:
+                return f"{URGENT}{position}"
+            if await self._is_listed(client_id):
+                self.client_ids.append(client_id)
+        return ONLINE if self._query.state == "online" else STORED
+
+    async def _is_listed(self, client_id: bytes) -> bool:
+        query = self._query
+        if (session := self._online.get(client_id)) is not None:
+            return query.matches(client_id, session.user, is_online=True)
+        if not query.matches(client_id, query.user or b"", is_online=False):
+            return False  # whoever its user is
+        try:
+            user = await self._broker.store.owner(client_id)
+        except RecordDamaged:
+            return False  # `check` reports it, and the scan leaves it out too
+        if user is not None and query.matches(client_id, user, is_online=False):
+            return True
+        self._scan.budget -= SNAPSHOT_COST
+        return False
+
+    async def add_stored(self, after: bytes | None) -> str:
+        def is_wanted(record: Consumer) -> bool:
+            client_id = record.client_id
+            return client_id not in self._urgent and self._query.matches(
+                client_id, record.user, is_online=client_id in self._online
+            )
+
+        scan = self._scan
+        scan.after = after
+        async with aclosing(scan.sessions(is_wanted, self.missing + 1)) as records:
+            async for record in records:
+                self.client_ids.append(record.client_id)
+                if not self.missing:
+                    break
+        return ONLINE if scan.is_complete else STORED + (scan.after or b"").decode()
+
+    def add_online(self, after: bytes) -> str:
+        """Add the clean sessions. A list of online sessions skips the store, and gets all here."""
+        takes_all = self._query.state == "online"
+        client_ids = (
+            client_id
+            for client_id, session in self._online.items()
+            if client_id > after
+            and (takes_all or not session.durable)
+            and client_id not in self._urgent
+            and self._query.matches(client_id, session.user, is_online=True)
+        )
+        missing = self.missing
+        found = heapq.nsmallest(missing + 1, client_ids)
+        self.client_ids += found[:missing]
+        return ONLINE + found[missing - 1].decode() if len(found) > missing else ""

@@ -1,0 +1,159 @@
+"""Goes through the stored sessions in bounded steps, to search them and to count them.
+
+The store has no index of users and no count of sessions. So a request reads RECORDS_MAX records at
+most, and the next request continues behind them. Nothing is read while nobody asks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass, field
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from broker_ext.admin import answers
+from broker_ext.broker import Broker
+from broker_ext.history.resume import is_blank
+from storage.api import Consumer
+from storage.api.errors import RecordDamaged
+
+RECORDS_MAX: Final = 5000
+"""The most records that one request reads. They cost about as much as a page of sessions."""
+READ_MAX: Final = 250
+"""The most records in one read. Clients that resume have their reads in between."""
+SNAPSHOT_COST: Final = 10
+"""A read of one whole session counts as so many records."""
+COUNT_REST: Final = 50
+"""A count is reported again for so many times as long as it took."""
+ABANDONED_MS: Final = 300_000
+"""A count that nobody has continued for so long starts over."""
+
+
+@dataclass(slots=True)
+class Scan:
+    """One request's way through the stored sessions, in the order of their client ids.
+
+    after: The client id of the last record that was looked at, or None before the first.
+    is_complete: Whether the scan has passed the last record.
+    budget: How many more records the request may read.
+    """
+
+    broker: Broker
+    after: bytes | None = None
+    is_complete: bool = False
+    budget: int = field(default_factory=lambda: RECORDS_MAX)
+
+    async def sessions(
+        self, wanted: Callable[[Consumer], bool], first_read: int = READ_MAX
+    ) -> AsyncGenerator[Consumer, None]:
+        """Yield the records of the wanted sessions, until the end or until the budget is spent.
+
+        first_read: The number of records that the caller expects to need.
+        """
+        limit = min(first_read, READ_MAX)
+        while self.budget > 0 and not self.is_complete:
+            records = await self.broker.store.consumers(self.after, limit)
+            for record in records:
+                if self.budget <= 0:
+                    return
+                self.budget -= 1
+                is_found = wanted(record) and await self._is_session(record)
+                self.after = record.client_id
+                if is_found:
+                    yield record
+            self.is_complete = len(records) < limit
+            limit = READ_MAX
+
+    async def _is_session(self, record: Consumer) -> bool:
+        if not record.next_packet_id:
+            self.budget -= SNAPSHOT_COST
+        return await is_session(self.broker, record)
+
+
+async def is_session(broker: Broker, record: Consumer) -> bool:
+    """Return whether a record is a session: no group or sink, and no notice of a deletion."""
+    if record.client_id[:1] == b"\x00":
+        return False
+    if record.next_packet_id or record.client_id in broker.registry.owners:
+        return True
+    try:
+        snapshot = await broker.store.snapshot(record.client_id)
+    except RecordDamaged:
+        return True  # it has rows besides its record
+    return snapshot is not None and not is_blank(snapshot)
+
+
+@dataclass(slots=True)
+class _Pass:
+    """A count of the persistent sessions that is in progress.
+
+    begun_ms: When the count began.
+    continued_ms: When a request last continued the count.
+    after: See ``Scan.after``.
+    sessions: The number of sessions so far.
+    work_s: The time that the count has taken so far.
+    """
+
+    begun_ms: int
+    continued_ms: int
+    after: bytes | None = None
+    sessions: int = 0
+    work_s: float = 0.0
+
+
+@dataclass(slots=True)
+class _SessionCounter:
+    """The counts of one broker.
+
+    running: The count that is in progress, if there is one.
+    complete: The last count that came to the end, if there is one.
+    due_s: When the next count may begin, by the monotonic clock.
+    """
+
+    running: _Pass | None = None
+    complete: _Pass | None = None
+    due_s: float = 0.0
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def advance(self, broker: Broker) -> None:
+        """Continue the count for one request, or begin one if that is due."""
+        clock = broker.clock
+        now_ms, begun_s = clock.now_ms(), clock.monotonic()
+        if begun_s < self.due_s:
+            return
+        if self.running is None or now_ms - self.running.continued_ms > ABANDONED_MS:
+            self.running = _Pass(now_ms, now_ms)
+        running = self.running
+        scan = Scan(broker, running.after)
+        found = len([None async for _ in scan.sessions(lambda _: True)])
+        running.sessions += found
+        running.after, running.continued_ms = scan.after, now_ms
+        running.work_s += clock.monotonic() - begun_s
+        if scan.is_complete:
+            self.running, self.complete = None, running
+            self.due_s = clock.monotonic() + COUNT_REST * running.work_s
+
+
+_counters: WeakKeyDictionary[Broker, _SessionCounter] = WeakKeyDictionary()
+
+
+async def session_counts(broker: Broker) -> answers.SessionCounts:
+    """Count the online and offline sessions.
+
+    One request reads 5,000 stored sessions at most. Repeat it while is_counting is true.
+    """
+    counter = _counters.setdefault(broker, _SessionCounter())
+    async with counter.lock:
+        await counter.advance(broker)
+    count = counter.complete or counter.running
+    assert count is not None, "the first request begins a count"
+    online = broker.registry.owners.values()
+    persistent = sum(session.durable for session in online)
+    return {
+        "online": len(online),
+        "clean": len(online) - persistent,
+        "offline": max(count.sessions - persistent, 0),
+        "counted_ms": count.begun_ms if counter.complete else 0,
+        "is_counting": counter.running is not None,
+    }

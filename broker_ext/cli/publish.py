@@ -1,0 +1,88 @@
+"""`publish`: a message from the command line, through the control socket."""
+
+from __future__ import annotations
+
+import base64
+import math
+import os
+from typing import Annotated
+
+import typer
+
+from broker_ext.admin.client import PAYLOAD_BYTES_MAX, call
+from broker_ext.admin.errors import CannotOperate
+from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, duration
+from broker_ext.cli.printing import print_json
+
+app = typer.Typer()
+
+
+@app.command()
+def publish(  # noqa: PLR0913 - each is an option
+    topic: Annotated[str, typer.Argument(metavar="TOPIC")],
+    message: Annotated[str | None, typer.Argument(metavar="[MESSAGE]", show_default=False)] = None,
+    *,
+    file: Annotated[
+        typer.FileBinaryRead | None,
+        typer.Option(metavar="FILE", help="Send this file's bytes as the payload; - is stdin."),
+    ] = None,
+    qos: Annotated[int, typer.Option(min=0, max=2, help="QoS of the message.")] = 1,
+    retain: Annotated[bool, typer.Option("--retain", help="Retain the message.")] = False,
+    expiry: Annotated[
+        int | None,
+        typer.Option(parser=duration, metavar="TIME", help="Message expiry, such as 10min."),
+    ] = None,
+    content_type: Annotated[str, typer.Option(help="MQTT 5 Content Type.")] = "",
+    response_topic: Annotated[str, typer.Option(help="MQTT 5 Response Topic.")] = "",
+    correlation_data: Annotated[str, typer.Option(help="MQTT 5 Correlation Data.")] = "",
+    user_property: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=VALUE", help="MQTT 5 User Property. Repeatable."),
+    ] = None,
+    data: DataOption = DEFAULT_DATA,
+    as_json: JsonOption = False,
+) -> None:
+    """Publish a message, and wait until it is committed.
+
+    Give the payload as MESSAGE, which may be '', or with --file.
+    """
+    if (message is None) == (file is None):
+        raise typer.BadParameter("give either MESSAGE or --file")
+    if expiry is not None and expiry <= 0:
+        raise typer.BadParameter("it must be positive", param_hint="--expiry")
+    payload = os.fsencode(message or "") if file is None else file.read(PAYLOAD_BYTES_MAX + 1)
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise CannotOperate(f"the payload exceeds {PAYLOAD_BYTES_MAX:,} bytes: use an MQTT client")
+    result = call(
+        data,
+        "publish",
+        topic=topic,
+        payload=_base64(payload),
+        encoding="base64",
+        qos=qos,
+        retain=retain,
+        expiry_s=math.ceil((expiry or 0) / 1000),
+        content_type=content_type,
+        response_topic=response_topic,
+        correlation_data=_base64(os.fsencode(correlation_data)),
+        user_properties=[_pair(text) for text in user_property or ()],
+    )
+    if as_json:
+        print_json(result)
+    elif result["offset"]:
+        typer.echo(f"published, and stored at offset {result['offset']}")
+    elif result["has_subscribers"]:
+        typer.echo("published, but not queued for any offline session")
+    else:
+        typer.echo("published, but no subscription matches the topic")
+
+
+def _base64(content: bytes) -> str:
+    return base64.b64encode(content).decode()
+
+
+def _pair(text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not equals:
+        raise typer.BadParameter("write it as NAME=VALUE", param_hint="--user-property")
+    return name, value

@@ -1,0 +1,193 @@
+"""Formats sessions and the problems of clients for a terminal."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import typer
+
+from broker_ext.cli.printing import (
+    STALE_MS,
+    ago,
+    date,
+    escaped,
+    event_line,
+    lasting,
+    readable,
+    size,
+)
+from broker_ext.cli.tables import GAP, print_table, print_wrapped
+
+COLUMNS: Final = ("client id", "state", "for", "backlog", "oldest", "size", "status")
+OUTLOOKS: Final = {200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap"}
+"""What a session that is present would get on reconnect, by the code of its outlook."""
+IN_FLIGHT_MAX: Final = 10
+"""The oldest in-flight messages of a session that are printed. --json has more."""
+EVENTS_MAX: Final = 20
+"""The newest events of a session that are printed. `events` has the others."""
+
+
+class ProblemNames(NamedTuple):
+    """How one kind of problem is called.
+
+    label: The name in a table.
+    headline: The words before the clients that have the problem.
+    """
+
+    label: str
+    headline: str
+
+
+PROBLEMS: Final = {
+    "locked_out": ProblemNames("locked out", "locked out, logins refused"),
+    "takeovers": ProblemNames("takeovers", "repeated takeovers of a client id"),
+    "no_acks": ProblemNames("no acks", "not acknowledging messages"),
+    "no_expiry": ProblemNames("no expiry", "MQTT 5 with Clean Start 0, but no session expiry"),
+    "refused": ProblemNames("refused logins", "refused logins with the id of an online client"),
+}
+
+
+def cells(session: dict[str, Any]) -> tuple[str, ...]:
+    """Return the cells of a session's row, for COLUMNS."""
+    state = "online" if session["connected"] else "offline"
+    head = readable(session["client_id"]), state, ago(session["since_ms"])
+    if session["kind"] == "transient":
+        return (*head, "-", "-", "-", _status(session))
+    queued = size(session["holds"]) if session["holds"] else "-"
+    return (*head, f"{session['waits']:,}", ago(session["oldest_ms"]), queued, _status(session))
+
+
+def _status(session: dict[str, Any]) -> str:
+    if session["problems"]:
+        return PROBLEMS[session["problems"][0]["kind"]].label
+    if session["kind"] == "transient":
+        return "clean session"
+    return OUTLOOKS[session["now"]["code"]] if session["now"]["session_present"] else "is reset"
+
+
+def notes(session: dict[str, Any]) -> list[str]:
+    """Return what a session's row has no room for: its problems and its risks."""
+    found = [escaped(problem["text"]) for problem in session["problems"]]
+    if session["kind"] == "transient":
+        return found
+    if session["now"]["code"] != 200:
+        found.append(f"On reconnect the session {escaped(session['now']['text'])}.")
+    if session["loses_ms"]:
+        left_ms = max(session["loses_ms"] - time.time() * 1000, 0)
+        found.append(f"The session loses messages in {lasting(left_ms)}.")
+    if session["near_limit"]:
+        found.append(f"The backlog is near {session['near_limit']}.")
+    return found
+
+
+def is_at_risk(session: dict[str, Any]) -> bool:
+    """Return whether a session has lost its backlog, or is about to."""
+    return session["kind"] == "durable" and bool(
+        session["loses_ms"] or session["near_limit"] or not session["now"]["session_present"]
+    )
+
+
+def counts_line(counts: dict[str, Any]) -> str:
+    """Describe the result of the operation ``session_counts``."""
+    offline = f"{counts['offline']:,} offline"
+    if not counts["counted_ms"]:
+        offline = f"at least {offline}"
+    elif time.time() * 1000 - counts["counted_ms"] > STALE_MS:
+        offline += f" as of {ago(counts['counted_ms'])} ago"
+    return f"sessions: {counts['online']:,} online ({counts['clean']:,} clean), {offline}"
+
+
+def problem_lines(report: dict[str, Any]) -> Iterator[str]:
+    """Yield a line for each kind of problem, with the client that has it worst."""
+    for kind, names in PROBLEMS.items():
+        worst = next((one for one in report["problems"] if one["kind"] == kind), None)
+        if worst is not None:
+            others = report["counts"][kind] - 1
+            more = f" and {others:,} more" if others else ""
+            yield f"{names.headline}: {_name(worst)}{more}"
+
+
+def _name(problem: dict[str, Any]) -> str:
+    return readable(problem["client_id"]) or "(no client id)"
+
+
+def print_problems(report: dict[str, Any]) -> None:
+    """Print the result of the operation ``problems``."""
+    problems = report["problems"]
+    if not problems:
+        typer.echo("no client has a problem that the broker can see")
+        return
+    print_table(
+        ("client id", "problem", "since", "last"),
+        [
+            (
+                _name(one),
+                PROBLEMS[one["kind"]].label,
+                f"{ago(one['since_ms'])} ago",
+                f"{ago(one['last_ms'])} ago",
+            )
+            for one in problems
+        ],
+        [[escaped(one["text"])] for one in problems],
+    )
+    if report["more"]:
+        typer.echo(f"and {sum(report['counts'].values()) - len(problems):,} more")
+
+
+def print_sessions(sessions: Sequence[dict[str, Any]]) -> None:
+    """Print a table of sessions."""
+    print_table(COLUMNS, [cells(one) for one in sessions], [notes(one) for one in sessions])
+
+
+def print_session(session: dict[str, Any]) -> None:
+    """Print the result of the operation ``session``."""
+    print_sessions([session])
+    typer.echo(f"\nuser           {readable(session['user']) or '-'}")
+    typer.echo(f"address        {readable(session['address']) or '-'}")
+    if session["kind"] == "durable":
+        _print_details(session)
+    _print_events(session["events"])
+
+
+def print_without_session(
+    problems: Sequence[dict[str, Any]], events: Sequence[dict[str, Any]]
+) -> None:
+    """Print what is known of a client that has no session."""
+    for problem in problems:
+        print_wrapped(f"{PROBLEMS[problem['kind']].label}: {escaped(problem['text'])}")
+    _print_events(events)
+
+
+def _print_events(events: Sequence[dict[str, Any]]) -> None:
+    if events:
+        typer.echo("\nevents" if len(events) <= EVENTS_MAX else f"\nlast {EVENTS_MAX} events")
+    for event in events[-EVENTS_MAX:]:
+        print_wrapped(event_line(event), GAP)
+
+
+def _print_details(session: dict[str, Any]) -> None:
+    if session["expires_ms"]:
+        typer.echo(f"expires        {date(session['expires_ms'])}")
+    if session["losses"]:
+        typer.echo("\nlosses")
+        for one in session["losses"]:
+            amount = f", {one['messages']:,} messages" if one["messages"] else ""
+            print_wrapped(f"{date(one['at_ms'])} {one['kind']} ({one['reason']}){amount}", GAP)
+    typer.echo("\nsubscriptions")
+    for one in session["subscriptions"]:
+        denied = f", denied for {ago(one['denied_ms'])}" if one["denied_ms"] else ""
+        typer.echo(f"  {readable(one['filter'])} (QoS {one['qos']}{denied})")
+    if session["topics"]:
+        typer.echo("\nqueued")
+        for one in session["topics"]:
+            typer.echo(f"  {one['waits']:>6,}  {readable(one['topic'])}")
+    if session["under_way"]:
+        oldest, total = session["under_way"][:IN_FLIGHT_MAX], session["under_way_count"]
+        cut = f", of which the oldest {len(oldest)}" if total > len(oldest) else ""
+        typer.echo(f"\nin flight: {total:,}{cut}")
+        heads = "topic", "offset", "packet id", "QoS", "state", "attempts"
+        names = "topic", "offset", "packet_id", "qos", "state", "attempts"
+        rows = [[readable(str(one[name])) for name in names] for one in oldest]
+        print_table(heads, rows)

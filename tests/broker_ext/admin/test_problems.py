@@ -1,0 +1,179 @@
+"""The broker says why a client does not work."""
+
+from __future__ import annotations
+
+import logging
+
+from broker_ext.admin.metrics import exposition
+from broker_ext.admin.overview import events
+from broker_ext.admin.problems import problems
+from broker_ext.admin.sessions import session, sessions
+from broker_ext.metrics.problems import CLIENTS_MAX, RECENT_MS, TAKEOVERS_MIN
+from broker_ext.wire import Puback
+from tests.broker_ext.mqtt import running
+
+
+async def listed(broker):
+    report = await problems(broker.core)
+    return [(one["client_id"], one["kind"], one["times"]) for one in report["problems"]]
+
+
+async def refused(broker, client_id, **options):
+    client = await broker.dial()
+    assert (await client.connect(client_id, **options)).reason != 0
+
+
+async def sample(broker, after_s):
+    broker.clock.advance(ms=after_s * 1000)
+    await broker.core._sample()
+
+
+async def test_a_locked_out_device_is_named_until_it_logs_in(broker):
+    await broker.sleeper(b"a-healthy-one", b"a")
+    await broker.sleeper(b"device", b"a")
+    broker.anonymous = False
+    for _ in range(3):
+        await refused(broker, b"device")
+    assert await listed(broker) == [("device", "locked_out", 3)]
+    first = (await sessions(broker.core))["sessions"][0]
+    assert first["client_id"] == "device"
+    assert "3 logins refused: not authorized" in first["problems"][0]["text"]
+    assert "127.0.0.1" in first["problems"][0]["text"]
+    text, _ = await exposition(broker.core, "", {})
+    assert b'amqtt_durable_client_problems{kind="locked_out"} 1.0' in text
+
+    broker.clock.advance(ms=RECENT_MS)  # the device has given up
+    assert await listed(broker) == []
+    assert (await session(broker.core, client_id="device"))["problems"][0]["kind"] == "locked_out"
+
+    broker.anonymous = True
+    await broker.connect(b"device")
+    assert (await session(broker.core, client_id="device"))["problems"] == []
+
+
+async def test_a_client_that_never_had_a_session_is_named_too(broker):
+    broker.anonymous = False
+    await refused(broker, b"newcomer")
+    assert await listed(broker) == [("newcomer", "locked_out", 1)]
+    assert (await sessions(broker.core))["sessions"] == []
+    assert (await problems(broker.core, client_id="newcomer"))["counts"]["locked_out"] == 1
+
+
+async def test_a_long_client_id_is_found_and_cleared(broker):
+    name = b"x" * 500
+    await broker.sleeper(name, b"a")
+    broker.anonymous = False
+    await refused(broker, name)
+    assert (await session(broker.core, client_id=name.decode()))["problems"]
+    broker.anonymous = True
+    await broker.connect(name)
+    assert await listed(broker) == []
+
+
+async def test_an_online_client_is_not_locked_out_by_the_refusal_of_another(broker):
+    device = await broker.connect(b"device")
+    broker.anonymous = False
+    await refused(broker, b"device")
+    assert await listed(broker) == [("device", "refused", 1)]
+    await device.disconnect()
+    assert await listed(broker) == []
+
+
+async def test_two_clients_with_one_id_are_named_and_a_roaming_device_is_not():
+    async with running(max_connects_per_second=1000) as broker:
+        for _ in range(2 * TAKEOVERS_MIN):
+            await broker.connect(b"roaming")
+            broker.clock.advance(ms=120_000)
+        for _ in range(TAKEOVERS_MIN):
+            await broker.connect(b"twin", clean=True)
+        assert await listed(broker) == []
+        await broker.connect(b"twin", clean=True)
+        assert await listed(broker) == [("twin", "takeovers", TAKEOVERS_MIN)]
+        rows = (await sessions(broker.core))["sessions"]
+        assert [row["client_id"] for row in rows] == ["twin", "roaming"]
+        broker.clock.advance(ms=RECENT_MS)
+        assert await listed(broker) == []
+
+
+async def test_a_consumer_that_does_not_acknowledge_is_named_and_a_busy_one_is_not(broker):
+    stuck = await broker.subscriber(b"stuck", b"a")
+    member = await broker.subscriber(b"stuck-member", b"$share/g/a", clean=True)
+    busy = await broker.subscriber(b"busy", b"a", clean=True)
+    publisher = await broker.connect(b"p", clean=True)
+    earlier = None
+    for _ in range(3):  # at each sample the busy one has a message in flight, but another one
+        await publisher.deliver(b"a", b"1")
+        (message,) = await busy.publishes(1, ack=False)
+        if earlier is not None:
+            busy.send(Puback(earlier.packet_id))
+            await busy.quiet()
+        earlier = message
+        assert await listed(broker) == []
+        await sample(broker, 30)
+    assert await listed(broker) == [("stuck", "no_acks", 3), ("stuck-member", "no_acks", 3)]
+    await stuck.publishes(3)
+    await stuck.quiet()
+    await member.cut()
+    await sample(broker, 10)
+    assert await listed(broker) == []
+
+
+async def test_a_client_is_not_blamed_while_the_store_cannot_write(broker):
+    device = await broker.subscriber(b"device", (b"a", 2))
+    await (await broker.connect(b"p", clean=True)).deliver(b"a", b"1", qos=2)
+    await device.publishes(1, ack=False)
+    broker.core.committer.failing_since = 0.0
+    for _ in range(3):
+        await sample(broker, 60)
+    broker.core.committer.failing_since = None
+    assert await listed(broker) == []
+
+
+async def test_clean_start_0_without_a_session_expiry_is_named_and_logged_once(broker, caplog):
+    caplog.set_level(logging.WARNING)
+    await broker.connect(b"clean", version=5, clean=True)
+    await broker.connect(b"persistent", version=5, expiry=60)
+    await broker.connect(b"old", version=4)
+    assert (await listed(broker), caplog.messages) == ([], [])
+    await broker.connect(b"node-red", version=5, expiry=0)
+    await (await broker.connect(b"mqttjs", version=5, expiry=0)).disconnect()
+    assert await listed(broker) == [("mqttjs", "no_expiry", 1), ("node-red", "no_expiry", 1)]
+    (line,) = caplog.messages
+    assert "'node-red'" in line
+    assert "Session Expiry Interval" in line
+    broker.clock.advance(ms=RECENT_MS)
+    assert await listed(broker) == [("node-red", "no_expiry", 1)]
+    await broker.connect(b"node-red", version=5, expiry=3600)
+    assert await listed(broker) == []
+
+
+async def test_a_limit_of_the_broker_is_not_the_mistake_of_a_client():
+    async with running(session_expiry_interval_s=0) as broker:
+        await broker.connect(b"device", version=5, expiry=3600)
+        assert await listed(broker) == []
+
+
+async def test_a_flood_of_refusals_is_bounded_and_hides_no_other_problem(broker):
+    await broker.connect(b"node-red", version=5, expiry=0)
+    for number in range(CLIENTS_MAX + 50):
+        broker.core.events.add("refused", b"%d" % number, why="not authorized")
+    report = await problems(broker.core, limit=2)
+    assert (report["counts"]["locked_out"], report["more"]) == (CLIENTS_MAX, True)
+    assert [one["kind"] for one in report["problems"]] == ["locked_out", "no_expiry"]
+
+
+async def test_events_are_sentences(broker):
+    await broker.connect(b"{device}")
+    await (await broker.connect(b"{device}")).disconnect()
+    await broker.core.forget(b"{device}")
+    broker.core.events.add("sink_paused")  # without the details that its sentence needs
+    texts = [one["text"] for one in (await events(broker.core))["events"]]
+    assert texts[0].startswith("{device} connected from 127.0.0.1:")
+    assert texts[0].endswith("with MQTT 3.1.1 and began a new persistent session.")
+    assert texts[1].startswith("{device} was taken over by a new connection with its client id")
+    assert texts[2].endswith("and resumed its session.")
+    assert texts[3:] == [
+        "{device} disconnected after 0.0 s. Messages: 0 published, 0 delivered.",
+        "An operator deleted the session of {device}.",
+        "sink_paused",
+    ]
