@@ -27,11 +27,11 @@ async function request(path, options) {
   }
 }
 
-/** Carry out an operation. Throws an Error with the broker's message. */
+/** Carry out an operation. Throws an Error with the broker's message and its `code`. */
 export async function ask(name, given = {}) {
   const response = await request(`/api/${name}`, { method: "POST", body: JSON.stringify(given) });
   const body = await response.json();
-  if (body.error) throw new Error(body.error.message);
+  if (body.error) throw Object.assign(new Error(body.error.message), { code: body.error.code });
   return body.result;
 }
 

@@ -5,8 +5,7 @@ const UNITS = ["B", "kB", "MB", "GB", "TB"];
 export const count = (number) => number.toLocaleString("en");
 export const plural = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
 
-/** Format a backlog. The broker counts up to 10,000. */
-export const waiting = (number) => `${count(number)}${number >= 10000 ? "+" : ""}`;
+export const compact = (number) => number.toLocaleString("en", { notation: "compact" });
 
 export function size(bytes) {
   const unit = Math.min(Math.floor(Math.log10(Math.max(bytes, 1)) / 3), UNITS.length - 1);
@@ -26,6 +25,9 @@ export function duration(ms) {
   }
   return `${Math.floor(seconds)} s`;
 }
+
+/** Format the hour and the minute, for an axis. */
+export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit" });
 
 export const time = (ms) => new Date(ms).toLocaleString("en-GB", {
   month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit",

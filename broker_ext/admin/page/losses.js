@@ -22,7 +22,7 @@ export function Losses({ recent, dropped }) {
             <tr>
               <th scope="row">${one.client_id}</th>
               <td>${time(one.at_ms)}</td>
-              <td class="number" data-name="lost">${one.messages > 0 && count(one.messages)}</td>
+              <td class="number" data-unit="lost">${one.messages > 0 && count(one.messages)}</td>
               <td class="loss">${cause(one)}</td>
             </tr>`)}</tbody>
         </table>`}

@@ -2,20 +2,28 @@
 
 import { html, render, useEffect, useRef, useState } from "./vendor/preact.js";
 import { hasToken, onTokenNeeded, setToken, watch } from "./api.js";
+import { Events } from "./events.js";
+import { Groups } from "./groups.js";
+import { Hour } from "./hour.js";
 import { DeadLetters } from "./letters.js";
 import { Losses } from "./losses.js";
-import { Trace } from "./trace.js";
-import { Hour, Status } from "./status.js";
 import { Nodes } from "./nodes.js";
+import { Problems } from "./problems.js";
+import { Publish } from "./publish.js";
+import { Retained } from "./retained.js";
 import { Session } from "./session.js";
 import { Sessions } from "./sessions.js";
 import { Sinks } from "./sinks.js";
+import { Status } from "./status.js";
+import { Trace } from "./trace.js";
 
+/** Parse #KIND/NAME, which ?OFFSET may follow. */
 function useHash() {
   const [hash, setHash] = useState(location.hash);
   useEffect(() => addEventListener("hashchange", () => setHash(location.hash)), []);
-  const [kind, ...name] = hash.slice(1).split("/");
-  return [kind, decodeURIComponent(name.join("/"))];
+  const [path, offset] = hash.slice(1).split("?");
+  const [kind, ...name] = path.split("/");
+  return [kind, decodeURIComponent(name.join("/")), Number(offset) || 0];
 }
 
 function TokenForm() {
@@ -57,7 +65,7 @@ function TokenForm() {
 function Page() {
   const [state, setState] = useState({});
   const [isReachable, setIsReachable] = useState(true);
-  const [kind, name] = useHash();
+  const [kind, name, offset] = useHash();
   const isStandby = state.cluster && !state.history;
   useEffect(() => {
     watch((update) => {
@@ -73,12 +81,17 @@ function Page() {
     <main class=${isReachable ? "" : "stale"}>
       <${Status} ...${state} isReachable=${isReachable} />
       ${state.hour && state.history && html`<${Hour} ...${state.hour} size=${state.history.bytes} />`}
-      ${state.sessions && html`<${Sessions} first=${state.sessions} at_ms=${state.looked_ms.sessions} now=${state.at_ms} />`}
+      ${state.problems && html`<${Problems} ...${state.problems} now=${state.at_ms} />`}
+      ${state.sessions && html`<${Sessions} first=${state.sessions} counts=${state.session_counts} at_ms=${state.looked_ms.sessions} now=${state.at_ms} />`}
       ${state.queues && html`<${Sinks} queues=${state.queues} at_ms=${state.looked_ms.queues} now=${state.at_ms} />`}
+      ${state.groups && html`<${Groups} ...${state.groups} />`}
       ${state.losses && html`<${Losses} ...${state.losses} />`}
       ${state.cluster && html`<${Nodes} ...${state.cluster} />`}
-      ${state.at_ms && !isStandby && html`<${Trace} asked=${kind === "message" ? name : ""} />`}
+      ${state.figures?.retained > 0 && html`<${Retained} total=${state.figures.retained} now=${state.at_ms} />`}
+      ${state.at_ms && !isStandby && html`<${Publish} />`}
+      ${state.at_ms && !isStandby && html`<${Trace} asked=${kind === "message" ? name : ""} offset=${offset} />`}
       ${state.queues && html`<${DeadLetters} queues=${state.queues} now=${state.at_ms} />`}
+      ${state.events && html`<${Events} ...${state.events} />`}
     </main>
     ${kind === "session" && html`<${Session} key=${name} id=${name} now=${state.at_ms ?? Date.now()} />`}`;
 }

@@ -3,8 +3,10 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
 import { ask } from "./api.js";
+import { EventLine } from "./events.js";
 import { cause } from "./losses.js";
-import { count, size, plural, duration, time, waiting } from "./format.js";
+import { count, size, plural, duration, time } from "./format.js";
+import { PROBLEMS } from "./problems.js";
 
 const SHOWN = 8;
 const REFRESH_MS = 2000;
@@ -14,15 +16,15 @@ const close = () => {
   dispatchEvent(new HashChangeEvent("hashchange"));
 };
 
-const About = ({ kind, about }) => html`${kind.replace("_", " ")} <span class="soft">${Object.entries(about).map(([name, value]) => `${name} ${value}`).join(", ")}</span>`;
-
 function Facts({ session, now }) {
+  const isLockedOut = session.problems.some((one) => one.kind === "locked_out");
   const facts = [
-    [session.connected ? "Connected" : "Offline", `${duration(now - session.since_ms)}, MQTT ${{ 3: "3.1", 4: "3.1.1", 5: "5" }[session.version] ?? "?"}`],
+    [session.connected ? "Online" : "Offline", `${duration(now - session.since_ms)}, MQTT ${{ 3: "3.1", 4: "3.1.1", 5: "5" }[session.version] ?? "?"}`],
+    session.address && [session.connected ? "Address" : "Last address", session.address],
     session.user && ["User", session.user],
     session.kind === "transient" && ["Kind", "Clean session: it ends with its connection."],
-    session.now && ["On reconnect", html`<span class=${session.now.session_present ? "" : "loss"}>${session.now.text}</span>`],
-    session.waits > 0 && ["Backlog", `${waiting(session.waits)}, the oldest for ${duration(now - session.oldest_ms)}`],
+    session.now && ["On reconnect", html`<span class=${session.now.session_present ? "" : "loss"}>${isLockedOut && "Once it can log in, the session "}${session.now.text}</span>`],
+    session.waits > 0 && ["Backlog", count(session.waits) + (session.oldest_ms ? `, the oldest for ${duration(now - session.oldest_ms)}` : "")],
     session.holds > 0 && ["Size", size(session.holds)],
     session.loses_ms > 0 && ["Loses messages", html`<span class="loss">in ${duration(session.loses_ms - now)}</span>`],
     session.near_limit && ["At risk", html`<span class="loss">near ${session.near_limit}</span>`],
@@ -42,12 +44,30 @@ function List({ title, items = [] }) {
     ${shown.length < items.length && html`<button class="plain" onClick=${() => setIsLong(true)}>Show all ${items.length}</button>`}`;
 }
 
+/** Return a session. Of a client that has none, return only the problems and the events. */
+async function load(id) {
+  try {
+    return await ask("session", { client_id: id });
+  } catch (error) {
+    if (error.code !== 404 || !id) throw error;
+    const [{ problems }, { events }] = await Promise.all(["problems", "events"].map((name) => ask(name, { client_id: id })));
+    return { problems, events };
+  }
+}
+
 export function Session({ id, now }) {
   const dialog = useRef();
   const title = useRef();
   const [session, setSession] = useState(null);
   const [failure, setFailure] = useState("");
-  const refresh = () => ask("session", { client_id: id }).then(setSession, (error) => setFailure(error.message));
+  const refresh = async () => {
+    try {
+      setSession(await load(id));
+      setFailure("");
+    } catch (error) {
+      setFailure(error.message);
+    }
+  };
   useEffect(() => {
     dialog.current.showModal();
     title.current.focus();
@@ -67,15 +87,16 @@ export function Session({ id, now }) {
         <form method="dialog" class="head"><h2 tabindex="-1" ref=${title}>${id}</h2><button class="plain" aria-label="Close">×</button></form>
         ${failure && html`<p>${failure}</p>`}
         ${session && html`
-          <${Facts} session=${session} now=${now} />
+          ${session.problems.map((one) => html`<p class="problem"><strong class="warning">${PROBLEMS[one.kind].label}</strong> ${one.text}</p>`)}
+          ${session.kind ? html`<${Facts} session=${session} now=${now} />` : html`<p class="soft">This client has no session.</p>`}
           <${List} title="Losses" items=${session.losses?.map((one) => html`<time>${time(one.at_ms)}</time> ${cause(one)}${one.messages > 0 && `, ${plural(one.messages, "message")}`}`)} />
-          <${List} title="Events" items=${session.events.toReversed().map((one) => html`<time>${time(one.at_ms)}</time> <${About} ...${one} />`)} />
+          <${List} title="Events" items=${session.events.toReversed().map((one) => html`<${EventLine} ...${one} />`)} />
           <${List} title="Queued" items=${session.topics?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${count(one.waits)}</span><//>`)} />
           <${List} title="In flight" items=${session.under_way?.map((one) => html`<${Topic} topic=${one.topic}><span class="soft">${one.state}, ${plural(one.attempts, "attempt")}</span><//>`)} />
           <${List} title="Subscriptions" items=${session.subscriptions?.map((one) => html`<code>${one.filter}</code> <span class="soft">QoS ${one.qos}</span> ${one.denied_ms > 0 && html`<span class="loss">denied for ${duration(now - one.denied_ms)}</span>`}`)} />
           <menu>
             ${session.connected && html`<${Action} run=${() => ask("kick", { client_id: id }).then(refresh)}>Disconnect<//>`}
-            <${Action} run=${() => ask("forget", { client_id: id }).then(() => dialog.current.close())} sure="Delete session and backlog">Delete<//>
+            ${session.kind && html`<${Action} run=${() => ask("forget", { client_id: id }).then(() => dialog.current.close())} sure="Delete session and backlog">Delete<//>`}
           </menu>`}
       </article>
     </dialog>`;

@@ -16,7 +16,7 @@ export function Sinks({ queues, at_ms, now }) {
           <tr key=${one.queue}>
             <th scope="row">${one.queue}</th>
             <td class="soft">${one.destination}</td>
-            <td class="number" data-name="waits">${count(one.backlog)}</td>
+            <td class="number" data-unit="queued">${count(one.backlog)}</td>
             <td class=${one.trouble ? "loss" : "here"}>${one.trouble ? `failing for ${duration(now - one.trouble_since_ms)}: ${one.trouble}` : one.destination && "ok"}</td>
           </tr>`)}</tbody>
       </table>

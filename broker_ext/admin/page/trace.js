@@ -27,14 +27,15 @@ function Trail({ message, counts, subscribers, more }) {
     ${more && html`<p class="soft">There are more.</p>`}`;
 }
 
-export function Trace({ asked }) {
+/** asked: The topic that a link names.
+    offset: The offset that the link names, or 0 for the newest message. */
+export function Trace({ asked, offset }) {
   const field = useRef();
   const [trail, setTrail] = useState(null);
   const [failure, setFailure] = useState("");
-  const trace = async (what, at) => {
+  const trace = async (given, at) => {
     setTrail(null);
     setFailure("");
-    const given = /^\d+$/.test(what) ? { offset: Number(what) } : { topic: what };
     try {
       setTrail(await ask("trace", { ...given, at_ms: at ? Date.parse(at) : 0 }));
     } catch (error) {
@@ -44,19 +45,19 @@ export function Trace({ asked }) {
   useEffect(() => {
     if (!asked) return;
     field.current.value = asked; // once: every update renders this again, also while somebody types
-    trace(asked);
+    trace({ topic: asked, offset });
     document.getElementById("message").scrollIntoView();
-  }, [asked]);
+  }, [asked, offset]);
   const submit = (event) => {
     event.preventDefault();
     const { what, at } = event.target.elements;
-    if (what.value) trace(what.value, at.value);
+    if (what.value) trace(/^\d+$/.test(what.value) ? { offset: Number(what.value) } : { topic: what.value }, at.value);
   };
   return html`
     <section aria-labelledby="message">
       <h2 id="message">Trace a message</h2>
       <form class="ask" onSubmit=${submit}>
-        <input name="what" placeholder="Topic or offset" aria-label="Topic or offset" ref=${field} />
+        <input name="what" class="wide" placeholder="Topic or offset" aria-label="Topic or offset" ref=${field} />
         <label>before <input name="at" type="datetime-local" step="1" /></label>
         <button>Trace</button>
       </form>

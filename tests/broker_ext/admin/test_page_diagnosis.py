@@ -1,0 +1,77 @@
+"""Finding a broken device on the dashboard, in a real Chromium."""
+
+from __future__ import annotations
+
+import asyncio
+
+from selenium.webdriver.common.by import By
+
+from tests.broker_ext.admin.test_page import EVIL, opened
+from tests.broker_ext.admin.test_problems import refused
+
+
+async def test_a_locked_out_device_is_named_and_does_not_read_resumes(broker, tmp_path, chromium):
+    await broker.sleeper(b"device-7", b"a")
+    broker.anonymous = False
+    for client_id in (b"device-7", b"device-7", EVIL.encode()):
+        await refused(broker, client_id)
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def look():
+            page.shows("device-7 and 1 other are locked out.", ".verdict.warning")
+            page.shows("2 logins refused: not authorized", "section:has(#problems)")
+            page.shows("device-7 was refused from 127.0.0.1:", "section:has(#events)")
+            (row,) = page.rows("section:has(#sessions)")
+            assert (row[0], row[2][:10], row[-1]) == ("device-7", "127.0.0.1:", "locked out")
+            page.click(EVIL)
+            page.shows("This client has no session.", "dialog[open]")
+            page.shows("1 login refused", "dialog[open]")
+            assert not chromium.find_elements(By.CSS_SELECTOR, "img[src=x]")
+
+        await asyncio.to_thread(look)
+
+
+async def test_sessions_are_counted_and_searched(broker, tmp_path, chromium):
+    for number in range(30):
+        await broker.sleeper(b"device-%02d" % number, b"a")
+    await broker.subscriber(b"worker", b"$share/pool/jobs", user=b"ann")
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def names():
+            return [row[0] for row in page.rows("section:has(#sessions)")]
+
+        def look():
+            page.shows("1 online\n30 offline", "section:has(#sessions)")
+            page.shows("$share/pool/jobs\t1 online", "section:has(#groups)")
+            page.click("Show more")
+            page.until(lambda: len(names()) == 31)
+            page.type("search", "E-29")
+            page.until(lambda: names() == ["device-29"])
+            page.type("user", "ann")
+            page.shows("No session matches.", "section:has(#sessions)")
+            page.type("search", "r")
+            page.until(lambda: names() == ["worker"])
+
+        await asyncio.to_thread(look)
+
+
+async def test_a_test_message_is_published_traced_and_listed_as_retained(
+    broker, tmp_path, chromium
+):
+    await broker.sleeper(b"device-7", b"cmd/#")
+    async with opened(broker, tmp_path, chromium) as (page, operator):
+
+        def publish():
+            page.until(lambda: chromium.find_elements(By.NAME, "topic"))[0].send_keys("cmd/7?")
+            chromium.find_element(By.NAME, "retain").click()
+            page.type("payload", "open")
+            page.type("token", operator.token)
+            page.shows("stored at offset 1", "section:has(#publish)")
+            page.click("Trace it")
+            page.shows("device-7\tqueued", "section:has(#message)")
+            page.shows("cmd/7?\t1\t4 B", "section:has(#retained)")
+            page.type("filter", "other/#")
+            page.shows("No retained message matches other/#.", "section:has(#retained)")
+
+        await asyncio.to_thread(publish)
+    assert await (await broker.connect(b"device-7")).payloads(1) == [b"open"]
