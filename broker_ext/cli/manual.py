@@ -21,6 +21,7 @@ SECTIONS: Final = {
         "containers",
         "operating",
         "site",
+        "troubleshooting",
         "upgrading",
         "mosquitto",
         "sinks",
