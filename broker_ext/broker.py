@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from typing import Any, Final
 
+from broker_ext.bridges.bridges import Bridges
 from broker_ext.config.settings import Settings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.history.losses import Losses
@@ -28,6 +29,7 @@ from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Groups
 from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.reissued import ReissuedLetters
+from broker_ext.sessions.session import Session
 from broker_ext.sessions.wills import Wills
 from broker_ext.sinks.sinks import Sinks
 from broker_ext.wire import Reason
@@ -110,18 +112,29 @@ class Broker:
         self.registry = Registry(parts, self.wills)
         self.connection_set = ConnectionSet(self.registry, self.events)
         self.sinks = Sinks(router, settings, losses, log_state)
-        self.reissued = ReissuedLetters(self.committer, self.groups, self.registry.owners)
+        self.bridges = Bridges(self.connection_set, log_state.db_id)
+        self.reissued = ReissuedLetters(self.committer, self.groups, self._online)
         router.load(opened.filters)
         self.wills.load(opened.wills)
         # without filters and wills, which may be as many as the sessions
         self.opened = replace(opened, filters={}, wills=())
-        consumers = Consumers(self.committer, self.history, self.registry, self._other_records)
+        consumers = Consumers(
+            self.committer,
+            self.history,
+            self.registry,
+            self._other_records,
+            self.bridges.lend_record,
+        )
         self.retention = Retention(consumers, settings, losses, self.metrics, self.bytes_max)
 
     def _other_records(self) -> list[Record]:
         """Return the records of the consumers that are not sessions."""
         groups = (group.record for group in self.groups.groups.values() if group.durable)
-        return [*groups, *(sink.record for sink in self.sinks.sinks)]
+        return [*groups, *(sink.record for sink in self.sinks.sinks), *self.bridges.records()]
+
+    def _online(self, client_id: bytes) -> Session | None:
+        """Return the session of a connected client or bridge."""
+        return self.registry.owners.get(client_id) or self.bridges.online(client_id)
 
     def _raise_limits(self, headroom: Headroom) -> None:
         raised: dict[str, Any] = self.settings.raised_by(headroom)
@@ -141,6 +154,7 @@ class Broker:
         await self._load_history()
         await self.groups.load()
         await self.sinks.start()
+        await self.bridges.start()
         settings = self.settings
         self._every(TICK_S, self._look_for_silence)
         self._every(settings.checkpoint_interval_s, self._checkpoint)
@@ -171,9 +185,10 @@ class Broker:
         await self.retention.close()
         # Store and acknowledge everything that was received. Packets that arrive now are not read,
         # so clients send them again.
+        self.bridges.stop_reading()
         await self.connection_set.stop_reading()
         await self._drain()
-        await self.sinks.stop()
+        await asyncio.gather(self.sinks.stop(), self.bridges.stop())
         # The next owner of a cluster waits for the store to close. Closing a fleet's sockets first
         # would delay that, and send the devices back while no node serves.
         with self.connection_set.postponed_closing(DRAIN_S):
@@ -229,6 +244,7 @@ class Broker:
     def _checkpoint(self) -> None:
         self.registry.checkpoint()
         self.groups.checkpoint()
+        self.bridges.checkpoint()
 
     @property
     def is_writing(self) -> bool:

@@ -98,7 +98,7 @@ def send(port, topic, payloads):
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize(("recipe", "qos"), [("Mirror", 1), ("Mirror", 2), ("Telemetry up", 1)])
+@pytest.mark.parametrize(("recipe", "qos"), [("Mirror", 1), ("Mirror", 2), ("To Mosquitto", 2)])
 def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(
     recipe, qos, tmp_path, monkeypatch
 ):

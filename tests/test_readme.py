@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from broker_ext.cli import app
 from broker_ext.cli.configuration import our_plugin, serving_config
 from broker_ext.cli.manual import PAGES, SECTIONS
+from broker_ext.config.bridges import BridgeOptions, BridgeTopic
 from broker_ext.config.settings import OPTIONS, AdminSettings, read_settings
 from broker_ext.config.sinks import BridgeSettings, TlsSettings, WebhookSettings
 from broker_ext.config.yaml_file import read_config
@@ -106,7 +107,14 @@ def test_readme_links_every_page():
 
 def test_every_option_of_a_mapping_is_in_its_table() -> None:
     told = set(re.findall(r"`(\w+)`", EVERYTHING))
-    for kind in (AdminSettings, WebhookSettings, BridgeSettings, TlsSettings):
+    for kind in (
+        AdminSettings,
+        WebhookSettings,
+        BridgeSettings,
+        TlsSettings,
+        BridgeOptions,
+        BridgeTopic,
+    ):
         names = {one.name for one in dataclasses.fields(kind)} - {"name"}
         assert names <= told | {"type"}, names - told
 

@@ -58,6 +58,7 @@ LOCAL: Final = frozenset(
 def _values(settings: Settings) -> dict[str, Value]:
     values = {one.name: getattr(settings, one.name) for one in fields(settings)}
     values["sinks"] = sorted((sink.name, sink.filters) for sink in settings.sinks)  # no secrets
+    values["bridges"] = sorted((one.name, one.client_id, one.topics) for one in settings.bridges)
     values["history_filters"] = json.dumps(sorted(settings.history_filters))
     values["encryption"] = bool(settings.seal_key_file or settings.seal_key_env)
     return {name: _short(value) for name, value in values.items() if name not in LOCAL}

@@ -12,6 +12,7 @@ from dataclasses import Field, dataclass, field, fields
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from broker_ext.config.access import AccessSettings, access_settings
+from broker_ext.config.bridges import BridgeOptions, bridges_settings
 from broker_ext.config.cluster import ClusterSettings, cluster_settings
 from broker_ext.config.filters import FilterRule, filter_rules
 from broker_ext.config.sinks import SinkSettings, sinks_settings
@@ -280,6 +281,9 @@ class Settings:
     )
 
     # Webhooks, bridges and dead letters
+    bridges: tuple[BridgeOptions, ...] = _option(
+        (), "Two-way bridges to other brokers, by name.", read=bridges_settings
+    )
     sinks: tuple[SinkSettings, ...] = _option(
         (), "Webhooks and bridges, by name.", read=sinks_settings
     )

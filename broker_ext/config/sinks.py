@@ -8,7 +8,6 @@ Rule 3. Of a destination only scheme, host and port are shown: a path or a query
 from __future__ import annotations
 
 import re
-import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
@@ -59,18 +58,30 @@ Start: TypeAlias = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class TlsSettings:
-    """ca_file: certificates to trust instead of the system's. cert_file, key_file: the certificate
-    that the broker shows. check_hostname: False = the certificate may be for another host."""
+    """The ``tls`` option of a webhook or a bridge. The fields are the arguments of
+    ``access.client_tls.client_context``.
+
+    ca_file: the CAs to trust instead of the system's.
+    cert_file: the certificate that the broker shows.
+    key_file: the key of that certificate.
+    check_hostname: False = the server's certificate may be for another host.
+    ca_path: a directory of CAs to trust instead of the system's.
+    alpn: the protocol names to offer.
+    """
 
     ca_file: str = ""
     cert_file: str = ""
     key_file: str = ""
     check_hostname: bool = True
+    ca_path: str = ""
+    alpn: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
         if self.key_file and not self.cert_file:
             raise ValueError("tls has a key_file without a cert_file")
+        if not all(name.isascii() and 0 < len(name) < 256 for name in self.alpn):
+            raise ValueError("tls: a name in alpn is 1 to 255 ASCII characters")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -240,7 +251,7 @@ def _sink(name: str, options: object) -> SinkSettings:
     types = option_types(kind)
     del types["name"]
     try:
-        tls = _tls(given.pop("tls", None))
+        tls = tls_settings(given.pop("tls", None))
         given = read_values(types, given, f"a {kind.type}")
     except ValueError as error:
         raise ValueError(f"sinks.{name}: {error}") from None
@@ -250,32 +261,13 @@ def _sink(name: str, options: object) -> SinkSettings:
     return kind(name=name, tls=tls, **given)
 
 
-def _tls(given: object) -> TlsSettings | None:
+def tls_settings(given: object) -> TlsSettings | None:
+    """Read the ``tls`` option. Raises ValueError."""
     if given is None or isinstance(given, bool):
         return TlsSettings() if given else None
     if not isinstance(given, dict):
         raise ValueError(f"tls is {shown(given)}; it must be true, false or a mapping")  # noqa: TRY004
     return TlsSettings(**read_values(option_types(TlsSettings), given, "tls"))
-
-
-def tls_context(settings: TlsSettings | None) -> ssl.SSLContext:
-    """The TLS context of a client. Raises ValueError, which names a file that cannot be used."""
-    if settings is None:
-        return ssl.create_default_context()
-    try:
-        context = ssl.create_default_context(cafile=settings.ca_file or None)
-    except OSError as error:
-        raise _unusable("tls: ca_file", settings.ca_file, error, "no certificate in it") from None
-    if settings.cert_file:
-        key_file = settings.key_file or None
-        try:
-            context.load_cert_chain(settings.cert_file, key_file, password="")  # nobody to ask
-        except OSError as error:
-            files = ", ".join(filter(None, (settings.cert_file, key_file)))
-            why = "no certificate and its key, in PEM, without a pass phrase"
-            raise _unusable("tls: cert_file, key_file", files, error, why) from None
-    context.check_hostname = settings.check_hostname
-    return context
 
 
 def read_secret(option: str, path: str) -> bytes:
@@ -289,15 +281,10 @@ def read_secret(option: str, path: str) -> bytes:
             with file.open("rb") as opened:
                 secret = opened.read(FILE_BYTES_MAX).rstrip(b"\r\n")
         except OSError as error:
-            raise _unusable(option, path, error, "it cannot be read") from None
+            why = error.strerror or "it cannot be read"
+            raise ValueError(f"{option} {path}: {why}") from None
     if len(secret) > SECRET_BYTES_MAX:
         raise ValueError(f"{option} {path}: it has more than {SECRET_BYTES_MAX} bytes")
     if not secret:
         raise ValueError(f"{option} {path}: it is empty")
     return secret
-
-
-def _unusable(option: str, path: str, error: OSError, otherwise: str) -> ValueError:
-    """The error for a file. otherwise: the reason, if the error does not name it, as with TLS."""
-    why = otherwise if isinstance(error, ssl.SSLError) else error.strerror or otherwise
-    return ValueError(f"{option} {path}: {why}")

@@ -78,6 +78,8 @@ class ConnectionSet:
         self.timers = Wheel(clock)
         self.traffic: Traffic | None = None
         self.is_for_plugin: Callable[[bytes], bool] = lambda _: False
+        self.is_bridged: Callable[[bytes], bool] = lambda _: False
+        """Whether clients may publish to a topic that begins with ``$``, for a bridge."""
         self._flushes: list[Callable[[], None]] = []
         self._closes: list[Callable[[], None]] | None = None
         """The closings that are postponed. None = sockets are closed at once."""

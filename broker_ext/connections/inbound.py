@@ -157,7 +157,7 @@ class Inbound:
         """Hand a message to the session, or answer why it is not taken."""
         connection = self._connection
         flags, topic, packet_id, payload, properties = packet
-        if topic[0] == _DOLLAR:
+        if topic[0] == _DOLLAR and not connection.connection_set.is_bridged(topic):
             # applications must not use it [MQTT-4.7.2-1], but it is no reason to disconnect
             self._answer(packet, Reason.TOPIC_NAME_INVALID)
             return
@@ -188,7 +188,8 @@ class Inbound:
     async def _publish_through_plugins(self, packet: Publish) -> None:
         connection = self._connection
         hooks = connection.hooks
-        is_reserved = packet.topic[0] == _DOLLAR
+        is_bridged = connection.connection_set.is_bridged
+        is_reserved = packet.topic[0] == _DOLLAR and not is_bridged(packet.topic)
         # such a plugin acts on the event, so it gets only what the client may publish
         is_for_plugin = is_reserved and connection.connection_set.is_for_plugin(packet.topic)
         if not is_for_plugin:

@@ -3,13 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+import logging
+import os
+from collections.abc import AsyncIterator, Container, Iterable
 from typing import Final
 
+from broker_ext.history.record import acquire
 from broker_ext.routing.router import Router
-from storage.api import Advance, Consumer, Snapshot, Store, Subscribe, Subscription, Unsubscribe
+from storage.api import (
+    INCARNATION_BYTES,
+    Advance,
+    Consumer,
+    Detach,
+    Snapshot,
+    Store,
+    Subscribe,
+    Subscription,
+    Unsubscribe,
+)
+from storage.api.errors import RecordDamaged
+
+log = logging.getLogger("amqtt_durable.sinks")
 
 PAGE: Final = 1000
+UNUSED_S: Final = 7 * 86_400
+"""How long the record of a sink or a bridge stays after it has left the configuration."""
 
 
 async def records_of(store: Store, kind: bytes) -> AsyncIterator[Consumer]:
@@ -21,6 +39,35 @@ async def records_of(store: Store, kind: bytes) -> AsyncIterator[Consumer]:
             if not after.startswith(kind):
                 return
             yield consumer
+
+
+async def expire_unconfigured(router: Router, prefix: bytes, names: Container[str]) -> None:
+    """Start the expiry of the sinks or bridges that are no longer configured. Raises StoreError.
+
+    prefix: begins the client ids of their records, such as NUL and "sink/".
+    names: the configured ones.
+    """
+    committer, kind = router.committer, prefix.strip(b"\0/").decode()
+    async for stored in records_of(committer.store, prefix):
+        name = stored.client_id.removeprefix(prefix).decode()
+        if name in names or stored.expiry_s is not None:
+            continue
+        incarnation = os.urandom(INCARNATION_BYTES)
+        owner = stored.client_id, incarnation, stored.user
+        try:
+            await acquire(router, *owner, create=False, expiry_s=UNUSED_S, login=stored.login)
+        except RecordDamaged as error:
+            # no traceback: it says nothing about the disk
+            log.error("a %s cannot be read: %s; see amqtt-durable check", kind, error)  # noqa: TRY400
+            continue
+        await committer.apply(Detach(stored.id, incarnation, committer.clock.now_ms()))
+        log.warning(
+            "%s %r is no longer configured; its position is kept for %d days, and the history "
+            "behind it as long",
+            kind,
+            name,
+            UNUSED_S // 86_400,
+        )
 
 
 async def store_filters(

@@ -22,6 +22,7 @@ from broker_ext.admin.health import Health
 from broker_ext.admin.listener import AdminListener, check_admin_listener
 from broker_ext.admin.operations import OPERATIONS, Operations
 from broker_ext.admin.rekey import Rekeying, rekeying_operations
+from broker_ext.bridges.dialler import Dialler, diallers_of, reload_diallers
 from broker_ext.broker import Broker
 from broker_ext.config.access import AccessSettings
 from broker_ext.config.settings import Settings, read_settings
@@ -99,6 +100,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._access: AccessControl | None = None
         self._senders: dict[str, Destination] = {}
         """Of the sinks. A standby holds them too, with the last good content of their files."""
+        self._diallers: dict[str, Dialler] = {}
+        """Of the bridges, likewise."""
         self._events = Events(SystemClock())
         """Replaced by the broker's as soon as there is one."""
         self._tasks = Tasks()
@@ -191,6 +194,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._keys()
         _check_data(self._data)
         self._load_senders(SystemClock())
+        diallers_of(self.config.bridges)
         if self.config.cluster is not None:
             self._check_cluster()
         if self.config.admin is not None:
@@ -229,6 +233,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         for mistake in self._mistakes(access):
             log.warning("%s", mistake)
         self._senders = self._load_senders(clock)
+        self._diallers = diallers_of(self.config.bridges)
         if self.config.cluster is not None:
             self._check_cluster()
             own_process(amqtt_broker)  # a standby has to stop gracefully, too
@@ -297,6 +302,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """Put our parts in place of amqtt's connections and contexts. Raises SeamError."""
         plugins = self._plugins
         broker.sinks.prepared = self._senders
+        broker.bridges.prepared = self._diallers
         broker.losses.on_reset = plugins.tell_reset
         broker.router.checks_acl = plugins.filter_topics
         if plugins.filter_topics:
@@ -342,7 +348,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
             failures = await access.reload()
         if self._member is not None:
             failures += self._member.reload()
+        failures += reload_diallers(self._diallers.values())
         if self.broker is not None:
+            self.broker.bridges.retry_now()
             recheck(self.broker.connection_set, access.keeps)
             failures += self.broker.sinks.reload().values()
         else:

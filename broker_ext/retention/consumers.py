@@ -7,6 +7,7 @@ backlog is counted, so that the cost does not grow with the sessions that have n
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -22,7 +23,7 @@ PAGE: Final = 32
 
 
 def is_session(client_id: bytes) -> bool:
-    """Return whether a consumer is a session, and not a group or a sink."""
+    """Return whether a consumer is a session, and not a group, a sink or a bridge."""
     return client_id[:1] != b"\0"
 
 
@@ -55,17 +56,21 @@ class Sessions(Protocol):
 class Consumers:
     """All consumers of a broker. Its coroutines raise StoreError.
 
-    others: returns the records of the groups and sinks.
+    others: returns the records of the groups, sinks and connected bridges.
+    lend_record: opens the record of a bridge for a skip, by its client id; None = it is no bridge.
     """
 
     committer: Committer
     history: History
     sessions: Sessions
     others: Callable[[], Iterable[Record]]
+    lend_record: Callable[[bytes], AbstractAsyncContextManager[Record | None]]
 
     async def save_positions(self) -> None:
         """Store the cursors that have passed messages without a delivery (No Local, QoS 0)."""
         self.sessions.checkpoint()
+        for record in self.others():
+            record.checkpoint()
         if not self.committer.full:
             await self.history.checkpoint()
         await self.committer.barrier()

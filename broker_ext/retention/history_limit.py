@@ -4,8 +4,9 @@ The history is made to fit in this order:
 
 1. Messages that no consumer is owed are deleted, whatever ``retain_for`` says.
 2. Queued messages with QoS 0 are dropped.
-3. The consumers that are owed most give way. A session is reset. A group or sink has no client to
-   tell, so it skips its oldest messages. With ``on_history_pruned: skip`` this step is left out.
+3. The consumers that are owed most give way. A session is reset. A group, sink or bridge has no
+   client to tell, so it skips its oldest messages. With ``on_history_pruned: skip`` this step is
+   left out.
 4. The oldest messages are deleted, whoever is owed them.
 
 A count only names candidates. Publishers wait while a candidate is counted again and gives way.
@@ -173,9 +174,13 @@ class HistoryLimit:
             head = self._committer.head
             await self._consumers.reset(counted.client_id, owed.oldest - 1, head, option)
             return not (await self._consumers.recount(counted)).messages
+        client_id, most = counted.client_id, amount(owed) // 2
+        async with self._consumers.lend_record(client_id) as lent:
+            if lent is not None:
+                return await self._skip(lent, client_id, option, most)
         for record in self._consumers.others():
             if record.consumer_id == counted.consumer_id:
-                return await self._skip(record, counted.client_id, option, amount(owed) // 2)
+                return await self._skip(record, client_id, option, most)
         return False
 
     async def _skip(self, record: Record, client_id: bytes, option: str, most: int) -> bool:

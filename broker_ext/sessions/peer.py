@@ -121,7 +121,6 @@ class Peer(Protocol):
 
     session: Session | None
     ended: End | None
-    congested: bool
     version: int
     """Protocol level: 3, 4 or 5."""
     receive_maximum: int
@@ -131,6 +130,8 @@ class Peer(Protocol):
     since_ms: int
     """When its CONNECT was answered."""
 
+    @property
+    def congested(self) -> bool: ...
     @property
     def has_hung_up(self) -> bool: ...
     @property

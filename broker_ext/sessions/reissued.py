@@ -11,7 +11,7 @@ A message of a group goes to the session of a durable member that has send quota
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable
 from typing import Final
 
 from broker_ext.sessions.client import ENDED
@@ -34,11 +34,11 @@ class ReissuedLetters:
     """Delivers reissued dead letters."""
 
     def __init__(
-        self, committer: Committer, groups: Groups, owners: Mapping[bytes, Session]
+        self, committer: Committer, groups: Groups, online: Callable[[bytes], Session | None]
     ) -> None:
         self.committer = committer
         self.groups = groups
-        self.owners = owners
+        self.online = online
         self._worker = Worker(committer, SESSIONS, retry_delays_ms=AGAIN_MS)
 
     async def look(self) -> None:
@@ -68,7 +68,7 @@ class ReissuedLetters:
         if message.destination.startswith(GROUP):
             session, granted = self.groups.recipient(message.destination, body)
         else:
-            owner = self.owners.get(message.destination)
+            owner = self.online(message.destination)
             session = owner.subscriber if owner is not None else None
             granted = _granted(session, body.topic) if session is not None else 0
         if session is None or not session.durable:

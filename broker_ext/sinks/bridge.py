@@ -23,9 +23,12 @@ import logging
 import ssl
 from collections import deque
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import Final
 
-from broker_ext.config.sinks import BridgeSettings, read_secret, tls_context
+from broker_ext.access.client_tls import client_context
+from broker_ext.config.bridges import MOSQUITTO_INFLIGHT
+from broker_ext.config.sinks import BridgeSettings, read_secret
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.wire import (
     CONNACK_CODES,
@@ -62,8 +65,6 @@ BACK_OFF_S: Final = (1.0, 60.0)
 SESSION_S: Final = 24 * 3600
 """How long the other broker is asked to keep the session (MQTT 5)."""
 LOSSES_MAX: Final = 3
-MOSQUITTO_INFLIGHT: Final = 20
-"""The default of its max_inflight_messages."""
 PACKET_IDS: Final = 65_535
 READ_BYTES: Final = 64 << 10
 
@@ -101,7 +102,7 @@ class _BridgeMessage:
         self.settled: asyncio.Future[Sent] = asyncio.get_running_loop().create_future()
 
 
-class Bridge:
+class BridgeSinkSender:
     """The sender of one bridge sink."""
 
     ordered = True
@@ -136,7 +137,7 @@ class Bridge:
     def read_files(self) -> None:
         """Read the files for the next connection."""
         settings = self._settings
-        tls = tls_context(settings.tls) if settings.tls is not None else None
+        tls = client_context(**asdict(settings.tls)) if settings.tls is not None else None
         if settings.password_file:
             self._password = read_secret("password_file", settings.password_file)
         self._tls = tls

@@ -69,9 +69,9 @@ def sender_of(settings: SinkSettings, clock: Clock) -> Destination:
         sender = Webhook(settings, clock)
     else:
         assert isinstance(settings, BridgeSettings)
-        from broker_ext.sinks.bridge import Bridge  # noqa: PLC0415 - only where there is one
+        from broker_ext.sinks.bridge import BridgeSinkSender  # noqa: PLC0415 - seldom used
 
-        sender = Bridge(settings, clock)
+        sender = BridgeSinkSender(settings, clock)
     try:
         sender.read_files()
     except ValueError as error:

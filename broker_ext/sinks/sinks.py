@@ -1,7 +1,7 @@
 """All sinks of a broker, and the upkeep of the outbox: ended leases, and messages to delete.
 
 If a sink is taken out of the configuration, the broker keeps its position, and the history behind
-it, for UNUSED_S: it may be a mistake in the YAML. Its messages in the outbox stay until they are
+it, for a week: it may be a mistake in the YAML. Its messages in the outbox stay until they are
 purged.
 """
 
@@ -9,26 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
 from broker_ext.config.settings import Settings
-from broker_ext.history.followers import records_of
+from broker_ext.history.followers import expire_unconfigured
 from broker_ext.history.losses import Losses
-from broker_ext.history.record import acquire
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.router import Router
 from broker_ext.sinks.dispatcher import Destination
 from broker_ext.sinks.sink import SINK_PREFIX, Sink, sender_of
-from storage.api import INCARNATION_BYTES, Detach, LogState
-from storage.api.errors import RecordDamaged
+from storage.api import LogState
 from storage.api.outbox import Backlog, Purge, PurgeOutcome, Reap, Reaped, Trim, Trimmed
 
 log = logging.getLogger("amqtt_durable.sinks")
 
-UNUSED_S: Final = 7 * 86_400
 AUDIT_KEPT_MS: Final = 365 * 86_400_000
 STEP_MAX: Final = 100
 """Messages that one commit changes or deletes, so that other commits do not wait long."""
@@ -66,10 +62,7 @@ class Sinks:
 
     async def start(self) -> None:
         """Start the configured sinks. Raises StoreError, and ValueError for an unusable file."""
-        configured = {SINK_PREFIX + s.name.encode() for s in self.settings.sinks}
-        async for one in records_of(self.committer.store, SINK_PREFIX):
-            if one.client_id not in configured and one.expiry_s is None:
-                await self._leave(one.client_id)
+        await expire_unconfigured(self.router, SINK_PREFIX, {s.name for s in self.settings.sinks})
         # the workers that had leased messages ended with their process
         if any(queue.claimed for queue in await self.committer.store.outbox.backlog()):
             await self._reap(all_leases=True)
@@ -81,26 +74,6 @@ class Sinks:
             self.sinks.append(sink)
             self.router.metrics.sinks[sink.name] = sink.metrics
             await sink.start()
-
-    async def _leave(self, client_id: bytes) -> None:
-        """Have the record of a sink that is not configured any more expire."""
-        incarnation = os.urandom(INCARNATION_BYTES)
-        owner = client_id, incarnation, client_id
-        try:
-            outcome = await acquire(self.router, *owner, create=False, expiry_s=UNUSED_S)
-        except RecordDamaged as error:
-            # no traceback: it says nothing about the disk
-            log.error("a sink cannot be read: %s; see amqtt-durable check", error)  # noqa: TRY400
-            return
-        if outcome.snapshot is not None:
-            now_ms = self.committer.clock.now_ms()
-            await self.committer.apply(Detach(outcome.snapshot.consumer.id, incarnation, now_ms))
-        log.warning(
-            "sink %r is no longer configured; its position is kept for %d days, and the history "
-            "behind it as long",
-            client_id[len(SINK_PREFIX) :].decode(),
-            UNUSED_S // 86_400,
-        )
 
     def reload(self) -> dict[str, str]:
         """Do as ``reload_senders`` does. A paused sink tries its new files at once."""

@@ -26,6 +26,7 @@ import json
 import re
 import ssl
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Any, Final
@@ -34,7 +35,8 @@ from urllib.parse import quote, urlsplit
 import aiohttp
 from yarl import URL
 
-from broker_ext.config.sinks import WebhookSettings, read_secret, tls_context
+from broker_ext.access.client_tls import client_context
+from broker_ext.config.sinks import TlsSettings, WebhookSettings, read_secret
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.wire import MalformedPacket, Property, read_forwarded
 from storage.api import RETAINED, Entry
@@ -206,7 +208,8 @@ class Webhook:
         headers = dict(settings.headers)
         for name, path in settings.header_files.items():
             headers[name] = _header(name, read_secret(f"header_files: {name}", path))
-        tls = tls_context(settings.tls) if self._url.scheme == "https" else True
+        is_https = self._url.scheme == "https"
+        tls = client_context(**asdict(settings.tls or TlsSettings())) if is_https else True
         self._proxy = _proxy(settings)
         self._keys, self._headers, self._tls = keys, headers, tls
 

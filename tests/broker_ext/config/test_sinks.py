@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import re
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from broker_ext.access.client_tls import client_context
 from broker_ext.config.sinks import (
     BridgeSettings,
     TlsSettings,
     WebhookSettings,
     read_secret,
     sinks_settings,
-    tls_context,
 )
 
 HOOK = {"type": "webhook", "filters": ["alerts/#"], "url": "https://example.org/hook"}
@@ -154,6 +155,6 @@ def test_a_file_for_tls_that_is_no_use_is_named(tmp_path: Path) -> None:
         (TlsSettings(cert_file=text, key_file=text), f"{text}, {text}: no certificate and its key"),
     ):
         with pytest.raises(ValueError, match=re.escape(told)):
-            tls_context(settings)
-    assert tls_context(None).check_hostname
-    assert not tls_context(TlsSettings(check_hostname=False)).check_hostname
+            client_context(**asdict(settings))
+    assert client_context().check_hostname
+    assert not client_context(check_hostname=False).check_hostname

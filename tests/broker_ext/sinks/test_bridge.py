@@ -133,7 +133,7 @@ async def test_qos_2_is_exactly_once_over_a_broker_that_is_offline_for_long(
         await remote.until(lambda r: r.uncompleted == 10)
         await remote.stop()
         bridge = sink(broker, "up").sender
-        assert isinstance(bridge, bridge_module.Bridge)
+        assert isinstance(bridge, bridge_module.BridgeSinkSender)
         await until(lambda: "no connection" in bridge.problem)
         await asyncio.sleep(0.3)  # some more attempts
         remote.completes = True

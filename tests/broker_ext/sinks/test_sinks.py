@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from broker_ext.config.sinks import WebhookSettings
+from broker_ext.history.followers import UNUSED_S
 from broker_ext.sinks import sink as sink_module
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.sinks.sink import SINK_PREFIX
-from broker_ext.sinks.sinks import UNUSED_S
 from broker_ext.sinks.webhook import Webhook
 from storage.api import Entry
 from storage.api.errors import StoreFull
@@ -564,18 +564,17 @@ async def test_history_that_is_pruned_behind_a_sink_is_told(
         await broker.restart()
         await receiver.start()
         await publish(broker, b"last")
-        expected = {b"0", b"last"} | (
-            {b"%d" % n for n in range(40, 50)} if policy == "skip" else set()
-        )
+        skipped = sum(lost.messages for lost in broker.core.losses.recent)
+        first = 40 if policy == "skip" else 1 + skipped
+        expected = {b"0", b"last"} | {b"%d" % n for n in range(first, 50)}
         await after_pauses(broker, lambda: set(bodies(receiver)) == expected)
         metrics = sink(broker).metrics
         if policy == "reset":
-            assert metrics.resets == 1
-            assert "reset client=" in caplog.text
-            assert broker.core.router.metrics.dropped_session_reset > 0
+            assert metrics.resets == 0, "at a limit a sink skips its oldest messages"
+            assert 39 <= skipped < 49
         else:
             assert metrics.gaps == broker.core.router.metrics.dropped_retention > 0
-            assert "skipped client=" in caplog.text
+        assert "skipped client=" in caplog.text
     await receiver.stop()
 
 

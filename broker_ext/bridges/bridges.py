@@ -1,0 +1,90 @@
+"""All bridges of a broker.
+
+If a bridge is taken out of the configuration, the broker keeps its session for a week: it may be
+a mistake in the YAML.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
+
+from broker_ext.bridges.bridge import Bridge
+from broker_ext.bridges.dialler import Dialler
+from broker_ext.config.bridges import BRIDGE_PREFIX
+from broker_ext.connections.connection_set import ConnectionSet
+from broker_ext.history.followers import expire_unconfigured
+from broker_ext.history.record import Record
+from broker_ext.sessions.session import Session
+
+
+class Bridges:
+    """Starts and stops the bridges of a broker.
+
+    db_id: the identity of the store.
+    bridges: those that are started.
+    prepared: diallers that have read their files already, by name. ``start`` makes the others.
+    """
+
+    def __init__(self, connection_set: ConnectionSet, db_id: str) -> None:
+        self.bridges: list[Bridge] = []
+        self.prepared: Mapping[str, Dialler] = {}
+        self._connection_set = connection_set
+        self._registry = connection_set.registry
+        self._db_id = db_id
+        connection_set.is_bridged = self._is_bridged
+
+    async def start(self) -> None:
+        """Start the configured bridges. Raises StoreError, and ValueError for an unusable file."""
+        configured = self._registry.settings.bridges
+        await expire_unconfigured(
+            self._registry.router, BRIDGE_PREFIX, {options.name for options in configured}
+        )
+        for options in configured:
+            dialler = self.prepared.get(options.name) or Dialler(options)
+            bridge = Bridge(self._connection_set, options, dialler, self._db_id)
+            self.bridges.append(bridge)
+            await bridge.start()
+
+    def _is_bridged(self, topic: bytes) -> bool:
+        return any(bridge.topics.opens(topic) for bridge in self.bridges)
+
+    def online(self, session_id: bytes) -> Session | None:
+        """Return the session of a bridge, if the bridge is connected."""
+        for bridge in self.bridges:
+            if bridge.options.session_id == session_id and bridge.link is not None:
+                return bridge.session.online
+        return None
+
+    def records(self) -> list[Record]:
+        """Return the records of the connected bridges."""
+        sessions = (self.online(bridge.options.session_id) for bridge in self.bridges)
+        return [session.record for session in sessions if session and session.record]
+
+    def lend_record(self, session_id: bytes) -> AbstractAsyncContextManager[Record | None]:
+        """Lend the record of a bridge to retention. None = there is no such bridge."""
+        for bridge in self.bridges:
+            if bridge.options.session_id == session_id:
+                return bridge.session.record()
+        return nullcontext()
+
+    def retry_now(self) -> None:
+        """Have disconnected bridges dial at once: their files were read again."""
+        for bridge in self.bridges:
+            bridge.retry_now()
+
+    def checkpoint(self) -> None:
+        """Save positions that have moved without a delivery (by the clock)."""
+        for bridge in self.bridges:
+            bridge.session.registry.checkpoint()
+
+    def stop_reading(self) -> None:
+        """Take no more packets."""
+        for bridge in self.bridges:
+            bridge.stop_reading()
+
+    async def stop(self) -> None:
+        """Stop all bridges at once."""
+        await asyncio.gather(*(bridge.stop() for bridge in self.bridges))
+        self.bridges.clear()

@@ -1,0 +1,135 @@
+"""The remote broker of a bridge, as the bridge's session sees it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_ext.bridges.connection import BridgeConnection
+from broker_ext.bridges.sending import BridgeSender
+from broker_ext.connections.ends import LOST
+from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.peer import End
+from broker_ext.sessions.session import Session
+from broker_ext.wire import Connect, Reason, ReasonString
+from storage.api import Entry
+
+
+class BridgePeer:
+    """Implements ``sessions.peer.Peer``. A bridge is not subject to this broker's ACL.
+
+    connection: None = the session is opened only to change its record, and claims nothing.
+    receive_maximum: how many messages may be in flight to the remote broker.
+    sender: None = the session sends no message yet.
+    refused: why the session could not be opened, "" = it could.
+    """
+
+    version = 4
+    """Whatever the connection speaks: so the session never refuses a message, but waits."""
+    packet_bytes_max = 0
+    """The sender checks the size, under the remote topic."""
+    will_flags: Final = 0
+    has_hung_up: Final = False
+
+    def __init__(
+        self, registry: Registry, connection: BridgeConnection | None, receive_maximum: int
+    ) -> None:
+        self.session: Session | None = None
+        self.ended: End | None = None
+        self.receive_maximum = receive_maximum
+        self.since_ms = 0
+        self.sender: BridgeSender | None = None
+        self.refused = ""
+        self._registry = registry
+        self._connection = connection
+        if connection is not None:
+            connection.on_end = lambda: self.finish(LOST)
+
+    # ------------------------------------------------------------------ opening the session
+
+    def refusal(self, connect: Connect) -> None:
+        """Refuse nothing."""
+
+    async def authenticate(self, connect: Connect) -> bytes:
+        """Return the user of the session: a bridge has none."""
+        del connect
+        return b""
+
+    def expiry_s(self, connect: Connect) -> None:
+        """Keep the session for ever."""
+
+    async def drained(self) -> None:
+        """Return at once: a bridge's connection has ended before the next one is dialled."""
+
+    def may_subscribe(self, topic_filter: bytes) -> bool:
+        del topic_filter
+        return True
+
+    def may_receive(self, topic: bytes) -> bool:
+        del topic
+        return True
+
+    def refuse(self, reason: Reason, text: bytes = b"") -> None:
+        self.refused = f"its session cannot be opened: {text.decode() or reason.text}"
+        self.finish(LOST)
+
+    def accept(
+        self, connect: Connect, *, session_present: bool, reason_string: ReasonString
+    ) -> None:
+        """Note that the session is open. The broker has recorded a reset of it already."""
+        del session_present, reason_string
+        assert self.session is not None
+        assert self.session.record is not None
+        self.since_ms = self._registry.committer.clock.now_ms()
+        self._registry.losses.reported(connect.client_id)
+        self.session.receipt = None
+        self.session.record.is_known = True
+        if self._connection is None:
+            self.session.subscriber.cursor.pause()
+
+    # ------------------------------------------------------------------------------ writing
+
+    @property
+    def congested(self) -> bool:
+        """Whether the session has to keep its messages."""
+        sender, connection = self.sender, self._connection
+        return sender is None or connection is None or connection.is_congested or sender.is_full
+
+    @property
+    def awaiting(self) -> bool:
+        """Whether an acknowledgement waits for a commit."""
+        return self._connection is not None and bool(self._connection.channel.uncommitted)
+
+    def write(self, data: bytes) -> None:
+        if self._connection is not None:
+            self._connection.channel.write(data)
+
+    def acknowledge(self, data: bytes, *, stored: bool) -> None:
+        if self._connection is not None:
+            self._connection.channel.acknowledge(data, stored)
+
+    def publish(
+        self,
+        entry: Entry,
+        qos: int,
+        packet_id: int,
+        *,
+        dup: bool,
+        retain: bool,
+        identifiers: bytes = b"",
+    ) -> None:
+        del identifiers  # the bridge's subscriptions have none
+        assert self.sender is not None, "without a sender the peer is congested"
+        self.sender.publish(entry, qos, packet_id, dup=dup, retain=retain)
+
+    def finish(self, end: End) -> None:
+        """Save the session, and close the connection."""
+        if self.ended is not None:
+            return
+        self.ended = end
+        if self.sender is not None:
+            self.sender.close()
+        if self.session is not None:
+            self._registry.leave(self.session, end)
+        if self._connection is not None:
+            why = end.reason_string.text.decode() or f"its session has ended: {end.kind}"
+            self._connection.abort(self.refused or why)

@@ -1,0 +1,178 @@
+"""The persistent session of a bridge.
+
+The session has a registry of its own, so no client and no operation on sessions can reach it. Its
+record differs from a client's in three ways:
+
+Rule 1. ``login`` is the client id under which the bridge has left a session at the remote broker.
+Rule 2. A subscription that begins with REMOTE matches no topic. It remembers a filter that the
+        bridge may have at the remote broker, so that a removed pattern is unsubscribed there.
+Rule 3. The session always continues behind a gap or in a new generation, and the loss is recorded.
+        A reset would delete the rest of the backlog, and there is no client that could react.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from typing import Final
+
+from broker_ext.bridges.connection import BridgeConnection
+from broker_ext.bridges.errors import BridgeError
+from broker_ext.bridges.peer import BridgePeer
+from broker_ext.config.bridges import BridgeOptions
+from broker_ext.history.record import Record
+from broker_ext.routing.options import RETAIN_AS_PUBLISHED
+from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.peer import DISCONNECTED, REFUSED, End, EndKind, Grant
+from broker_ext.sessions.session import Session
+from broker_ext.wire import Connect, ReasonString
+from storage.api import NAME_BYTES_MAX, NO_LOCAL
+from storage.api.errors import RecordDamaged, StoreError
+
+log = logging.getLogger("amqtt_durable.bridges")
+
+REMOTE: Final = b"$\0remote/"
+"""The remote filter follows in hexadecimal, so that it has no wildcards."""
+OPTIONS: Final = NO_LOCAL | RETAIN_AS_PUBLISHED
+"""With No Local, an inbound message never goes back."""
+AT_LIMIT: Final = End(
+    EndKind.KICKED, reason_string=ReasonString(b"the backlog has reached a limit of the history")
+)
+
+
+class BridgeSession:
+    """Opens the session of one bridge, for each connection.
+
+    clients: the registry of the broker's clients.
+    is_prepared: the stored subscriptions are those of the options.
+    remote_client_id: see rule 1, b"" = the bridge has left no session there.
+    outdated: remote filters that the options do not have any more.
+    """
+
+    def __init__(self, clients: Registry, options: BridgeOptions) -> None:
+        settings = replace(
+            clients.settings,
+            max_inflight=options.window,
+            max_delivery_attempts=options.max_delivery_attempts,
+            max_client_id_bytes=NAME_BYTES_MAX,
+            max_connects_per_second=100.0,
+            on_history_pruned="skip",
+            on_generation_change="resume",
+        )
+        self.registry = Registry(clients.parts._replace(settings=settings), clients.wills)
+        self.is_prepared = False
+        self.remote_client_id = b""
+        self.outdated: list[bytes] = []
+        self._options = options
+        self._opening = asyncio.Lock()
+
+    @property
+    def online(self) -> Session | None:
+        """The session, while it is open."""
+        return self.registry.owners.get(self._options.session_id)
+
+    async def prepare(self) -> None:
+        """Store the subscriptions, so that messages are queued before the first connection.
+
+        Raises BridgeError.
+        """
+        try:
+            stored = await self.registry.committer.store.snapshot(self._options.session_id)
+        except RecordDamaged:
+            raise BridgeError("its stored session is damaged; see amqtt-durable check") from None
+        except StoreError as error:
+            raise BridgeError(f"its session cannot be read: {error}") from None
+        peer = await self._open(None, stored.consumer.login if stored else b"", window=1)
+        peer.finish(DISCONNECTED)
+        self.is_prepared = True
+
+    @asynccontextmanager
+    async def record(self) -> AsyncIterator[Record | None]:
+        """Lend the record, so that retention can skip the oldest messages. None = it cannot.
+
+        A connection ends first. Its session has claimed messages ahead, and the history keeps
+        everything behind those, so a skip would free nothing.
+        """
+        async with self._opening, AsyncExitStack() as stack:
+            if self.online is not None:
+                self.online.client.close(AT_LIMIT)
+            if self.is_prepared:
+                with suppress(BridgeError):  # retention deletes the oldest instead
+                    peer = await self._open(None, self.remote_client_id, window=1)
+                    stack.callback(peer.finish, DISCONNECTED)
+            yield self.online.record if self.online is not None else None
+
+    async def open(
+        self,
+        connection: BridgeConnection,
+        remote_client_id: bytes,
+        *,
+        window: int,
+        resends_retained: bool,
+    ) -> BridgePeer:
+        """Open the session for a connection that has its CONNACK. Raises BridgeError.
+
+        window: how many messages may be in flight.
+        resends_retained: the remote broker gets all retained messages again.
+        """
+        async with self._opening:
+            if connection.ended:
+                raise BridgeError(connection.ended)
+            return await self._open(
+                connection, remote_client_id, window=window, resends_retained=resends_retained
+            )
+
+    async def _open(
+        self,
+        connection: BridgeConnection | None,
+        remote_client_id: bytes,
+        *,
+        window: int,
+        resends_retained: bool = False,
+    ) -> BridgePeer:
+        """Open the session, with the subscriptions of the options."""
+        peer = BridgePeer(self.registry, connection, window)
+        connect = Connect(4, self._options.session_id, False, username=remote_client_id or None)
+        try:
+            await self.registry.connect(peer, connect)
+            if peer.session is not None:
+                self.remote_client_id = remote_client_id
+                await self._subscribe(peer.session, resends_retained=resends_retained)
+        except BaseException:
+            peer.finish(DISCONNECTED)
+            raise
+        if peer.ended is not None:
+            raise BridgeError(peer.refused or (connection and connection.ended) or peer.ended.kind)
+        return peer
+
+    async def _subscribe(self, session: Session, *, resends_retained: bool) -> None:
+        stored = session.subscriber.subscriptions
+        local, remote = self._options.local_filters(), self._options.remote_filters()
+        grants = [
+            Grant(name, qos, options=OPTIONS, gives=resends_retained or name not in stored)
+            for name, qos in local.items()
+        ]
+        grants += [Grant(_remembered(name), 0) for name in remote]
+        remembered = [name for name in stored if name.startswith(REMOTE)]
+        removed = [name for name in stored if name not in local and not name.startswith(REMOTE)]
+        codes = await session.subscriptions.subscribe(grants)
+        if removed:
+            filters = [name.decode() for name in removed]
+            log.warning("bridge %r drops the backlog of %s", self._options.name, filters)
+            codes += await session.subscriptions.unsubscribe(removed)
+        if REFUSED in codes and not session.has_ended:
+            raise BridgeError("its subscriptions cannot be stored")
+        earlier = (bytes.fromhex(name.removeprefix(REMOTE).decode()) for name in remembered)
+        self.outdated = [name for name in earlier if name not in remote]
+
+    async def forget(self, session: Session, unsubscribed: Iterable[bytes]) -> None:
+        """Forget outdated filters that the remote broker has unsubscribed (rule 2)."""
+        if not session.has_ended:
+            await session.subscriptions.unsubscribe(list(map(_remembered, unsubscribed)))
+
+
+def _remembered(remote_filter: bytes) -> bytes:
+    return REMOTE + remote_filter.hex().encode()

@@ -1,0 +1,110 @@
+"""The client side of MQTT over WebSocket, on the sans-I/O core of websockets."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, cast
+
+from websockets.client import ClientProtocol
+from websockets.frames import CloseCode, Frame, Opcode
+from websockets.http11 import Response
+from websockets.protocol import OPEN
+from websockets.uri import parse_uri
+
+from broker_ext.config.bridges import RemoteAddress
+from broker_ext.listeners.websocket import SPARE_BYTES, SUBPROTOCOLS, frames_log
+
+if TYPE_CHECKING:
+    from broker_ext.bridges.connection import BridgeConnection
+
+
+class WebSocketClient(asyncio.Protocol):
+    """The protocol of a dialled socket, and the transport of a bridge's connection."""
+
+    def __init__(self, address: RemoteAddress, connection: BridgeConnection) -> None:
+        self._connection = connection
+        self._socket: asyncio.Transport
+        self._protocol = ClientProtocol(
+            parse_uri(f"{address}{address.resource}"),
+            subprotocols=SUBPROTOCOLS[:1],
+            max_size=connection.packet_bytes_max + SPARE_BYTES,
+            logger=frames_log,
+        )
+
+    # --------------------------------------------------------------------------- from the socket
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._socket = cast("asyncio.Transport", transport)
+        self._protocol.send_request(self._protocol.connect())
+        self._flush()
+
+    def data_received(self, data: bytes) -> None:
+        protocol, connection = self._protocol, self._connection
+        protocol.receive_data(data)
+        events = protocol.events_received()
+        if protocol.handshake_exc is not None:
+            status = next((e.status_code for e in events if isinstance(e, Response)), None)
+            answer = f"HTTP {status}" if status else "no HTTP answer"
+            self._fail(f"no WebSocket handshake ({answer})")
+            return
+        payloads: list[bytes] = []
+        for event in events:
+            if isinstance(event, Response):
+                connection.open(self)
+            elif isinstance(event, Frame) and event.opcode in (Opcode.BINARY, Opcode.CONT):
+                payloads.append(bytes(event.data))
+            elif isinstance(event, Frame) and event.opcode is Opcode.TEXT:
+                self._fail("the remote broker sent WebSocket text")  # [MQTT-6.0.0-1]
+                return
+        answers = protocol.data_to_send()
+        if answers and not connection.is_congested:  # else pongs would pile up without a limit
+            self._socket.write(b"".join(answers))
+        if payloads or not events:  # a part of a large frame counts for the keep alive
+            connection.data_received(b"".join(payloads))
+        if protocol.close_expected():
+            self._fail("the WebSocket was closed")
+
+    def _fail(self, why: str) -> None:
+        self._connection.abort(why)
+        self._socket.abort()
+
+    def pause_writing(self) -> None:
+        self._connection.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._connection.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connection.connection_lost(exc)
+
+    def _flush(self) -> None:
+        self._socket.write(b"".join(self._protocol.data_to_send()))
+
+    # ----------------------------------------------------------------------- from the connection
+
+    def write(self, data: bytes) -> None:
+        if self._protocol.state is OPEN:
+            self._protocol.send_binary(data)
+            self._flush()
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def write_eof(self) -> None:
+        """Begin the closing handshake. The socket is closed when the remote broker answers."""
+        if self._protocol.state is OPEN:
+            self._protocol.send_close(CloseCode.NORMAL_CLOSURE)
+            self._flush()
+
+    def close(self) -> None:
+        self.write_eof()
+        self._socket.close()
+
+    def abort(self) -> None:
+        self._socket.abort()
+
+    def pause_reading(self) -> None:
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._socket.resume_reading()

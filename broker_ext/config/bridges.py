@@ -1,0 +1,263 @@
+"""The ``bridges`` section of the YAML, checked: one frozen value for each bridge.
+
+The rules of the ``sinks`` section apply: unknown options are refused, secrets are in files, and of
+an address only scheme, host and port are shown.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated, Any, Final, Literal, NamedTuple
+from urllib.parse import urlsplit
+
+from broker_ext.config.sinks import TlsSettings, tls_settings
+from broker_ext.config.validation import (
+    Bytes,
+    Seconds,
+    ValueFormat,
+    WholeSeconds,
+    check_number,
+    option_types,
+    read_values,
+)
+from broker_ext.wire import valid_filter
+
+BRIDGE_PREFIX: Final = b"\x00bridge/"
+"""Begins the id of a bridge's session. No MQTT client id has a NUL [MQTT-1.5.3-2]."""
+TEXT_BYTES_MAX: Final = 16_384
+"""Longest filter, topic, client id and user name of a bridge."""
+MOSQUITTO_INFLIGHT: Final = 20
+"""The default of its max_inflight_messages, which it cannot announce before MQTT 5."""
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+_PORTS: Final = {"mqtt": 1883, "mqtts": 8883, "ws": 80, "wss": 443}
+_RANGES: Final = {
+    "version": (3, 5),
+    "session_expiry": (1, 0xFFFF_FFFF),
+    "keep_alive": (1, 65_535),
+    "inflight": (1, 10_000),
+    "max_messages_per_second": (0.01, 1_000_000),
+    "max_packet_bytes": (0, 268_435_455),
+    "max_delivery_attempts": (0, 255),
+    "ack_timeout": (1, 86_400),
+    "connect_timeout": (0.1, 3600),
+    "reconnect_delay": (0.01, 86_400),
+    "max_reconnect_delay": (0.01, 86_400),
+}
+"""Option -> the lowest and the highest value."""
+
+
+class RemoteAddress(NamedTuple):
+    """Where a bridge dials.
+
+    scheme: mqtt, mqtts, ws or wss.
+    host: a name or an IP address.
+    port: the TCP port.
+    resource: the path and query of a WebSocket. The query may be secret.
+    """
+
+    scheme: str
+    host: str
+    port: int
+    resource: str = ""
+
+    def __str__(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{self.scheme}://{host}:{self.port}"
+
+    def __repr__(self) -> str:
+        return f"RemoteAddress({self})"
+
+    @property
+    def has_tls(self) -> bool:
+        """Whether the connection is encrypted."""
+        return self.scheme in {"mqtts", "wss"}
+
+    @property
+    def is_websocket(self) -> bool:
+        """Whether packets travel in WebSocket messages."""
+        return self.scheme in {"ws", "wss"}
+
+
+@dataclass(frozen=True, slots=True)
+class BridgeTopic:
+    """One topic pattern, as in Mosquitto's ``topic`` line.
+
+    pattern: a topic filter, without the prefixes.
+    direction: "out" sends to the remote broker, "in" receives from it.
+    qos: the highest QoS with which a message crosses.
+    local_prefix: stands before the pattern on this broker.
+    remote_prefix: stands before the pattern on the remote broker.
+    """
+
+    pattern: str
+    direction: Literal["out", "in", "both"] = "out"
+    qos: int = 1
+    local_prefix: str = ""
+    remote_prefix: str = ""
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        check_number("qos", self.qos, 0, 2)
+        if set(self.local_prefix + self.remote_prefix) & set("+#"):
+            raise ValueError("a prefix has a wildcard in it")
+        for topic_filter in (self.local_prefix + self.pattern, self.remote_prefix + self.pattern):
+            _check_text("pattern with its prefix", topic_filter)
+            if not valid_filter(topic_filter.encode()):
+                raise ValueError(f"{topic_filter!r} is no topic filter [MQTT-4.7.1]")
+            if topic_filter.startswith("$share/"):
+                raise ValueError("a bridge cannot have a shared subscription")
+
+    @property
+    def local_filter(self) -> bytes:
+        """The topic filter on this broker."""
+        return (self.local_prefix + self.pattern).encode()
+
+    @property
+    def remote_filter(self) -> bytes:
+        """The topic filter on the remote broker."""
+        return (self.remote_prefix + self.pattern).encode()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BridgeOptions:
+    """The options of one bridge. The page ``bridges`` explains them."""
+
+    name: str
+    addresses: Annotated[tuple[RemoteAddress, ...], ValueFormat((tuple,), "a list of URLs")]
+    topics: Annotated[tuple[BridgeTopic, ...], ValueFormat((tuple,), "a list of mappings")]
+    version: int = 5
+    client_id: str = ""
+    username: str = ""
+    password_file: str = ""
+    tls: TlsSettings | None = None
+    clean_start: bool = False
+    session_expiry: WholeSeconds | None = None
+    try_private: bool = True
+    retain: bool = True
+    keep_alive: WholeSeconds = 60
+    inflight: int | None = None
+    max_messages_per_second: float | None = None
+    max_packet_bytes: Bytes = 0
+    max_delivery_attempts: int = 0
+    ack_timeout: Seconds = 30.0
+    connect_timeout: Seconds = 10.0
+    reconnect_delay: Seconds = 1.0
+    max_reconnect_delay: Seconds = 60.0
+    state_topic: str = ""
+    local_state_topic: str = ""
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        if not _NAME.fullmatch(self.name):
+            raise ValueError("a name is up to 100 letters, digits, '.', '_' and '-'")
+        for option in ("addresses", "topics"):
+            if not getattr(self, option):
+                raise ValueError(f"{option} are missing")
+        for option, limits in _RANGES.items():
+            check_number(option, getattr(self, option), *limits)
+        for option in ("client_id", "username", "state_topic", "local_state_topic"):
+            _check_text(option, getattr(self, option))
+        if set(self.state_topic + self.local_state_topic) & set("+#"):
+            raise ValueError("a state topic has a wildcard in it")
+        if self.password_file and not self.username:
+            raise ValueError("password_file without username")
+        if self.tls is not None and not any(address.has_tls for address in self.addresses):
+            raise ValueError("tls is for an mqtts:// or wss:// address")
+        if self.session_expiry is not None and (self.version < 5 or self.clean_start):
+            raise ValueError("session_expiry is for version 5 without clean_start")
+
+    @property
+    def session_id(self) -> bytes:
+        """The client id of the bridge's session in the store."""
+        return BRIDGE_PREFIX + self.name.encode()
+
+    @property
+    def window(self) -> int:
+        """``inflight``, or its default."""
+        return self.inflight or (100 if self.version == 5 else MOSQUITTO_INFLIGHT)
+
+    @property
+    def outbound(self) -> list[BridgeTopic]:
+        """The patterns whose messages go to the remote broker."""
+        return [topic for topic in self.topics if topic.direction != "in"]
+
+    @property
+    def inbound(self) -> list[BridgeTopic]:
+        """The patterns whose messages come from the remote broker."""
+        return [topic for topic in self.topics if topic.direction != "out"]
+
+    def local_filters(self) -> dict[bytes, int]:
+        """Return the subscriptions on this broker: filter -> QoS."""
+        by_qos = sorted(self.outbound, key=lambda topic: topic.qos)
+        return {topic.local_filter: topic.qos for topic in by_qos}
+
+    def remote_filters(self) -> dict[bytes, int]:
+        """Return the subscriptions on the remote broker: filter -> QoS."""
+        by_qos = sorted(self.inbound, key=lambda topic: topic.qos)
+        return {topic.remote_filter: topic.qos for topic in by_qos}
+
+
+def bridges_settings(configured: Mapping[str, Any]) -> tuple[BridgeOptions, ...]:
+    """Read the ``bridges`` section: name -> options. Raises ValueError."""
+    bridges = []
+    for name, options in configured.items():
+        try:
+            bridges.append(_bridge(str(name), options))
+        except ValueError as error:
+            raise ValueError(f"bridges.{name}: {error}") from None
+    return tuple(bridges)
+
+
+def _bridge(name: str, options: object) -> BridgeOptions:
+    if not isinstance(options, dict):
+        raise ValueError("its options must be a mapping")  # noqa: TRY004
+    given = dict(options)
+    types = option_types(BridgeOptions)
+    del types["name"]
+    tls = tls_settings(given.pop("tls", None))
+    values = read_values(types, given, "a bridge")
+    addresses = tuple(map(_address, values.pop("addresses", ())))
+    topics = tuple(_topic(*numbered) for numbered in enumerate(values.pop("topics", ()), 1))
+    return BridgeOptions(name=name, addresses=addresses, topics=topics, tls=tls, **values)
+
+
+def _topic(number: int, given: object) -> BridgeTopic:
+    if not isinstance(given, dict) or "pattern" not in given:
+        raise ValueError(f'topic {number} must be a mapping, such as {{pattern: "meters/#"}}')
+    try:
+        return BridgeTopic(**read_values(option_types(BridgeTopic), given))
+    except ValueError as error:
+        raise ValueError(f"topic {number}: {error}") from None
+
+
+def _address(text: object) -> RemoteAddress:
+    """Read a URL. An error does not repeat the URL, which may have a secret in it."""
+    wanted = "an address must be mqtt://HOST:PORT, or begin with mqtts://, ws:// or wss://"
+    try:
+        url = urlsplit(str(text))
+        host, port = url.hostname or "", url.port
+        host.encode("idna")
+    except ValueError:
+        raise ValueError(wanted) from None
+    if url.scheme not in _PORTS or not host or port == 0 or re.search(r"[\s\0]", str(text)):
+        raise ValueError(wanted)
+    if url.username is not None:
+        raise ValueError("an address has a user in it; use username and password_file")
+    address = RemoteAddress(url.scheme, host, port or _PORTS[url.scheme])
+    resource = f"{url.path or '/'}?{url.query}" if url.query else url.path
+    if address.is_websocket and resource.isascii() and not url.fragment:
+        return address._replace(resource=resource or "/mqtt")
+    if resource not in {"", "/"} or url.fragment:
+        raise ValueError("only a ws:// or wss:// address has a path, in ASCII and without #")
+    return address
+
+
+def _check_text(option: str, text: str) -> None:
+    """Raise ValueError unless a packet can carry the text."""
+    if re.search("[\0\ud800-\udfff]", text):
+        raise ValueError(f"{option} has a character that MQTT does not allow [MQTT-1.5.3]")
+    if len(text.encode()) > TEXT_BYTES_MAX:
+        raise ValueError(f"{option} has more than {TEXT_BYTES_MAX} bytes")

@@ -1,0 +1,92 @@
+"""The recipes of the page ``bridges``, as printed but for the address.
+
+``test_mosquitto.py`` has the one for Mosquitto. MESSAGES=2000 sets the backlog for the mock of AWS.
+"""
+
+import asyncio
+import os
+import ssl
+from collections import deque
+
+import pytest
+import yaml
+
+from broker_ext.wire import Puback, Publish
+from interop.test_mosquitto import printed
+from storage.system.tasks import Tasks
+from tests.broker_ext.access.deployment import TLS, Authority, deployed, users, write
+from tests.broker_ext.bridges.steps import Scripted, bridge, connected, publish
+from tests.broker_ext.sinks.steps import until
+
+QUOTA = 100
+
+
+@pytest.fixture(autouse=True)
+def certificates(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    authority = Authority("ca")
+    authority.issue("server")
+    authority.issue("site-7")
+
+
+def gateway(heading, port):
+    (options,) = yaml.safe_load(printed(heading, "yaml", 0, 0))["plugins"].values()
+    for one in options["bridges"].values():
+        one["addresses"] = [f"mqtts://localhost:{port}"]
+    return deployed(access={"allow_anonymous": True}, data="gateway", **options)
+
+
+async def test_a_second_amqtt_durable():
+    write("users", users("site-7"))
+    write("acl", "user site-7\ntopic sites/7/#\n")
+    write("hub.password", "pw\n")
+    async with (
+        deployed({"default": TLS}, {"password_file": "users", "acl_file": "acl"}) as hub,
+        gateway("To a second amqtt-durable", hub.plugin.port()) as edge,
+    ):
+        await connected(edge)
+        device = await edge.login(None)
+        await device.subscribe(b"commands/#")
+        await publish(hub, b"sites/7/commands/valve", b"open", qos=2)
+        assert (await device.next(Publish)).topic == b"commands/valve"
+        device.publish(b"telemetry/boiler", b"71", retain=True)
+        await until(lambda: hub.core.retained.get(b"sites/7/telemetry/boiler"))
+        assert hub.core.retained.get(b"sites/7/online").payload == b"1"
+
+
+async def play_aws(remote, taken):
+    """Take QUOTA messages in any second, and drop the others without an answer."""
+    times_s, present = deque(maxlen=QUOTA), False
+    while True:
+        end = await remote.accept(present=present, subscribes=not present)
+        present = True
+        assert end._writer.get_extra_info("ssl_object").selected_alpn_protocol()
+        assert not end.hello.is_bridge
+        while data := await end._reader.read(65_536):
+            now_s = asyncio.get_running_loop().time()
+            for packet in end._decoder.feed(data):
+                if type(packet) is Publish and (len(times_s) < QUOTA or now_s - times_s[0] >= 1):
+                    times_s.append(now_s)
+                    taken[packet.payload] = packet.topic, packet.qos
+                    end.send(Puback(packet.packet_id))
+
+
+async def test_aws_iot_core_gets_a_backlog_beyond_its_quota():
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile="ca.crt")
+    context.load_cert_chain("server.crt", "server.key")
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.set_alpn_protocols(["x-amzn-mqtt-ca"])
+    remote, tasks, taken = Scripted(), Tasks(), {}
+    await remote.listen(context)
+    topic, count = b"$aws/things/pump/shadow/update", int(os.environ.get("MESSAGES", "150"))
+    async with gateway("To AWS IoT Core", remote.port) as edge:
+        pump = await edge.login(None)
+        await pump.deliver(topic, *(b"%d" % number for number in range(count)), qos=2)
+        playing = tasks.spawn(play_aws(remote, taken))
+        while len(taken) < count and not playing.done():  # noqa: ASYNC110 - pytest has a timeout
+            await asyncio.sleep(0.05)
+        assert taken == {b"%d" % number: (topic, 1) for number in range(count)}
+        print(bridge(edge).metrics)
+        await tasks.cancel()
+    remote.close()

@@ -1,0 +1,110 @@
+"""Steps of the tests of bridges, and a remote broker that a test plays."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
+from broker_ext.wire import Connack, Connect, Decoder, Properties, Suback, Subscribe
+from tests.broker_ext.mqtt import PATIENCE_S, Client, running
+from tests.broker_ext.sinks.steps import until
+
+SESSION = BRIDGE_PREFIX + b"up"
+OUT = {"pattern": "out/#", "qos": 2}
+IN = {"pattern": "in/#", "direction": "in", "qos": 2}
+
+
+def options(port, *topics, **more):
+    """The YAML of a bridge that redials at once."""
+    return {
+        "addresses": [f"mqtt://127.0.0.1:{port}"],
+        "topics": list(topics or [OUT]),
+        "reconnect_delay": 0.02,
+        "max_reconnect_delay": 0.02,
+    } | more
+
+
+def bridged(port, *topics, **more):
+    return bridges_settings({"up": options(port, *topics, **more)})
+
+
+@asynccontextmanager
+async def gateway(remote, *topics, backend=None, **more):
+    async with running(backend, bridges=bridged(remote.port, *topics, **more)) as broker:
+        yield broker
+
+
+def bridge(broker):
+    (only,) = broker.core.bridges.bridges
+    return only
+
+
+async def connected(broker, times=1):
+    """Wait until the bridge has connected so many times, and is subscribed."""
+    one = bridge(broker)
+    await until(lambda: one.metrics.connects >= times and one.link and one.link.is_ready.is_set())
+
+
+async def publish(broker, topic, *payloads, qos=1, **more):
+    for payload in payloads:
+        broker.core.router.publish(topic, payload, qos, **more)
+    await broker.core.committer.drain()
+
+
+def pass_time(broker, seconds):
+    """Move the clock, and have the deadlines checked each second."""
+    for _ in range(seconds):
+        broker.clock.advance(ms=1000)
+        broker.core.connection_set.check_deadlines(broker.clock.monotonic())
+
+
+def events(broker, kind):
+    return [event.about for event in broker.core.events.after(kind=kind)]
+
+
+async def losses(broker):
+    await broker.core.committer.drain()
+    return [(one.client_id, one.code, one.reason) for one in await broker.store.losses()]
+
+
+class Scripted:
+    """Accepts connections. Each is a raw ``Client`` that reads what a client sends."""
+
+    def __init__(self):
+        self.port = 0
+        self._accepted = asyncio.Queue()
+        self._all = []
+        self._server = None
+
+    async def listen(self, tls=None):
+        self._server = await asyncio.start_server(self._take, "127.0.0.1", self.port, ssl=tls)
+        self.port = self._server.sockets[0].getsockname()[1]
+
+    def _take(self, reader, writer):
+        end = Client(SimpleNamespace(hooks_by_name={}), reader, writer)
+        end._decoder = Decoder()
+        self._all.append(end)
+        self._accepted.put_nowait(end)
+
+    async def dialled(self):
+        """The next connection, with its CONNECT in ``hello``."""
+        end = await asyncio.wait_for(self._accepted.get(), PATIENCE_S)
+        end.hello = await end.next(Connect)
+        end.version = end.hello.version
+        end._decoder.accept()
+        return end
+
+    async def accept(self, *pairs, present=False, subscribes=False):
+        """The next connection, accepted. pairs: the properties of the CONNACK."""
+        end = await self.dialled()
+        end.send(Connack(present, 0, Properties(pairs) if pairs else None))
+        if subscribes:
+            end.subscribed = await end.next(Subscribe)
+            granted = bytes(one.qos for one in end.subscribed.filters)
+            end.send(Suback(end.subscribed.packet_id, granted))
+        return end
+
+    def close(self):
+        self._server.close()
+        for end in self._all:
+            end.abort()

@@ -1,0 +1,103 @@
+"""The brokers at both ends of the uplink, as processes."""
+
+import asyncio
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+
+import yaml
+
+from tests.gateway.uplink import HOST
+from tests.programs import free_port
+
+MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
+START_S = 60
+
+WITH_WRONG_CLOCK = """
+import sys, time
+skew_s, true_ns = int(sys.argv.pop(1)), time.time_ns
+time.time_ns = lambda: true_ns() + skew_s * 10**9
+time.time = lambda: time.time_ns() / 1e9
+from broker_ext.cli import main
+main()
+"""
+
+
+class BrokerProcess:
+    """A broker with a folder of its own, which finds its data again after a stop."""
+
+    def __init__(self, folder):
+        folder.mkdir(exist_ok=True)
+        self.folder = folder
+        self.port = free_port()
+        self._process = None
+
+    def command(self):
+        raise NotImplementedError
+
+    async def start(self):
+        with (self.folder / "log").open("a") as log:
+            self._process = await asyncio.create_subprocess_exec(
+                *self.command(), cwd=self.folder, stdout=log, stderr=subprocess.STDOUT
+            )
+        async with asyncio.timeout(START_S):
+            while self._process.returncode is None:
+                with suppress(OSError):
+                    _, writer = await asyncio.open_connection(HOST, self.port)
+                    writer.close()
+                    return
+                await asyncio.sleep(0.05)
+        raise RuntimeError(f"the broker does not start:\n{self.log()}")
+
+    async def kill(self):
+        if self._process is not None and self._process.returncode is None:
+            self._process.kill()
+            await self._process.wait()
+
+    async def interrupt(self):
+        """End the process as roughly as it is meant to survive."""
+        await self.kill()
+
+    def log(self):
+        return (self.folder / "log").read_text()
+
+
+class Durable(BrokerProcess):
+    """amqtt-durable. skew_s: how wrong the wall clock is at the next start."""
+
+    def __init__(self, folder, **options):
+        super().__init__(folder)
+        self.skew_s = 0
+        config = {
+            "listeners": {"default": {"bind": f"{HOST}:{self.port}"}},
+            "plugins": {
+                "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True},
+                "broker_ext.DurableSessionPlugin": {"data": "data", **options},
+            },
+        }
+        (folder / "broker.yaml").write_text(yaml.safe_dump(config))
+
+    def command(self):
+        serve = "serve", "--config", "broker.yaml", "--admin", "off"
+        return sys.executable, "-c", WITH_WRONG_CLOCK, str(self.skew_s), *serve
+
+
+class Mosquitto(BrokerProcess):
+    """Mosquitto with persistence and without a limit on its queues."""
+
+    def __init__(self, folder, window, more=""):
+        super().__init__(folder)
+        (folder / "mosquitto.conf").write_text(
+            f"listener {self.port} {HOST}\nallow_anonymous true\nuser root\nset_tcp_nodelay true\n"
+            f"persistence true\npersistence_location {folder}/\n"
+            f"max_queued_messages 0\nmax_inflight_messages {window}\n{more}"
+        )
+
+    def command(self):
+        return MOSQUITTO, "-c", "mosquitto.conf"
+
+    async def interrupt(self):
+        """Mosquitto saves its queues only at a clean stop."""
+        self._process.terminate()
+        await self._process.wait()

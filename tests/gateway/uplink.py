@@ -1,0 +1,76 @@
+"""A TCP proxy with a round trip time, which can be cut."""
+
+import asyncio
+from collections import deque
+
+HOST = "127.0.0.1"
+
+
+class _End(asyncio.Protocol):
+    """One of the two sockets of a connection. What it receives, the other one sends later."""
+
+    def __init__(self, uplink, other=None):
+        self.uplink = uplink
+        self.other = other
+        self.transport = None
+        self._travelling = deque()
+
+    def connection_made(self, transport):
+        self.transport = transport
+        self.uplink.ends.add(self)
+        if self.other is None:
+            transport.pause_reading()
+            self._dialling = asyncio.ensure_future(self._dial())
+
+    async def _dial(self):
+        loop = asyncio.get_running_loop()
+        try:
+            _, self.other = await loop.create_connection(
+                lambda: _End(self.uplink, self), HOST, self.uplink.target
+            )
+        except OSError:
+            self.transport.abort()
+            return
+        if self.transport.is_closing():
+            self.other.transport.abort()
+        else:
+            self.transport.resume_reading()
+
+    def data_received(self, data):
+        self._travelling.append(data)
+        asyncio.get_running_loop().call_later(self.uplink.round_trip_s / 2, self._arrive)
+
+    def connection_lost(self, _):
+        self.uplink.ends.discard(self)
+        self.data_received(None)
+
+    def _arrive(self):
+        data = self._travelling.popleft()
+        if self.other is None or self.other.transport.is_closing():
+            return
+        if data is None:
+            self.other.transport.close()
+        else:
+            self.other.transport.write(data)
+
+
+class Uplink:
+    """Forwards ``port`` to ``target`` while it is up."""
+
+    def __init__(self, port, target, round_trip_s):
+        self.port = port
+        self.target = target
+        self.round_trip_s = round_trip_s
+        self.ends = set()
+        self._server = None
+
+    async def restore(self):
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(lambda: _End(self), HOST, self.port)
+
+    def cut(self):
+        """End all connections, and lose the bytes that are on their way."""
+        if self._server is not None:
+            self._server.close()
+        for end in list(self.ends):
+            end.transport.abort()
