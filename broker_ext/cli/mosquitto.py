@@ -35,7 +35,10 @@ def import_mosquitto(  # noqa: PLR0913, PLR0917 - each is an option
     ] = "2",
     drop: Annotated[
         list[str] | None,
-        typer.Option(metavar="DIRECTIVE", help="Import without it, although that widens access."),
+        typer.Option(
+            metavar="DIRECTIVE",
+            help="Import without it, although that widens access or loses messages.",
+        ),
     ] = None,
     config_only: Annotated[
         bool, typer.Option("--config-only", help="Write the YAML, and import no database.")

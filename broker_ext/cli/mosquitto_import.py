@@ -23,10 +23,12 @@ from broker_ext.cli.maintenance import as_one_line, show_step
 from broker_ext.cli.options import StoreOptions
 from broker_ext.config.settings import Settings
 from broker_ext.config.validation import parse_bind
+from broker_ext.mosquitto.bridge_ids import by_local_id
 from broker_ext.mosquitto.conf import read_conf
 from broker_ext.mosquitto.database import MosquittoDatabase
 from broker_ext.mosquitto.plan import Plan
 from broker_ext.mosquitto.translate import translate
+from broker_ext.mosquitto.translation import DroppedDirective
 from broker_ext.mosquitto.volumes import HINT, IN_THE_IMAGE, Volumes
 from broker_ext.mosquitto.writing import must_be_empty, write_store
 from storage.api import UNCLAIMED
@@ -43,6 +45,12 @@ def _reported() -> Iterator[None]:
         raise CannotOperate(str(error)) from error
     except sqlite3.Error as error:
         raise CannotOperate(f"the temporary index in $TMPDIR failed: {error}") from error
+
+
+def _label(dropped: DroppedDirective) -> str:
+    if dropped.widens:
+        return "WIDENS ACCESS"
+    return "LOSES MESSAGES" if dropped.loses else "not carried over"
 
 
 def _replaced(config: Any, paths: dict[str, str]) -> Any:
@@ -100,13 +108,14 @@ class Import:
         """List what is dropped, and read the files that the configuration names."""
         dropped = self.translation.dropped
         for one in dropped:
-            label = "WIDENS ACCESS" if one.widens else "not carried over"
-            typer.echo(f"{label}: {one.directive}: {one.reason}")
+            typer.echo(f"{_label(one)}: {one.directive}: {one.reason}")
         for note in self.translation.notes:
             typer.echo(f"note: {note}")
-        if names := sorted({one.directive.name for one in dropped if one.widens} - {*accepted}):
+        refused = [one for one in dropped if one.directive.name not in accepted]
+        if names := sorted({one.directive.name for one in refused if one.widens or one.loses}):
+            harm = "widen access" if any(one.widens for one in refused) else "lose messages"
             flags = " ".join(f"--drop {name}" for name in names)
-            raise CannotOperate(f"the import would widen access; to accept that, pass {flags}")
+            raise CannotOperate(f"the import would {harm}; to accept that, pass {flags}")
         if closed := self.translation.closed:
             raise CannotOperate(
                 f"the listener on {closed[0]} admits no client: it needs a password_file or"
@@ -150,7 +159,9 @@ class Import:
                     raise ValueError(f"{reason}. Stop it first, or pass --allow-stale")
                 typer.echo(f"warning: {reason}")
             now_ms = int(time.time() * 1000)
-            with closing(Plan(source, translation.verifies, translation.expiry_s, now_ms)) as plan:
+            bridges = by_local_id(translation.bridges, source.client_ids())
+            plan = Plan(source, translation.verifies, translation.expiry_s, now_ms, bridges)
+            with closing(plan):
                 plan.make(show_step)
                 self._summarize(plan)
                 self._yaml()  # refuses other files before the long part
@@ -192,6 +203,11 @@ class Import:
             f"{len(sessions)} sessions, {sum(subscriptions)} subscriptions, {plan.queued} queued"
             f" and in-flight messages, {retained} retained messages"
         )
+        for local_id, bridge in plan.bridges.items():
+            typer.echo(
+                f"bridge {bridge.name}: {plan.queued_for(local_id)} queued and in-flight messages,"
+                f" client_id {bridge.client_id!r}"
+            )
         for what, number in (+plan.left_out).items():
             typer.echo(f"left out: {number} {what}")
         if unowned := sum(session.user == UNCLAIMED for session in sessions):

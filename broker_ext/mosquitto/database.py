@@ -167,6 +167,10 @@ class MosquittoDatabase:
             yield offset, chunk
             offset = end
 
+    def client_ids(self) -> Iterator[bytes]:
+        """Return the client id of each session."""
+        return (chunk.client_id for _, chunk in self.chunks() if isinstance(chunk, MosquittoClient))
+
     def chunk_at(self, offset: int) -> tuple[Chunk, int]:
         """Return a chunk, and the offset of the next one."""
         kind, size = unpack(">II", self._read(offset, 8))

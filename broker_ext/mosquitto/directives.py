@@ -9,18 +9,17 @@ def _by_name(reasons: dict[str, str]) -> dict[str, str]:
     return {name: reason for reason, names in reasons.items() for name in names.split()}
 
 
-BRIDGE: Final = "set the bridge up again: see `amqtt-durable docs bridges`"
 PLUGIN: Final = "Mosquitto's plugins do not run here"
 
 HARMLESS: Final = _by_name(
     {
-        BRIDGE: """
-            address addresses cleansession clientid connection idle_timeout keepalive_interval
-            local_cleansession local_clientid local_password local_username notification_topic
-            notifications notifications_local_only password remote_clientid remote_password
-            remote_username restart_timeout round_robin start_type threshold topic try_private
-            username
+        "a bridge has no such option: see `amqtt-durable docs bridges`": """
+            bridge_attempt_unsubscribe bridge_bind_address bridge_ciphers bridge_ciphers_tls1.3
+            bridge_identity bridge_max_topic_alias bridge_receive_maximum bridge_reload_type
+            bridge_tcp_keepalive bridge_tcp_user_timeout idle_timeout threshold
         """,
+        "a bridge uses TLS 1.2 or newer": "bridge_tls_version",
+        "a bridge needs no login on its own broker": "local_password local_username",
         "not needed: each message is stored before it is acknowledged": """
             autosave_interval autosave_on_changes
         """,
@@ -43,10 +42,10 @@ HARMLESS: Final = _by_name(
         """,
     }
 )
-HARMLESS_PREFIXES: Final = {"bridge_": BRIDGE, "auth_opt_": PLUGIN, "plugin_opt_": PLUGIN}
 
 RESTRICTING: Final = _by_name(
     {
+        "the remote broker's certificate would not be checked by OCSP": "bridge_require_ocsp",
         "TLS-PSK is not supported": "psk_file psk_hint",
         "its clients would see the topics of all others": "mount_point",
         "clients could choose any client id": """
@@ -65,6 +64,7 @@ RESTRICTING: Final = _by_name(
 
 NO_RESTRICTION: Final = {
     "allow_zero_length_clientid": True,
+    "bridge_require_ocsp": False,
     "check_retain_source": False,
     "proxy_protocol_v2_require_tls": False,
     "use_username_as_clientid": False,
@@ -87,10 +87,24 @@ OF_BROKER: Final = frozenset(
     persistent_client_expiration queue_qos0_messages retain_available sys_interval
     """.split()  # noqa: SIM905
 )
+OF_BRIDGE: Final = frozenset(
+    """
+    address bridge_alpn bridge_cafile bridge_capath bridge_certfile bridge_insecure bridge_keyfile
+    bridge_max_packet_size bridge_outgoing_retain bridge_protocol_version bridge_psk
+    bridge_session_expiry_interval bridge_tls_use_os_certs cleansession connection
+    keepalive_interval local_cleansession local_clientid notification_topic notifications
+    notifications_local_only remote_clientid remote_password remote_username restart_timeout
+    round_robin start_type topic try_private
+    """.split()  # noqa: SIM905
+)
 OF_PLUGINS: Final = frozenset({"global_plugin", "plugin", "plugin_load", "plugin_use"})
 PLUGIN_OPTIONS: Final = ("auth_opt_", "plugin_opt_")
 ALIASES: Final = {
+    "addresses": "address",
     "auth_plugin": "plugin",
+    "clientid": "remote_clientid",
     "maximum_qos": "max_qos",
+    "password": "remote_password",
     "retained_persistence": "persistence",
+    "username": "remote_username",
 }

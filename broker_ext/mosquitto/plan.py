@@ -11,6 +11,10 @@ not released yet go to the end of the history, for all subscribers.
 Mosquitto may queue a message once for each matching subscription, and this broker delivers it once.
 So such rows are merged, except those that were sent: the client knows their packet ids.
 
+A bridge's queue becomes the session of the bridge that replaces it, with that bridge's
+subscriptions. The session never expires: Mosquitto 2.0 stores an expiry interval of 0 for a bridge,
+and ignores it.
+
 Sessions and subscriptions are in memory. Queues are indexed in a temporary SQLite file, which has
 no topics or payloads.
 """
@@ -25,6 +29,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
+from broker_ext.config.bridges import BridgeOptions
 from broker_ext.mosquitto.database import (
     AWAITS_PUBCOMP,
     QUEUED,
@@ -106,6 +111,7 @@ class PlannedSession:
     subscriptions: the subscriptions, by topic filter.
     inbound: the packet ids of the client's QoS 2 messages that await their PUBREL.
     cursor: the offset after which the session reads the history.
+    login: a bridge's remote client id, if the loss of its remote session would lose messages.
     """
 
     client_id: bytes
@@ -116,6 +122,7 @@ class PlannedSession:
     subscriptions: dict[bytes, Subscription] = field(default_factory=dict)
     inbound: set[int] = field(default_factory=set)
     cursor: int = 0
+    login: bytes = b""
 
 
 class Plan:
@@ -125,7 +132,8 @@ class Plan:
     verifies: says for each port whether its listener verifies user names.
     expiry_s: the longest Session Expiry Interval, None = no limit.
     now_ms: the time of the import.
-    sessions: the sessions to create, by client id.
+    bridges: the bridges, by the client ids of their sessions in the database.
+    sessions: the sessions to create, by their client ids in the database.
     queued: the number of deliveries of all sessions.
     head: the offset of the last queued message.
     left_out: counts what is not imported, by its description.
@@ -137,6 +145,7 @@ class Plan:
         verifies: Mapping[int, bool],
         expiry_s: int | None,
         now_ms: int,
+        bridges: Mapping[bytes, BridgeOptions] | None = None,
     ) -> None:
         self.sessions: dict[bytes, PlannedSession] = {}
         self.queued = 0
@@ -144,6 +153,7 @@ class Plan:
         self.left_out: Counter[str] = Counter()
         self.now_ms = now_ms
         self.source = source
+        self.bridges = bridges or {}
         self._verifies = verifies
         self._expiry_s = expiry_s or NEVER
         self._index = sqlite3.connect("")
@@ -179,10 +189,14 @@ class Plan:
                     self._index.execute("REPLACE INTO message VALUES (?, ?, ?)", row)
                 case Retained():
                     self._index.execute("REPLACE INTO retained VALUES (?)", chunk)
+                case MosquittoClient() if chunk.client_id in self.bridges:
+                    self._add_bridge(chunk)
+                case Subscribed() if chunk.client_id in self.bridges:
+                    pass  # the bridge's patterns count, as at each start of Mosquitto
                 case MosquittoClient():
                     self._add_session(chunk)
                 case MosquittoQueued() | Subscribed() if chunk.client_id not in self.sessions:
-                    self.left_out["subscriptions and messages of sessions that have ended"] += 1
+                    self.left_out[_of_no_session(chunk.client_id)] += 1
                 case MosquittoQueued():
                     self._add_queued(chunk)
                 case Subscribed(_, subscription) if is_shared(subscription.filter):
@@ -210,11 +224,38 @@ class Plan:
             next_packet_id=client.last_packet_id % PACKET_IDS + 1,
         )
 
+    def _add_bridge(self, client: MosquittoClient) -> None:
+        bridge = self.bridges[client.client_id]
+        options = NO_LOCAL | RETAIN_AS_PUBLISHED
+        self.sessions[client.client_id] = PlannedSession(
+            bridge.session_id,
+            user=b"",
+            expiry_s=None,
+            detached_ms=self.now_ms,
+            next_packet_id=client.last_packet_id % PACKET_IDS + 1,
+            subscriptions={
+                name: Subscription(name, qos, 0, options)
+                for name, qos in bridge.local_filters().items()
+            },
+            login=_login(bridge) if bridge.inbound else b"",
+        )
+
     def _add_queued(self, one: MosquittoQueued) -> None:
         if one.is_outbound:
             is_sent = one.state != QUEUED or one.dup
             state = RECEIVED if one.state in AWAITS_PUBCOMP and one.qos == 2 else SENT
-            row = one.client_id, one.message_id, one.qos, one.retain, is_sent, state, one.packet_id
+            session = self.sessions[one.client_id]
+            if is_sent and one.client_id in self.bridges:
+                session.login = _login(self.bridges[one.client_id])
+            row = (
+                session.client_id,
+                one.message_id,
+                one.qos,
+                one.retain,
+                is_sent,
+                state,
+                one.packet_id,
+            )
             sql = "INSERT INTO queued VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
             self._index.execute(sql, (*row, one.identifiers))
         else:
@@ -225,6 +266,8 @@ class Plan:
         message, _ = self.source.chunk_at(place)
         if not isinstance(message, MosquittoMessage):
             raise ValueError("the database changed while it was read")  # noqa: TRY004
+        if bridge := self.bridges.get(message.entry.origin):  # so that it does not go back
+            return message.entry._replace(origin=bridge.session_id)
         return message.entry
 
     # ------------------------------------------------------------------------------------ cursors
@@ -232,8 +275,9 @@ class Plan:
     def _find_differences(self) -> None:
         """Put each cursor at the last offset where queue and subscriptions disagree. A session
         leaves the search there, so the cost follows the number of queued messages."""
+        sessions = {session.client_id: session for session in self.sessions.values()}
         filters: Filters[dict[bytes, Subscription]] = Filters()
-        for session in self.sessions.values():
+        for session in sessions.values():
             for name, subscription in session.subscriptions.items():
                 if name not in filters:
                     filters[name] = {}
@@ -246,7 +290,7 @@ class Plan:
                 if expected.pop(client_id, None) != (qos, retain) or is_sent
             ]
             for client_id in (*different, *expected):
-                session = self.sessions[client_id]
+                session = sessions[client_id]
                 if not session.cursor:
                     session.cursor = offset
                     for name in session.subscriptions:
@@ -270,6 +314,17 @@ class Plan:
     def _unexpired(self, table: str) -> Iterator[Entry]:
         sql = f"SELECT place FROM {table} JOIN message USING (id) WHERE NOT is_expired ORDER BY id"  # noqa: S608
         return (self._entry(place) for (place,) in self._index.execute(sql))
+
+    def queued_for(self, client_id: bytes) -> int:
+        """Return how many queued and in-flight messages are imported for a session."""
+        sql = """
+            SELECT count(*) FROM queued JOIN history USING (id)
+            WHERE client = ? AND (qos OR offset > ?)
+        """
+        session = self.sessions.get(client_id)
+        if session is None:
+            return 0
+        return int(self._index.execute(sql, (session.client_id, session.cursor)).fetchone()[0])
 
     def history(self) -> Iterator[Entry]:
         """Return the messages of the history."""
@@ -306,6 +361,17 @@ class Plan:
             else:
                 offsets.add(offset)
                 yield Delivery(offset, packet_id, qos, state), None
+
+
+def _of_no_session(client_id: bytes) -> str:
+    """Describe the subscriptions and messages of a session that is not imported."""
+    if client_id.startswith(b"local."):
+        return f"subscriptions and messages of the bridge session {client_id.decode()!r}"
+    return "subscriptions and messages of sessions that have ended"
+
+
+def _login(bridge: BridgeOptions) -> bytes:
+    return b"" if bridge.clean_start else bridge.client_id.encode()
 
 
 def _receivers(

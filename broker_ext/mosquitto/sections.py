@@ -1,4 +1,4 @@
-"""Sorts the directives of mosquitto.conf to the broker, its listeners and its plugins."""
+"""Sorts the directives of mosquitto.conf to the broker, its listeners, plugins and bridges."""
 
 from __future__ import annotations
 
@@ -45,14 +45,26 @@ class Section(dict[str, Directive]):
         return {name: str(self[name].path()) for name in names if name in self}
 
 
+class BridgeSection(Section):
+    """The directives of one bridge.
+
+    topics: the bridge's ``topic`` lines.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.topics: list[Directive] = []
+
+
 class Sections:
-    """A whole configuration. A listener's section ends with its file.
+    """A whole configuration. The section of a listener or a bridge ends with its file.
 
     directives: the lines of the configuration, in Mosquitto's order.
     out: gets the directives that have no effect, or no counterpart here.
     broker: the section of the broker.
     listeners: the section of each listener.
     plugins: all plugins that are loaded, whether a listener uses them or not.
+    bridges: the section of each bridge.
     Raises ValueError.
     """
 
@@ -60,6 +72,7 @@ class Sections:
         self.broker = Section()
         self.listeners: list[Section] = []
         self.plugins: list[MosquittoPlugin] = []
+        self.bridges: list[BridgeSection] = []
         self._out = out
         self._default = Section()
         self._current: dict[Path, Section] = {}
@@ -88,6 +101,8 @@ class Sections:
             self._set(listener, name, directive)
         elif name in known.OF_BROKER | known.OF_SECURITY:
             self._set(self.broker, name, directive)
+        elif name in known.OF_BRIDGE:
+            self._add_to_bridge(name, directive)
         elif name in known.OF_PLUGINS:
             self._add_plugin(name, directive, listener)
         elif name.startswith(known.PLUGIN_OPTIONS) and self.plugins:
@@ -99,6 +114,17 @@ class Sections:
         if name in section:
             self._out.drop(section[name], "a later line replaces it")
         section[name] = directive
+
+    def _add_to_bridge(self, name: str, directive: Directive) -> None:
+        if name == "connection":
+            self.bridges.append(BridgeSection())
+        elif not self.bridges or self.bridges[-1]["connection"].file != directive.file:
+            self._out.drop(directive, "it stands before the first `connection` of its file")
+            return
+        if name == "topic":
+            self.bridges[-1].topics.append(directive)
+        else:
+            self._set(self.bridges[-1], name, directive)
 
     def _add_plugin(self, name: str, directive: Directive, listener: Section) -> None:
         words = directive.words()
@@ -120,8 +146,9 @@ class Sections:
         name = directive.name
         if name in known.NO_RESTRICTION and directive.flag() == known.NO_RESTRICTION[name]:
             return
-        prefixed = (why for start, why in known.HARMLESS_PREFIXES.items() if name.startswith(start))
-        if reason := next(prefixed, known.HARMLESS.get(name)):
+        if name.startswith(known.PLUGIN_OPTIONS):
+            self._out.drop(directive, known.PLUGIN)
+        elif reason := known.HARMLESS.get(name):
             self._out.drop(directive, reason)
         else:
             reason = known.RESTRICTING.get(name, "it is unknown, and may restrict access")

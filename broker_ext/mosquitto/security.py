@@ -88,11 +88,13 @@ class Security:
         name = _name(plugin)
         if name in _OPTION_OF_PLUGIN:
             reason = f"plugin_opt_{_OPTION_OF_PLUGIN[name]} is missing"
+            self._out.drop(plugin.directive, reason, widens=True)
         elif name == "mosquitto_persist_sqlite":
             reason = "its database cannot be imported, so its sessions and messages would be lost"
+            self._out.drop(plugin.directive, reason, loses=True)
         else:
-            reason = known.PLUGIN
-        self._out.drop(plugin.directive, reason, widens=name != "mosquitto_sparkplug_aware")
+            widens = name != "mosquitto_sparkplug_aware"
+            self._out.drop(plugin.directive, known.PLUGIN, widens=widens)
 
     def _translate_dynsec(
         self, directive: Directive, admits_anonymous: bool, has_certificate_users: bool

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from broker_ext.config.settings import Settings
 from broker_ext.config.validation import MQTT_PORT, BindAddress
+from broker_ext.mosquitto.bridges import convert_bridges
 from broker_ext.mosquitto.conf import Directive
 from broker_ext.mosquitto.sections import Section, Sections
 from broker_ext.mosquitto.security import Security
@@ -93,6 +94,7 @@ class _Translator:
             self._add_listener(listener)
         if any(self._out.verifies.values()):
             self._report_claimed_names(listeners)
+        convert_bridges(self._sections.bridges, self._broker, self._out)
 
     def _report_claimed_names(self, listeners: Sequence[_Listener]) -> None:
         """Beside a listener that verifies users, a claimed name has only anonymous rights."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from broker_ext.config.validation import BindAddress
+from broker_ext.mosquitto.bridge_ids import ImportedBridge
 from broker_ext.mosquitto.conf import Directive
 
 
@@ -16,11 +17,13 @@ class DroppedDirective(NamedTuple):
     directive: the line.
     reason: why the line is not carried over, or what to do instead.
     widens: whether clients could do more without the directive.
+    loses: whether messages would be lost without the directive.
     """
 
     directive: Directive
     reason: str
     widens: bool = False
+    loses: bool = False
 
 
 @dataclass(slots=True)
@@ -36,6 +39,7 @@ class Translation:
     database: Mosquitto's database, None = Mosquitto has no persistence.
     verifies: says for each port whether its listener verifies user names.
     closed: the listeners that admit no client. These stay only if there is no other listener.
+    bridges: the bridges that are converted.
     dropped: the directives that are not carried over.
     notes: what is carried over, but works differently here.
     """
@@ -49,6 +53,7 @@ class Translation:
     database: Path | None = None
     verifies: dict[int, bool] = field(default_factory=dict)
     closed: list[BindAddress] = field(default_factory=list)
+    bridges: list[ImportedBridge] = field(default_factory=list)
     dropped: list[DroppedDirective] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
@@ -58,9 +63,11 @@ class Translation:
         plugins = {**self.plugins, "broker_ext.DurableSessionPlugin": self.options}
         return {"listeners": self.listeners, **expiry, "plugins": plugins}
 
-    def drop(self, directive: Directive, reason: str, *, widens: bool = False) -> None:
+    def drop(
+        self, directive: Directive, reason: str, *, widens: bool = False, loses: bool = False
+    ) -> None:
         """List a directive as not carried over."""
-        self.dropped.append(DroppedDirective(directive, reason, widens))
+        self.dropped.append(DroppedDirective(directive, reason, widens, loses))
 
     def note(self, text: str) -> None:
         """Name a difference, once."""

@@ -124,7 +124,14 @@ class _Writer:
     async def _write_sessions(self, sessions: list[PlannedSession]) -> None:
         now_ms = self._plan.now_ms
         acquires: list[Op] = [
-            Acquire(one.client_id, self._incarnation, one.user, now_ms, expiry_s=one.expiry_s)
+            Acquire(
+                one.client_id,
+                self._incarnation,
+                one.user,
+                now_ms,
+                expiry_s=one.expiry_s,
+                login=one.login,
+            )
             for one in sessions
         ]
         outcomes = await self._commit(Batch([], acquires, now_ms))

@@ -133,7 +133,7 @@ def test_the_password_and_acl_plugins_apply_to_their_listeners(text, expected):
     ],
 )
 def test_a_plugin_that_cannot_be_translated_stops_the_import(text, reason):
-    (stopping,) = (one for one in translated(OPEN + text).dropped if one.widens)
+    (stopping,) = (one for one in translated(OPEN + text).dropped if one.widens or one.loses)
     assert reason in stopping.reason
 
 

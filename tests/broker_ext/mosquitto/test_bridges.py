@@ -1,0 +1,194 @@
+"""Bridges of mosquitto.conf become the option `bridges`, and their queues its sessions."""
+
+import io
+import socket
+import stat
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from broker_ext.mosquitto.bridge_ids import by_local_id
+from broker_ext.mosquitto.database import MosquittoDatabase
+from broker_ext.mosquitto.plan import Plan
+from storage.maintenance.files import silent
+from tests.broker_ext.access.deployment import read
+from tests.broker_ext.mosquitto.test_import import client, database, imported, message, queued
+from tests.broker_ext.mosquitto.test_setups import OPEN, _in_its_folder, said, translated
+from tests.programs import free_port
+
+__all__ = ["_in_its_folder"]
+
+UP = "connection up\naddress remote\ntopic meters/# out 1\n"
+CLOUD = """\
+max_inflight_messages 10
+connection "the cloud"
+addresses a.example:8883 ::1:8884 b.example # spare
+topic # both 2 local/ remote/ # everything
+topic "" IN 1 a/b $aws/c
+topic "with space/#" out 0 "" r/
+topic +/x
+bridge_protocol_version mqttv50
+bridge_session_expiry_interval 600
+clientid gateway
+username user
+password pass #word
+bridge_cafile /ca.pem
+bridge_certfile /cert.pem
+bridge_keyfile /key.pem
+bridge_insecure true
+bridge_alpn x-amzn-mqtt-ca
+bridge_outgoing_retain false
+bridge_max_packet_size 131072
+try_private false
+keepalive_interval 30
+restart_timeout 2 40
+notification_topic state
+notifications_local_only true
+"""
+
+
+def test_every_option_is_converted(tmp_path):
+    found = translated(OPEN + CLOUD)
+    assert found.options["bridges"] == {
+        "the": {
+            "addresses": ["mqtts://a.example:8883", "mqtts://[::1]:8884", "mqtts://b.example:1883"],
+            "topics": [
+                {"pattern": "#", "direction": "both", "qos": 2}
+                | {"local_prefix": "local/", "remote_prefix": "remote/"},
+                {"pattern": "", "direction": "in", "qos": 1}
+                | {"local_prefix": "a/b", "remote_prefix": "$aws/c"},
+                {"pattern": "with space/#", "direction": "out", "qos": 0, "remote_prefix": "r/"},
+                {"pattern": "+/x", "direction": "out", "qos": 0},
+            ],
+            "tls": {
+                "ca_file": "/ca.pem",
+                "cert_file": "/cert.pem",
+                "key_file": "/key.pem",
+                "check_hostname": False,
+                "alpn": ["x-amzn-mqtt-ca"],
+            },
+            "client_id": "gateway",
+            "username": "user",
+            "password_file": f"{tmp_path}/broker.the.password",
+            "version": 5,
+            "clean_start": False,
+            "session_expiry": 600,
+            "try_private": False,
+            "retain": False,
+            "max_packet_bytes": 131072,
+            "keep_alive": 30,
+            "reconnect_delay": 2,
+            "max_reconnect_delay": 40,
+            "local_state_topic": "state",
+            "inflight": 10,
+        }
+    }
+    assert (list(found.files.values()), found.dropped) == (["pass #word\n"], [])
+
+
+def test_the_defaults_are_mosquittos():
+    options = translated(OPEN + UP).options["bridges"]["up"]
+    client_id = f"{socket.gethostname()}.up"
+    state = f"$SYS/broker/connection/{client_id}/state"
+    assert (options["version"], options["client_id"]) == (4, client_id)
+    assert (options["addresses"], options["state_topic"]) == (["mqtt://remote:1883"], state)
+
+
+def test_names_that_differ_only_in_forbidden_characters_stay_apart():
+    text = "".join(UP.replace("up", name) for name in ("a:b", "a/b", "ü"))
+    assert list(translated(OPEN + text).options["bridges"]) == ["a-b", "a-b-2", "bridge"]
+
+
+@pytest.mark.parametrize(
+    ("line", "stops"),
+    [
+        ("round_robin true", False),
+        ("start_type lazy", False),
+        ("bridge_certfile /without-a-ca.pem", False),
+        ("local_username user", False),
+        ("bridge_require_ocsp true", True),
+        ("bridge_psk 00", True),
+    ],
+)
+def test_what_a_bridge_loses_is_listed(line, stops):
+    (dropped,) = translated(OPEN + UP + line).dropped
+    assert (dropped.directive.line, dropped.widens or dropped.loses) == (6, stops)
+
+
+def test_a_clean_bridge_is_told_that_it_queues_now():
+    assert "bridge up: messages are now queued" in said(translated(OPEN + UP + "cleansession true"))
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["topic", "topic a up", "topic a out 3", "topic a/#/b", "address a:b", "restart_timeout x"],
+)
+def test_a_wrong_line_is_named(line):
+    with pytest.raises(ValueError, match=r"mosquitto\.conf:[36]: "):
+        translated(OPEN + UP + line)
+
+
+def test_the_password_is_in_a_private_file_only():
+    more = f"{UP}remote_username user\nremote_password hunter2"
+    ended = imported(free_port(), database(), more=more)
+    assert ended.code == 0, ended
+    assert "hunter2" not in ended.out + ended.err + read("broker.yaml")
+    assert read("broker.up.password") == "hunter2\n"
+    assert stat.S_IMODE(Path("broker.up.password").stat().st_mode) == 0o600
+
+
+def planned(text, *chunks):
+    found = translated(OPEN + text)
+    source = MosquittoDatabase(io.BytesIO(database(*chunks)), "db")
+    bridges = by_local_id(found.bridges, source.client_ids())
+    with closing(Plan(source, {}, None, 1, bridges)) as plan:
+        plan.make(silent)
+        return found, plan, {bridge.name: plan.queued_for(one) for one, bridge in bridges.items()}
+
+
+def backlog(local_id, count):
+    rows = (message(n, b"meters/1") + queued(local_id, n) for n in range(1, count + 1))
+    return client(local_id, expiry_s=0) + b"".join(rows)
+
+
+@pytest.mark.parametrize(
+    ("line", "local_id"),
+    [
+        ("", b"local.%s.up" % socket.gethostname().encode()),
+        ("", b"local.0a1b2c3d4e5f.up"),
+        ("remote_clientid gateway", b"local.gateway"),
+        ("local_clientid own", b"own"),
+    ],
+)
+def test_the_queue_is_found_under_each_kind_of_client_id(line, local_id):
+    _, plan, counts = planned(UP + line, backlog(local_id, 3))
+    assert (counts, +plan.left_out) == ({"up": 3}, {})
+    assert [one.client_id for one in plan.sessions.values()] == [b"\0bridge/up"]
+
+
+def test_the_host_name_is_taken_from_the_database():
+    text = UP + UP.replace("up", "a.up")
+    found, _, counts = planned(text, backlog(b"local.old.up", 1), backlog(b"local.old.a.up", 2))
+    assert counts == {"up": 1, "a.up": 2}
+    options = found.options["bridges"]["up"]
+    assert options["client_id"] == "old.up"
+    assert options["state_topic"] == "$SYS/broker/connection/old.up/state"
+
+
+def test_sessions_from_several_hosts_need_a_choice():
+    chunks = backlog(b"local.one.up", 1), backlog(b"local.two.up", 2)
+    with pytest.raises(ValueError, match=r"Add a remote_clientid .*'one.up', 'two.up'"):
+        planned(UP, *chunks)
+    _, plan, counts = planned(UP + "remote_clientid two.up", *chunks)
+    assert counts == {"up": 2}
+    assert plan.left_out["subscriptions and messages of the bridge session 'local.one.up'"] == 1
+
+
+@pytest.mark.parametrize(
+    ("more", "login"),
+    [("", b""), ("topic down in 1", b"id"), ("topic down in 1\ncleansession true", b"")],
+)
+def test_a_remote_session_is_expected_only_if_it_may_have_messages(more, login):
+    _, plan, _ = planned(f"{UP}remote_clientid id\n{more}", backlog(b"local.id", 1))
+    assert plan.sessions[b"local.id"].login == login
