@@ -1,0 +1,64 @@
+"""Webhooks and bridges reach a server whose CA was made as mosquitto-tls(7) says."""
+
+import asyncio
+import ssl
+
+import pytest
+from aiohttp import web
+
+from tests.broker_ext.access.deployment import deployed
+from tests.broker_ext.access.test_handshakes import by_openssl, lenient, listening
+from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S
+
+TRUST = {"ca_file": "ca.crt"}
+
+
+@pytest.fixture(autouse=True)
+def _private_ca(_in_its_folder):
+    by_openssl("ca")
+    by_openssl("server", "ca")
+
+
+def gateway(**options):
+    return deployed(access={"allow_anonymous": True}, **{"data": "gateway"} | options)
+
+
+def as_sink(port):
+    sink = {"type": "bridge", "filters": ["t"], "host": "localhost", "port": port, "tls": TRUST}
+    return {"sinks": {"up": sink}}
+
+
+def as_bridge(port):
+    bridge = {"addresses": [f"mqtts://localhost:{port}"], "topics": [{"pattern": "t"}]}
+    return {"bridges": {"up": bridge | {"tls": TRUST}}}
+
+
+@pytest.mark.parametrize("options_for", [as_sink, as_bridge])
+async def test_a_bridge_connects(options_for):
+    async with listening() as remote, gateway(**options_for(remote.port())) as local:
+        backend = await remote.login(None, tls=lenient())
+        await backend.subscribe(b"t")
+        await (await local.login(None)).deliver(b"t", b"reading")
+        assert await backend.payloads(1) == [b"reading"]
+
+
+async def test_a_webhook_is_called():
+    bodies = asyncio.Queue()
+
+    async def receive(request):
+        bodies.put_nowait(await request.read())
+        return web.Response()
+
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain("server.crt", "server.key")
+    runner = web.ServerRunner(web.Server(receive))
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls).start()
+        url = f"https://localhost:{runner.addresses[0][1]}/"
+        hook = {"type": "webhook", "filters": ["t"], "url": url, "tls": TRUST}
+        async with gateway(sinks={"hook": hook}) as local:
+            await (await local.login(None)).deliver(b"t", b"reading")
+            assert b"reading" in await asyncio.wait_for(bodies.get(), PATIENCE_S)
+    finally:
+        await runner.cleanup()
