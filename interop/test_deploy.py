@@ -114,6 +114,12 @@ def test_each_alert_comes_when_it_has_to_and_not_before(tmp_path: Path) -> None:
         ),
         'amqtt_durable_sink_dead_total{sink="erp"}': ("5x80", "0x75 1x5", "DeadLetters"),
         'amqtt_durable_sink_up{sink="erp"}': ("1x77 0x3", "1x70 0x10", "SinkDown"),
+        'amqtt_durable_bridge_up{bridge="hub"}': ("1x77 0x3", "1x70 0x10", "BridgeDown"),
+        'amqtt_durable_bridge_sessions_lost_total{bridge="hub"}': (
+            "5x80",
+            "0x75 1x5",
+            "BridgeLostMessages",
+        ),
         "amqtt_durable_session_limit_ratio": ("0.5x80", "0.5x75 0.99x5", "BacklogNearLimit"),
         'amqtt_durable_dropped_total{reason="retention"}': ("5x80", "0x75 1x5", "MessagesDropped"),
         "amqtt_durable_history_bytes": ("0+1x80", "0+1000x80", "HistoryFullSoon"),

@@ -464,9 +464,41 @@ class Trace(TypedDict):
 # ------------------------------------------------------------------------------- the outbox
 
 
-class QueueRow(TypedDict):
-    """A sink or outbox queue.
+class BridgeRow(TypedDict):
+    """A bridge. Its counters are since the start.
 
+    address: The address of the connection, or of the last attempt.
+    client_id: The bridge's client id at the remote broker.
+    since_ms: When the bridge connected, or lost its connection.
+    trouble: Why messages do not cross. A bridge that is connected may have trouble, too.
+    backlog: The number of outbound messages that are queued or in flight.
+    dead: Outbound messages that the remote broker cannot take.
+    unmatched: Inbound messages that no pattern takes.
+    sessions_lost: Resumes at which the remote broker had lost the session, or reported 409 or 410.
+    ack_timeouts: Connections that ended because a message was not acknowledged in time.
+    """
+
+    name: str
+    address: str
+    client_id: str
+    connected: bool
+    since_ms: int
+    trouble: str
+    backlog: int
+    in_flight: int
+    sent: int
+    received: int
+    dead: int
+    unmatched: int
+    connects: int
+    sessions_lost: int
+    ack_timeouts: int
+
+
+class QueueRow(TypedDict):
+    """A sink, an outbox queue, or the outbound side of a bridge.
+
+    kind: Whether the row is of the outbox, or of the option bridges.
     backlog: The number of undelivered messages: waiting, claimed, or still in the history.
     trouble: Why the sink cannot deliver.
     oldest_ms: For how long the first message has been due.
@@ -474,6 +506,7 @@ class QueueRow(TypedDict):
     """
 
     queue: str
+    kind: Literal["outbox", "bridge"]
     destination: str
     backlog: int
     trouble: str

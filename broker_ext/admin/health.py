@@ -92,11 +92,12 @@ class Health:
         )
 
     def _sinks(self) -> Check:
-        sinks = self._broker.sinks.sinks
+        sinks, bridges = self._broker.sinks.sinks, self._broker.bridges.bridges
         failing = [one.name for one in sinks if one.trouble]
+        failing += [one.options.name for one in bridges if one.trouble]
         if failing:
             return Check("sinks", "warning", f"cannot deliver: {', '.join(failing)}")
-        return Check("sinks", "ok", "all are delivering" if sinks else "none configured")
+        return Check("sinks", "ok", "all are delivering" if sinks or bridges else "none configured")
 
 
 def _cluster(cluster: Cluster) -> Check:

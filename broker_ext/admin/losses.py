@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from broker_ext.admin import answers
 from broker_ext.admin.overview import history
 from broker_ext.broker import Broker
+from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.config.settings import Settings
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
@@ -115,7 +116,9 @@ async def _first_to_lose(
     """
     amount = attrgetter(limit.removeprefix("max_"))
     amounts = {name: amount(backlog) for name, backlog in sessions.items()}
-    for name in [*(sink.client_id for sink in broker.sinks.sinks), *group_names(broker)]:
+    sinks = [sink.client_id for sink in broker.sinks.sinks]
+    bridges = [options.session_id for options in broker.settings.bridges]
+    for name in [*sinks, *bridges, *group_names(broker)]:
         with suppress(RecordDamaged):  # check reports it
             if backlog := amount(await broker.store.backlog(name, broker.clock.now_ms())):
                 amounts[name] = backlog
@@ -184,10 +187,10 @@ def group_names(broker: Broker) -> dict[bytes, bytes]:
 
 
 def display_name(broker: Broker, client_id: bytes) -> str:
-    """A client id, or the name of the sink or shared subscription that has this id in the store."""
+    """A client id, or the name of the sink, bridge or shared subscription with this stored id."""
     if client_id.startswith(GROUP):
         return text_of(group_names(broker).get(client_id, b"$share/(deleted)"))
-    return text_of(client_id.removeprefix(SINK_PREFIX))
+    return text_of(client_id.removeprefix(SINK_PREFIX).removeprefix(BRIDGE_PREFIX))
 
 
 def _first(broker: Broker, times: Mapping[bytes, int]) -> answers.Affected:

@@ -13,7 +13,8 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import choose_encoder
 
-from broker_ext.admin.answers import QueueRow
+from broker_ext.admin.answers import BridgeRow, QueueRow
+from broker_ext.admin.bridges import bridges
 from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import session_usage
 from broker_ext.admin.outbox import outbox_backlog
@@ -92,6 +93,17 @@ SINKS: Final = {
 }
 """The help text of each counter of ``SinkFigures``."""
 
+BRIDGES: Final = {
+    "sent": "Messages that a bridge delivered to the remote broker.",
+    "received": "Messages that a bridge received from the remote broker.",
+    "dead": "Messages of a bridge that the remote broker cannot take.",
+    "unmatched": "Messages from the remote broker that no pattern of the bridge takes.",
+    "connects": "Connections of a bridge that the remote broker accepted.",
+    "sessions_lost": "Times that the remote broker could not resume the session of a bridge.",
+    "ack_timeouts": "Times that a message of a bridge was not acknowledged in time.",
+}
+"""The help text of each counter of ``BridgeRow``."""
+
 
 class _Families:
     """What a registry collects from."""
@@ -116,7 +128,7 @@ async def exposition(
     if broker.is_loaded:
         families += [*_gauges(broker, await broker.store.log()), *_backlog_owners(urgent)]
         families += [*_risk(broker, urgent), *_sinks(await outbox_backlog(broker))]
-        families.append(_problems(broker))
+        families += [_problems(broker), *_bridges(await bridges(broker))]
     if broker.cluster is not None:
         families += _nodes(broker.cluster, await servers_of(broker.cluster))
     registry.register(_Families(families))
@@ -188,6 +200,29 @@ def _problems(broker: Broker) -> Metric:
     return family
 
 
+def _bridges(rows: Iterable[BridgeRow]) -> list[Metric]:
+    up = GaugeMetricFamily(
+        _named("bridge_up"), "0 while messages do not cross a bridge, else 1.", labels=["bridge"]
+    )
+    backlog = GaugeMetricFamily(
+        _named("bridge_backlog_messages"),
+        "Messages that a bridge has yet to deliver.",
+        labels=["bridge"],
+    )
+    counters = {
+        name: CounterMetricFamily(_named(f"bridge_{name}"), meaning, labels=["bridge"])
+        for name, meaning in BRIDGES.items()
+    }
+    for row in rows:
+        labels = [row["name"]]
+        up.add_metric(labels, int(not row["trouble"]))
+        backlog.add_metric(labels, row["backlog"])
+        for name, value in row.items():
+            if name in counters and isinstance(value, int):
+                counters[name].add_metric(labels, value)
+    return [up, backlog, *counters.values()]
+
+
 def _sinks(queues: Iterable[QueueRow]) -> list[Metric]:
     backlog = GaugeMetricFamily(
         _named("sink_backlog_messages"), "Messages that a sink has yet to deliver.", labels=["sink"]
@@ -196,6 +231,8 @@ def _sinks(queues: Iterable[QueueRow]) -> list[Metric]:
         _named("sink_up"), "0 while a sink cannot deliver, else 1.", labels=["sink"]
     )
     for queue in queues:
+        if queue["kind"] == "bridge":
+            continue
         labels = [_label(queue["queue"])]
         backlog.add_metric(labels, queue["backlog"])
         if queue["destination"]:

@@ -19,6 +19,7 @@ import msgspec
 
 from broker_ext.admin import cluster, losses, outbox, overview, sessions
 from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
+from broker_ext.admin.bridges import bridges
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.problems import problems
 from broker_ext.admin.publish import publish
@@ -41,6 +42,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "history": overview.history,
     "hour": overview.hour,
     "groups": overview.groups,
+    "bridges": bridges,
     "cluster": cluster.cluster,
     "cluster_move": cluster.cluster_move,
     "kick": sessions.kick,

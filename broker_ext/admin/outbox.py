@@ -11,6 +11,7 @@ from typing import Final, Protocol, cast
 
 from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
+from broker_ext.admin.bridges import bridge_queues
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
@@ -50,16 +51,17 @@ class OutboxSource(Protocol):
 
 
 async def outbox_backlog(source: OutboxSource) -> list[answers.QueueRow]:
-    """Get the backlog of each sink and outbox queue."""
+    """Get the backlog of each sink, outbox queue and bridge."""
     now_ms = source.committer.clock.now_ms()
     destinations = source.destinations()
     queues = {text_of(one.queue): one for one in await source.store.outbox.backlog()}
     unused = {name: Backlog(b"") for name in destinations.keys() - queues.keys()}
     sinks = source.sinks.sinks if isinstance(source, Broker) else []
     failing = {sink.name: sink for sink in sinks if sink.trouble}
-    return [
+    rows: list[answers.QueueRow] = [
         {
             "queue": name,
+            "kind": "outbox",
             "destination": destinations.get(name, ""),
             "backlog": one.waiting + one.claimed + await _in_history(source.store, name),
             "trouble": failing[name].trouble if name in failing else "",
@@ -76,6 +78,7 @@ async def outbox_backlog(source: OutboxSource) -> list[answers.QueueRow]:
         }
         for name, one in sorted((queues | unused).items())
     ]
+    return rows + await bridge_queues(source) if isinstance(source, Broker) else rows
 
 
 async def _in_history(store: Store, sink: str) -> int:

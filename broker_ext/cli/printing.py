@@ -72,17 +72,19 @@ def loss_lines(found: dict[str, Any], queues: list[dict[str, Any]]) -> list[str]
     if near := found["near_limit"]:
         usage = f"{near['used']:,} of {near['maximum']:,}"
         lines.append(f"{_and_others(near)} at risk: {near['limit']} is at {usage}")
-    lines += [
-        f"sink {readable(one['queue'])} has {one['backlog']:,} queued: {sink_state(one)}"
-        for one in queues
-        if one["trouble"]
-    ]
+    lines += [queue_line(one) for one in queues if one["trouble"]]
     lines = lines or ["no backlog is at risk"]
     if dropped := [f"{count:,} {reason}" for reason, count in found["dropped"].items() if count]:
         lines.append(f"dropped since the start: {', '.join(dropped)}")
     if time.time() * 1000 - found["counted_ms"] > STALE_MS:
         lines.append(f"backlogs as of {ago(found['counted_ms'])} ago")
     return lines
+
+
+def queue_line(queue: dict[str, Any]) -> str:
+    """The backlog and the state of a sink or a bridge."""
+    kind = "bridge" if queue.get("kind") == "bridge" else "sink"
+    return f"{kind} {readable(queue['queue'])} has {queue['backlog']:,} queued: {sink_state(queue)}"
 
 
 def sink_state(queue: dict[str, Any]) -> str:

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from broker_ext.admin.client import call
 from broker_ext.cli import session_views as views
-from broker_ext.cli.printing import history_line, loss_lines
+from broker_ext.cli.printing import history_line, loss_lines, queue_line
 from broker_ext.cli.tables import Table, wrapped
 
 ROWS_MAX: Final = 100
@@ -79,7 +79,8 @@ def _summary(
     flow = [f"{now.connections:,} connections"]
     flow += [now.flow(name, before) for name in ("published", "delivered")]
     queues, losses = call(data, "outbox_backlog"), call(data, "losses")
-    if backlog := sum(queue["backlog"] for queue in queues):
+    bridges = [queue for queue in queues if queue.get("kind") == "bridge"]
+    if backlog := sum(queue["backlog"] for queue in queues if queue not in bridges):
         flow.append(f"{backlog:,} queued for sinks")
     dead = sum(queue["dead"] for queue in queues)
     if dead:
@@ -87,6 +88,9 @@ def _summary(
     yield history_line(call(data, "history"), losses), ""
     yield ", ".join(flow), ""
     yield views.counts_line(call(data, "session_counts")), ""
+    for bridge in bridges:
+        if not bridge["trouble"]:  # else it is among the next lines
+            yield queue_line(bridge), ""
     for line in loss_lines(losses, queues):
         yield line, ""
     for line in views.problem_lines(call(data, "problems", limit=len(views.PROBLEMS))):

@@ -37,6 +37,15 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.sink }} on {{ $labels.instance }} cannot deliver. `amqtt-durable outbox backlog` says why."
+      - alert: BridgeDown
+        expr: amqtt_durable_bridge_up == 0
+        for: 5m
+        annotations:
+          summary: "Messages do not cross {{ $labels.bridge }} on {{ $labels.instance }}. `amqtt-durable outbox backlog` says why."
+      - alert: BridgeLostMessages
+        expr: increase(amqtt_durable_bridge_sessions_lost_total[10m]) > 0 or increase(amqtt_durable_bridge_dead_total[10m]) > 0
+        annotations:
+          summary: "The remote broker of {{ $labels.bridge }} on {{ $labels.instance }} lost the session, or rejects messages."
       - alert: DeadLetters
         expr: increase(amqtt_durable_sink_dead_total[10m]) > 0
         annotations:

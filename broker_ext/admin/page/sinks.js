@@ -11,9 +11,9 @@ export function Sinks({ queues, at_ms, now }) {
       <h2 id="sinks">Webhooks and bridges</h2>
       <${Age} what="Backlogs" at_ms=${at_ms} now=${now} />
       <table>
-        <thead><tr><th scope="col">Sink</th><th scope="col">Destination</th><th scope="col" class="number">Backlog</th><th scope="col">State</th></tr></thead>
+        <thead><tr><th scope="col">Name</th><th scope="col">Destination</th><th scope="col" class="number">Backlog</th><th scope="col">State</th></tr></thead>
         <tbody>${shown.map((one) => html`
-          <tr key=${one.queue}>
+          <tr key=${one.kind + one.queue}>
             <th scope="row">${one.queue}</th>
             <td class="soft">${one.destination}</td>
             <td class="number" data-unit="queued">${count(one.backlog)}</td>

@@ -487,6 +487,6 @@ def test_what_reads_is_known() -> None:
     """An operation that is new stands in WRITES, or here."""
     assert OPERATIONS.keys() - WRITES == {
         *("sessions", "session", "trace", "events", "groups", "figures", "retained"),
-        *("history", "hour", "cluster", "losses", "problems", "session_counts"),
+        *("history", "hour", "cluster", "losses", "problems", "session_counts", "bridges"),
         *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit"),
     }

@@ -1,0 +1,65 @@
+"""The state of the bridges."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from broker_ext.admin import answers
+from broker_ext.bridges.bridge import Bridge
+from broker_ext.broker import Broker
+from broker_ext.metrics.events import text_of
+from storage.api.errors import RecordDamaged
+
+
+async def bridges(broker: Broker) -> list[answers.BridgeRow]:
+    """Get the state, the backlog and the counters of each bridge."""
+    return [await _row(broker, bridge) for bridge in list(broker.bridges.bridges)]
+
+
+async def bridge_queues(broker: Broker) -> list[answers.QueueRow]:
+    """Return the outbound backlog of each bridge, in the form of a sink's."""
+    return [
+        {
+            "queue": row["name"],
+            "kind": "bridge",
+            "destination": row["address"],
+            "backlog": row["backlog"],
+            "trouble": row["trouble"],
+            "trouble_since_ms": row["since_ms"] if row["trouble"] else 0,
+            "waiting": max(row["backlog"] - row["in_flight"], 0),
+            "claimed": row["in_flight"],
+            "done": row["sent"],
+            "dead": 0,  # they are in the queue of sessions
+            "superseded": 0,
+            "expired": 0,
+            "reissued": 0,
+            "oldest_ms": 0,
+            "next_due_ms": 0,
+        }
+        for row in await bridges(broker)
+    ]
+
+
+async def _row(broker: Broker, bridge: Bridge) -> answers.BridgeRow:
+    backlog = 0
+    with suppress(RecordDamaged):  # the bridge's trouble says so
+        counted = await broker.store.backlog(bridge.options.session_id, broker.clock.now_ms())
+        backlog = counted.messages
+    link, metrics = bridge.link, bridge.metrics
+    return {
+        "name": bridge.options.name,
+        "address": str(bridge.address),
+        "client_id": text_of(bridge.client_id),
+        "connected": link is not None,
+        "since_ms": bridge.since_ms,
+        "trouble": bridge.trouble,
+        "backlog": backlog,
+        "in_flight": link.session.subscriber.window.sent if link is not None else 0,
+        "sent": metrics.sent,
+        "received": metrics.received,
+        "dead": metrics.dead,
+        "unmatched": metrics.unmatched,
+        "connects": metrics.connects,
+        "sessions_lost": metrics.sessions_lost,
+        "ack_timeouts": metrics.ack_timeouts,
+    }

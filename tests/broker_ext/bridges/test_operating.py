@@ -1,0 +1,99 @@
+"""What an operator sees of a bridge."""
+
+import asyncio
+import re
+
+from broker_ext.admin.bridges import bridges
+from broker_ext.admin.health import Health
+from broker_ext.admin.losses import losses
+from broker_ext.admin.metrics import exposition
+from broker_ext.admin.overview import events
+from broker_ext.admin.trace import trace
+from broker_ext.wire import Connack
+from tests.broker_ext.access.deployment import deployed
+from tests.broker_ext.admin.conftest import chromium
+from tests.broker_ext.admin.test_page import opened
+from tests.broker_ext.bridges.steps import bridge, connected, gateway, options, publish
+from tests.broker_ext.cli.processes import run
+from tests.broker_ext.sinks.steps import until
+
+__all__ = ["chromium"]
+
+
+async def refuse(remote, edge):
+    (await remote.dialled()).send(Connack(False, 0x87))
+    await until(lambda: "refused" in bridge(edge).trouble)
+    await publish(edge, b"out/a", b"1", b"2")
+
+
+async def test_backlog_state_and_cause_are_in_the_api_the_metrics_and_the_health(remote, tmp_path):
+    async with gateway(remote) as edge:
+        await refuse(remote, edge)
+        (row,) = await bridges(edge.core)
+        assert (row["connected"], row["backlog"]) == (False, 2)
+        assert row["trouble"] == "refused: not authorized"
+        text, _ = await exposition(edge.core, "", {})
+        assert b'amqtt_durable_bridge_up{bridge="up"} 0.0' in text
+        assert b'amqtt_durable_bridge_backlog_messages{bridge="up"} 2.0' in text
+        assert b'sink="up"' not in text
+        is_ready, health = await Health(edge.core, tmp_path, lambda: True).ready()
+        assert is_ready
+        assert {"name": "sinks", "state": "warning", "reason": "cannot deliver: up"} in health[
+            "checks"
+        ]
+
+        await (await remote.accept()).publishes(2)
+        await until(lambda: bridge(edge).metrics.sent == 2)
+        await edge.core.committer.drain()
+        text, _ = await exposition(edge.core, "", {})
+        assert b'amqtt_durable_bridge_up{bridge="up"} 1.0' in text
+        assert b'amqtt_durable_bridge_backlog_messages{bridge="up"} 0.0' in text
+        assert b'amqtt_durable_bridge_sent_total{bridge="up"} 2.0' in text
+
+
+async def test_a_lost_session_is_among_the_losses_and_the_events(remote):
+    async with gateway(remote) as edge:
+        for times in (1, 2):
+            end = await remote.accept()
+            await connected(edge, times)
+            end.abort()
+        (loss,) = (await losses(edge.core))["recent"]
+        assert (loss["client_id"], loss["code"], loss["reason"]) == (
+            "up",
+            410,
+            "remote-session-lost",
+        )
+        (event,) = (await events(edge.core, kind="bridge_session_lost"))["events"]
+        assert event["text"].startswith("Bridge up may have lost messages at mqtt://127.0.0.1:")
+
+
+async def test_trace_names_the_bridge(remote):
+    async with gateway(remote) as edge:
+        await refuse(remote, edge)
+        assert "'up'" in str(await trace(edge.core, offset=1))
+
+
+async def test_top_has_a_line_for_each_bridge(remote, tmp_path):
+    async def shown():
+        return (await asyncio.to_thread(run, "top", "--once", "--data", str(tmp_path))).out
+
+    async with deployed(
+        data=str(tmp_path), bridges={"up": options(remote.port, connect_timeout=60)}
+    ) as edge:
+        await refuse(remote, edge)
+        text = " ".join((await shown()).split())
+        assert re.search(r"bridge up has 2 queued: failing for .*, refused: not authorized", text)
+        await remote.accept()
+        await connected(edge)
+        assert "bridge up has 2 queued: ok" in await shown()
+
+
+async def test_the_dashboard_shows_backlog_and_cause(remote, tmp_path, chromium):
+    async with gateway(remote) as edge:
+        await refuse(remote, edge)
+        async with opened(edge, tmp_path, chromium) as (page, _):
+            ((name, address, backlog, state),) = await asyncio.to_thread(
+                page.rows, "[aria-labelledby=sinks]"
+            )
+    assert (name, address, backlog) == ("up", f"mqtt://127.0.0.1:{remote.port}", "2")
+    assert state.endswith("refused: not authorized")
