@@ -50,6 +50,7 @@ class Removal:
         self._ends = history.ends
         self._now_ms = now_ms
         self._visited_through = history.ends.watermark
+        self._floor_before = history.ends.floor
         self._slowest: dict[FilterState, int] = {}
         self._in_flight_offline: dict[int, set[int]] = {}
         self._marks: marks.Marks = {}
@@ -61,6 +62,7 @@ class Removal:
 
     def close(self) -> None:
         """Store the marks, and the changes of the index: once for each filter."""
+        self._raise_floor()
         marks.add(self._txn, self._ends, self._marks)
         self.latest.close()
         for filter_state in self._to_index | self._to_unindex:
@@ -268,6 +270,14 @@ class Removal:
             self._history.put_block(txn, first, encode_sparse(first, last, (), stored_ms))
         else:
             ends.floor = last
+
+    def _raise_floor(self) -> None:
+        """Pass the entries that the new oldest block has lost at its beginning."""
+        ends = self._ends
+        if self._floor_before < ends.floor < ends.watermark:
+            block = block_range_at(self._txn, ends, ends.floor + 1).block
+            if block is not None and block.count:
+                ends.floor = block.offsets[0] - 1
 
     def _take_gap(self, offset: int) -> Block | None:
         """Delete the block with an offset and return it, if it is empty."""

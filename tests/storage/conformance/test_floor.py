@@ -1,0 +1,31 @@
+"""The floor stands right below the oldest entry, in whatever order the others were deleted."""
+
+from __future__ import annotations
+
+import pytest
+
+from storage.api import Erase
+from tests.storage.harness import NOW_MS, message
+
+
+@pytest.mark.parametrize("how", ["erased", "forced"])
+async def test_the_floor_passes_what_the_next_block_has_lost_before(db, how):
+    await db.subscriber(b"dev", b"#")
+    await db.append(message(b"a"))
+    await db.append(message(b"a"), message(b"a"))
+    await db.do(Erase((2,)))
+    if how == "erased":
+        await db.do(Erase((1,)))
+    else:
+        await db.prune(through=2)
+    assert (await db.store.log()).floor == 2
+    assert [entry.offset for entry in await db.history()] == [3]
+
+
+async def test_the_floor_follows_a_subscriber_into_a_block_that_was_compacted(db):
+    consumer = await db.subscriber(b"dev", b"a")
+    await db.append(message(b"a"))
+    await db.append(message(b"unwanted"), message(b"a"))
+    assert (await db.prune(before_ms=NOW_MS + 1)).floor == 0
+    await db.move(consumer, 1)
+    assert (await db.prune(before_ms=NOW_MS + 1)).floor == 2
