@@ -1,7 +1,7 @@
 """Work costs what it changes, however many filters, topics and other clients there are.
 
-The measure is *steps*: lines of the product that the event loop runs. Unlike time, they do not
-depend on the machine's load. They miss a loop inside one builtin call.
+The measure is *steps*: lines of the product that the event loop and the store's threads run. Unlike
+time, they do not depend on the machine's load. They miss a loop inside one builtin call.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from broker_ext.routing import topics
 from broker_ext.routing.retained import FIRST_LOOKS_MAX
 from broker_ext.routing.topics import LOOKS_MAX
 from broker_ext.wire import Puback, Suback, Unsuback, Unsubscribe
-from storage.api import Subscribe
+from storage.api import Acquire, Batch, Subscribe
+from storage.disk.thread import StoreThread
 from tests.broker_ext.mqtt import Broker, Client, running
-from tests.storage.harness import Backend
+from tests.storage.harness import NOW_MS, A, Backend
 
 FILTERS: Final = 100
 GROWTH_MAX: Final = 4.6
@@ -34,16 +35,28 @@ SHARED: Final = b"$share/g/dev/%d/#"
 
 
 class Steps:
-    """Counts the steps inside a ``with`` block."""
+    """Counts the steps inside a ``with`` block, also of the jobs that stores begin meanwhile."""
 
     def __enter__(self):
         self.count = 0
+        self._do = do = StoreThread._do
+
+        def traced(thread, job, done):
+            before = sys.gettrace()
+            sys.settrace(self._call)
+            try:
+                do(thread, job, done)
+            finally:
+                sys.settrace(before)
+
+        StoreThread._do = traced
         self._before = sys.gettrace()
         sys.settrace(self._call)
         return self
 
     def __exit__(self, *_):
         sys.settrace(self._before)
+        StoreThread._do = self._do
 
     def _call(self, frame, *_):
         return self._line if frame.f_code.co_filename.startswith(PRODUCT) else None
@@ -82,6 +95,26 @@ async def retaining(disk: Backend) -> AsyncIterator[Broker]:
             publisher.publish(b"dev/%d/state" % number, b"on", retain=True)
         await publisher.until_ping()
         yield broker
+
+
+async def test_steps_include_the_reads_and_writes_of_the_store(durable_broker):
+    store = durable_broker.store.inner
+
+    async def write(number):
+        ops = [Acquire(b"%d/%d" % (number, n), A, b"", NOW_MS) for n in range(number)]
+        written = asyncio.Event()
+        with Steps() as steps:
+            store.submit(Batch([], ops, NOW_MS), lambda _: written.set())
+            await written.wait()
+        return steps.count
+
+    async def read(number):
+        with Steps() as steps:
+            assert len(await store.consumers(limit=number)) == number
+        return steps.count
+
+    assert await write(20) + 60 < await write(80)
+    assert await read(20) + 60 < await read(80)
 
 
 @pytest.mark.parametrize("pattern", [OWN, SHARED])
@@ -287,6 +320,34 @@ async def test_clients_of_one_filter_receive_and_drop_at_the_same_cost_each(dura
         return steps.count
 
     assert await growth(work, 20) <= GROWTH_MAX
+
+
+async def test_compaction_pays_nothing_for_backlogs_that_only_wait(durable_broker):
+    broker = durable_broker
+    backend = await broker.subscriber(b"backend", b"f/+/up")
+
+    async def compact():
+        broker.clock.advance(ms=10_000)
+        await broker.core.retention.prune()
+
+    async def work(devices):
+        for n in range(devices):
+            topic = b"f/%d/%d/cmd" % (devices, n)
+            await broker.sleeper(topic, topic)
+            broker.core.router.publish(topic, b"x", 1)
+        await broker.core.committer.drain()
+        await compact()
+        await report(broker, 5)
+        await backend.publishes(5)
+        await backend.quiet()
+        await broker.core.committer.drain()
+        before = (await broker.store.log()).messages
+        with Steps() as steps:
+            await compact()
+        assert (await broker.store.log()).messages == before - 5
+        return steps.count
+
+    assert await growth(work, 15) <= 1.2
 
 
 async def test_only_a_session_that_passed_over_a_message_saves_its_position(durable_broker):
