@@ -1,0 +1,36 @@
+"""The owner of a cluster runs the bridges, and its successor resumes them."""
+
+from contextlib import closing
+from signal import SIGKILL
+
+import pytest
+
+from broker_ext.wire import Publish
+from tests.broker_ext.bridges.conftest import remote
+from tests.broker_ext.bridges.steps import options
+from tests.broker_ext.cluster.fleet import Wire
+from tests.broker_ext.cluster.hosts import start
+
+__all__ = ["remote"]
+
+pytestmark = pytest.mark.campaign
+
+
+@pytest.mark.promise("P6", "P19")
+async def test_the_next_owner_resumes_the_remote_session(trio, remote):
+    a, b, _ = trio
+    for host in (a, b):
+        with host.config() as (_, ours):
+            ours["bridges"] = {"up": options(remote.port, connect_timeout=120)}
+    await start(a)
+    await start(b)
+    first = await remote.accept()
+    with closing(await Wire.open(a, "")) as wire:
+        await wire.publish("out/a", b"x")
+    sent = await first.next(Publish)
+    await a.stop(SIGKILL)
+    await b.owns()
+    second = await remote.accept(present=True)
+    assert second.hello.client_id == first.hello.client_id
+    assert await second.next(Publish) == sent._replace(flags=sent.flags | 8)
+    assert (await b.ask("losses"))["recent"] == []
