@@ -62,9 +62,12 @@ class Table:
         self._heads = heads
         self._width = width
         natural = [max(map(len, column)) for column in zip(heads, *rows, strict=True)]
+        words = (word for cells in (heads, *rows) for word in cells[-1].split())
+        wrapped_min = min(natural[-1], max([WRAPPED_WIDTH_MIN, *map(len, words)]))
         self._widths = natural[:1]
         for shown in range(len(heads), 1, -1):
-            if (widths := _fit(natural[:shown], width, wraps=shown == len(heads))) is not None:
+            last_min = wrapped_min if shown == len(heads) else natural[shown - 1]
+            if (widths := _fit(natural[:shown], width, last_min)) is not None:
                 self._widths = widths
                 break
 
@@ -100,14 +103,13 @@ class Table:
             start = " " * len(start)
 
 
-def _fit(natural: Sequence[int], width: int, *, wraps: bool) -> list[int] | None:
+def _fit(natural: Sequence[int], width: int, last_min: int) -> list[int] | None:
     """Return the widths with which some columns fit, or None if they do not.
 
-    wraps: Whether the last of the columns may wrap.
+    last_min: The last of the columns may be narrowed to this.
     """
     first, *middle, last = natural
     available = width - sum(middle) - len(GAP) * (len(natural) - 1)
-    last_min = min(last, WRAPPED_WIDTH_MIN) if wraps else last
     if available < min(first, NAME_WIDTH_MIN) + last_min:
         return None
     first = min(first, available - last_min)

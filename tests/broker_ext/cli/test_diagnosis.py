@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from broker_ext.cli.tables import Table
@@ -88,6 +88,7 @@ def test_a_published_file_survives_a_kill(tmp_path):
 names = st.text("ab/", min_size=1, max_size=60)
 
 
+@example([["a" * 18, "b" * 21, "c", "d", "e" * 25]])
 @given(st.lists(st.lists(names, min_size=5, max_size=5), max_size=4))
 def test_a_table_fits_and_splits_no_name(rows):
     table = Table(("one", "two", "three", "four", "five"), rows, 80)
