@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 from selenium.webdriver.common.by import By
 
 from tests.broker_ext.admin.test_page import EVIL, opened
 from tests.broker_ext.admin.test_problems import refused
+from tests.broker_ext.bridges.steps import bridged
+from tests.broker_ext.mqtt import running
 
 
 async def test_a_locked_out_device_is_named_and_does_not_read_resumes(broker, tmp_path, chromium):
@@ -75,3 +78,22 @@ async def test_a_test_message_is_published_traced_and_listed_as_retained(
 
         await asyncio.to_thread(publish)
     assert await (await broker.connect(b"device-7")).payloads(1) == [b"open"]
+
+
+async def test_a_bridge_that_is_down_shows_its_backlog_and_the_cause(tmp_path, chromium):
+    with socket.socket() as remote:  # it is bound, but does not listen
+        remote.bind(("127.0.0.1", 0))
+        port = remote.getsockname()[1]
+        async with running(bridges=bridged(port, {"pattern": "up/#"})) as broker:
+            await (await broker.connect(b"p", clean=True)).deliver(b"up/1", b"1", b"2")
+            async with opened(broker, tmp_path, chromium) as (page, _):
+
+                def look():
+                    page.shows("up cannot deliver: 2 messages queued.", ".verdict.loss")
+                    ((name, address, backlog, state),) = page.rows("section:has(#sinks)")
+                    assert (name, address, backlog) == ("up", f"mqtt://127.0.0.1:{port}", "2")
+                    assert state.startswith("failing for ")
+                    assert state.endswith(broker.core.bridges.bridges[0].trouble)
+                    page.shows("1 online (1 clean)\n0 offline", "section:has(#sessions)")
+
+                await asyncio.to_thread(look)
