@@ -33,7 +33,8 @@ FILTERS = """\
 def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
     tmp_path: Path, store: str
 ) -> None:
-    with broker(tmp_path, store, FILTERS) as process:
+    options = FILTERS + "    retain_for: 1h\n"  # or compaction counts some before the kill
+    with broker(tmp_path, store, options) as process:
         with device(process, "dashboard") as client:
             client.subscribe("dash/#")
             client.subscribe("log")
@@ -43,7 +44,7 @@ def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
         publish(process, "brief/x", b"too late")
         publish(process, "dash/b", *[b"b%d" % n for n in range(300)])
         process.signal(signal.SIGKILL)
-    with broker(tmp_path, store, FILTERS) as process:
+    with broker(tmp_path, store, options) as process:
         with device(process, "dashboard") as client:
             assert client.session_present
             assert client.payloads(4) == [b"a299", b"1", b"2", b"b299"]
