@@ -69,7 +69,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--repeat", type=int, default=_REPEAT, help="medians of so many  [3]")
     parser.add_argument("--quick", action="store_true", help="once; resume with less history")
     parser.add_argument("--tiny", action="store_true", help="only look whether it works")
-    parser.add_argument("--devices", type=int, help="fleet, soak: how many  [1000, 9000]")
+    parser.add_argument(
+        "--devices", type=int, help="fleet, soak: how many  [1000, outage 5000; 9000]"
+    )
     parser.add_argument("--seconds", type=float, help="fleet, soak: length of a run  [3, 1200]")
     parser.add_argument("--size", type=int, help="resume: entries of the largest history")
     parser.add_argument(
@@ -126,7 +128,7 @@ def _fleet(arguments: argparse.Namespace) -> tuple[list[str], Any]:
     ]
     if arguments.acl:
         kinds += [brokers.with_acl(kind) for kind in kinds if kind.store]
-    devices, seconds = arguments.devices or fleet.DEVICES, arguments.seconds or fleet.SECONDS
+    devices, seconds = arguments.devices, arguments.seconds or fleet.SECONDS
     return fleet.run(kinds, _words(arguments.scenarios), devices, seconds, arguments.repeat)
 
 

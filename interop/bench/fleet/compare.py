@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from interop.bench.brokers import Broker, Kind, fresh
 from interop.bench.client import Lost
 from interop.bench.comparing import is_chosen, tell
+from interop.bench.fleet import outage
 from interop.bench.fleet.load import Fleet, raise_file_limit
 from interop.bench.fleet.shapes import SHAPES
 from interop.bench.table import median, number, table
@@ -28,7 +29,17 @@ _TITLES: Final = {
     "p50_ms": "median latency, ms",
     "p99_ms": "99th percentile, ms",
     "client_kb": "memory a connection, kB",
+    "start_s": "start of the broker, s",
+    "connected_s": "until all are connected, s",
+    "drained_s": "until all are drained, s",
+    "memory_mb": "memory afterwards, MB",
 }
+_SCENARIOS: Final = (
+    *product((*SHAPES, "steady", "outage"), ["tcp"]),
+    *product((*SHAPES, "steady"), ["tls"]),
+    ("wake", "resumed"),
+)
+"""Shapes and their transports. "resumed" is TLS with the session of the connection before."""
 
 
 def _saturate(broker: Broker, fleet: Fleet, shape: str, devices: int, seconds: float) -> Figures:
@@ -67,9 +78,17 @@ def _steady(broker: Broker, fleet: Fleet, devices: int, seconds: float) -> Figur
     }
 
 
-def _measure(kind: Kind, shape: str, devices: int, seconds: float) -> Figures:
+def _measure(
+    kind: Kind, shape: str, transport: str, devices: int | None, seconds: float
+) -> Figures:
     """Raises Lost if a message is missing or arrives twice, or a session is reset."""
-    with fresh(kind) as broker, closing(Fleet(broker.port, broker.tls)) as fleet:
+    if shape == "outage":
+        return outage.measure(kind, devices or outage.DEVICES)
+    devices = devices or DEVICES
+    with (
+        fresh(replace(kind, tls=transport != "tcp")) as broker,
+        closing(Fleet(broker.port, broker.tls, resumes_tls=transport == "resumed")) as fleet,
+    ):
         if shape == "steady":
             figures = _steady(broker, fleet, devices, seconds)
         else:
@@ -80,21 +99,27 @@ def _measure(kind: Kind, shape: str, devices: int, seconds: float) -> Figures:
 
 
 def run(
-    kinds: Sequence[Kind], chosen: Sequence[str], devices: int, seconds: float, repeat: int
+    kinds: Sequence[Kind], chosen: Sequence[str], devices: int | None, seconds: float, repeat: int
 ) -> tuple[list[str], dict[str, dict[str, list[Figures]]]]:
-    """Return tables of medians, and the figures by scenario and broker."""
+    """Return tables of medians, and the figures by scenario and broker.
+
+    devices: with None, each shape has its own default.
+    """
     raise_file_limit()
     runs: dict[str, dict[str, list[Figures]]] = defaultdict(lambda: defaultdict(list))
-    for transport, shape in product(("tcp", "tls"), (*SHAPES, "steady")):
+    for shape, transport in _SCENARIOS:
         scenario = f"{shape} {transport}"
         if not is_chosen(scenario, chosen):
             continue
         tell(scenario)
         for _, kind in product(range(repeat), kinds):
-            figures = _measure(replace(kind, tls=transport == "tls"), shape, devices, seconds)
+            figures = _measure(kind, shape, transport, devices, seconds)
             runs[scenario][kind.name].append(figures)
 
-    texts = [f"{devices:,} devices, {seconds:g} s a run, medians of {repeat}"]
+    texts = [f"{devices or DEVICES:,} devices, {seconds:g} s a run, medians of {repeat}"]
+    if "outage tcp" in runs:
+        size = devices or outage.DEVICES
+        texts.append(f"outage: {size:,} devices with {outage.QUEUED} queued messages each")
     for key, title in _TITLES.items():
         rows = []
         for scenario, by_broker in runs.items():

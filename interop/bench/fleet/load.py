@@ -31,15 +31,26 @@ _CONNACK, _PUBLISH, _PUBACK, _SUBACK = 2, 3, 4, 9
 
 
 class Client:
-    """One connection of a persistent session. answers_due: CONNACK, SUBACK and PUBACKs."""
+    """One connection of a persistent session.
 
-    def __init__(self, fleet: Fleet, client_id: str, topic_filter: str = "") -> None:
+    dialled: a socket from ``Fleet.dial``. With None, the client dials.
+    answers_due: how many of CONNACK, SUBACK and PUBACKs are missing.
+    """
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        client_id: str,
+        topic_filter: str = "",
+        *,
+        dialled: socket.socket | None = None,
+    ) -> None:
         self._fleet = fleet
         self._client_id = client_id
         self._rest = b""
         self._sent = 0
         self.answers_due = 0
-        self._socket = fleet.dial()
+        self._socket = dialled or fleet.dial(client_id)
         fleet.selector.register(self._socket, selectors.EVENT_READ, self)
         hello = encode(Connect(4, client_id.encode(), False, KEEP_ALIVE_S, username=USER))
         if topic_filter:
@@ -101,6 +112,8 @@ class Client:
         self._fleet.answers_due -= 1
 
     def leave(self) -> None:
+        if self._fleet.resumes_tls and isinstance(self._socket, ssl.SSLSocket):
+            self._fleet.tls_sessions[self._client_id] = self._socket.session
         self._socket.sendall(DISCONNECT)
         self.close()
 
@@ -112,13 +125,20 @@ class Client:
 class Fleet:
     """The clients of one run, and the account of their messages.
 
-    receivers: how many clients get each message. undelivered: message -> those still without it.
-    on_message: gets the device and the time of sending. on_answered: a client has all its answers.
+    resumes_tls: a client that returns resumes its TLS session.
+    receivers: how many clients get each message.
+    undelivered: for each message, how many clients are still without it.
+    on_message: is called with the device and the time of sending.
+    on_answered: is called with a client that has all its answers.
     """
 
-    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
-        self._port = port
+    def __init__(
+        self, port: int, tls: ssl.SSLContext | None = None, *, resumes_tls: bool = False
+    ) -> None:
+        self.port = port
         self._tls = tls
+        self.resumes_tls = resumes_tls
+        self.tls_sessions: dict[str, ssl.SSLSession | None] = {}
         self.selector = selectors.DefaultSelector()
         self.sessions: set[str] = set()
         self.receivers = 1
@@ -128,11 +148,16 @@ class Fleet:
         self.on_message: Callable[[int, float], None] = lambda *_: None
         self.on_answered: Callable[[Client], None] = lambda _: None
 
-    def dial(self) -> socket.socket:
-        connection = socket.create_connection((HOST, self._port), timeout=PATIENCE_S)
+    def dial(self, client_id: str = "") -> socket.socket:
+        """Open a connection. Raises Lost if the broker does not resume a TLS session."""
+        connection = socket.create_connection((HOST, self.port), timeout=PATIENCE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._tls is not None:
-            connection = self._tls.wrap_socket(connection, server_hostname=HOST)
+            session = self.tls_sessions.pop(client_id, None)
+            connection = self._tls.wrap_socket(connection, server_hostname=HOST, session=session)
+            if session is not None and not connection.session_reused:
+                connection.close()
+                raise Lost(f"the TLS session of {client_id} was not resumed")
         connection.setblocking(False)
         return connection
 
