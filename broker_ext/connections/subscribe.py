@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Iterator
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED, gives_retained
@@ -27,6 +29,8 @@ from storage.topics.filters import is_shared, is_wild, pattern_of
 if TYPE_CHECKING:
     from broker_ext.connections.connection import Connection
 
+T = TypeVar("T")
+
 PATTERNS_MAX: Final = 128
 """Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for
 every topic that is new to the router (``topics.Filters``)."""
@@ -44,24 +48,34 @@ def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -
         return False
     if packet.properties and packet.properties.get(Property.USER_PROPERTY):
         return False
-    grants = _grants(connection, session, packet)
+    grants = list(_grants(connection, session, packet))
     if not session.subscriptions.can_subscribe_now(grants):
         return False
     codes = session.subscriptions.subscribe_now(grants)
-    _subscribed(connection, session, packet, grants, codes, NO_REASON_STRING)
+    for grant, code in zip(grants, codes, strict=True):
+        _tell_plugins(connection, grant, code)
+    _acknowledge(connection, session, packet, codes, NO_REASON_STRING)
     return True
+
+
+async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
+    """Iterate over the filters of a packet, and give other clients a turn now and then."""
+    for number, item in enumerate(items):
+        if number and not number % FILTERS_AT_ONCE:
+            await asyncio.sleep(0)
+        yield item
 
 
 async def subscribe(connection: Connection, session: Session, packet: Subscribe) -> None:
     """Ask the topic plugins, save the subscriptions, and answer."""
-    grants = _grants(connection, session, packet)
-    for i, grant in enumerate(grants):
+    grants = [grant async for grant in _paced(_grants(connection, session, packet))]
+    async for i, grant in _paced(enumerate(grants)):
         # for a shared subscription, ask about the filter without its group
         plain = plain_filter(grant.filter)
         if not (grant.code or (answer := await connection.hooks.may_subscribe(plain))):
             # clients give up after "not authorized", and an outage passes
-            code = Reason.UNSPECIFIED_ERROR if answer is None else Reason.NOT_AUTHORIZED
-            grants[i] = grant._replace(code=code)
+            refusal = Reason.UNSPECIFIED_ERROR if answer is None else Reason.NOT_AUTHORIZED
+            grants[i] = grant._replace(code=refusal)
     reason_string = NO_REASON_STRING
     try:
         ask = ask_of(packet.properties)
@@ -74,10 +88,12 @@ async def subscribe(connection: Connection, session: Session, packet: Subscribe)
         else:
             grants = [_without_position(grant) for grant in grants]
             codes, reason_string = await session.subscriptions.read_history(grants, ask)
-    _subscribed(connection, session, packet, grants, codes, reason_string)
+    async for grant, code in _paced(zip(grants, codes, strict=True)):
+        _tell_plugins(connection, grant, code)
+    _acknowledge(connection, session, packet, codes, reason_string)
 
 
-def _grants(connection: Connection, session: Session, packet: Subscribe) -> list[Grant]:
+def _grants(connection: Connection, session: Session, packet: Subscribe) -> Iterator[Grant]:
     settings, acl = connection.connection_set.registry.settings, connection.acl
     identifier = (
         packet.properties.get(Property.SUBSCRIPTION_IDENTIFIER, 0) if packet.properties else 0
@@ -85,7 +101,6 @@ def _grants(connection: Connection, session: Session, packet: Subscribe) -> list
     existing = session.subscriber.subscriptions
     patterns = set(existing.patterns)
     added: set[bytes] = set()
-    grants: list[Grant] = []
     for topic_filter, options in packet.filters:
         # as if each filter came in a packet of its own [MQTT-3.8.4-4]
         existed = topic_filter in existing or topic_filter in added
@@ -105,8 +120,7 @@ def _grants(connection: Connection, session: Session, packet: Subscribe) -> list
             options, existed=existed
         )
         granted = _bridge_options(topic_filter) if connection.is_bridge else options & ~3
-        grants.append(Grant(topic_filter, qos, code, granted, identifier, gives))
-    return grants
+        yield Grant(topic_filter, qos, code, granted, identifier, gives)
 
 
 def _bridge_options(topic_filter: bytes) -> int:
@@ -125,20 +139,21 @@ def _without_position(grant: Grant) -> Grant:
     return grant
 
 
-def _subscribed(
+def _tell_plugins(connection: Connection, grant: Grant, code: int) -> None:
+    if connection.ended is None and code < Reason.UNSPECIFIED_ERROR:
+        connection.hooks.subscribed(grant.filter, grant.qos)
+
+
+def _acknowledge(
     connection: Connection,
     session: Session,
     packet: Subscribe,
-    grants: list[Grant],
     codes: list[int],
     reason_string: ReasonString,
 ) -> None:
     if connection.ended is not None:
         return
     connection.send(Suback(packet.packet_id, bytes(codes), reason_properties(reason_string)))
-    granted = [g for g, code in zip(grants, codes, strict=True) if code < Reason.UNSPECIFIED_ERROR]
-    for grant in granted:
-        connection.hooks.subscribed(grant.filter, grant.qos)
     session.subscriptions.suback_sent()
 
 
@@ -149,9 +164,8 @@ async def unsubscribe(connection: Connection, session: Session, packet: Unsubscr
         # UNSUBACK of 3.1.1 cannot say that it failed, so close: then the client tries again
         connection.finish(NOT_SAVED)
         return
-    if connection.ended is not None:
-        return
-    for topic_filter, code in zip(packet.filters, codes, strict=True):
-        if code < Reason.UNSPECIFIED_ERROR:
+    async for topic_filter, code in _paced(zip(packet.filters, codes, strict=True)):
+        if connection.ended is None and code < Reason.UNSPECIFIED_ERROR:
             connection.hooks.unsubscribed(topic_filter)
-    connection.send(Unsuback(packet.packet_id, bytes(codes)))
+    if connection.ended is None:
+        connection.send(Unsuback(packet.packet_id, bytes(codes)))

@@ -18,6 +18,7 @@ from weakref import ref
 from broker_ext.delivery.window import Window
 from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import SEARCH_PAUSE_S, RetainedQueue, RetainedStore
+from broker_ext.routing.topics import LOOKS_MAX
 from storage.api import RETAINED, Entry, RetainedDue, Subscription
 
 
@@ -41,7 +42,7 @@ class RetainedBacklog:
     changed: the queues that have changed since the last ``collect``, by filter.
     """
 
-    __slots__ = ("_is_searching", "_queues", "_ref", "_store", "_window", "changed")
+    __slots__ = ("_is_searching", "_looks", "_queues", "_ref", "_store", "_window", "changed")
 
     def __init__(self, session: RetainedRecipient, store: RetainedStore) -> None:
         self._ref = ref(session)  # weak: so a session is freed as soon as it has ended
@@ -50,6 +51,8 @@ class RetainedBacklog:
         self._queues: OrderedDict[bytes, RetainedQueue] = OrderedDict()
         self.changed: dict[bytes, RetainedQueue] = {}
         self._is_searching = False
+        self._looks = 0
+        """Topics that the searches for all filters have looked at since the last pause."""
 
     def restore(self, subscriptions: Iterable[Subscription], last: int) -> None:
         """Resume sending the retained messages of stored subscriptions.
@@ -124,16 +127,20 @@ class RetainedBacklog:
         if session is None or self._is_searching or self._window.has_unsent:
             return False
         queue = next(iter(self._queues.values()))
+        looks = self._store.looks
         is_done = self._claim_all(queue, session.client_id)
+        self._looks += self._store.looks - looks
         if is_done:
             del self._queues[queue.filter]
             self.changed[queue.filter] = queue
+            if not self._queues:
+                self._looks = 0
         if self.changed:
             session.join(lazy=False)
         return is_done
 
     def _claim_all(self, queue: RetainedQueue, client_id: bytes) -> bool:
-        for message in self._store.match(queue):
+        for message in self._store.match(queue, max(LOOKS_MAX - self._looks, 1)):
             if message is None:
                 self._is_searching = True
                 asyncio.get_running_loop().call_later(SEARCH_PAUSE_S, self._resume_search)
@@ -147,7 +154,7 @@ class RetainedBacklog:
         return True
 
     def _resume_search(self) -> None:
-        self._is_searching = False
+        self._is_searching, self._looks = False, 0
         session = self._ref()
         if session is not None:
             session.send_more()

@@ -22,12 +22,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Self
 
 from broker_ext.history.followers import store_filters
 from broker_ext.history.reader import READ_ENTRIES_MAX, MatchedRange, Reader
 from broker_ext.history.record import acquire
+from broker_ext.routing.options import Options
 from broker_ext.routing.router import Router
 from broker_ext.wire import valid_filter
 from storage.api import (
@@ -213,6 +214,28 @@ class History:
             await subscription.aclose()
 
 
+class _Watcher:
+    """The router's ``Receiver`` for a subscription, which thus sleeps through other traffic.
+
+    on_logged: is called with the offset of each matching message, before its commit.
+    """
+
+    durable: Final = True
+    keeps_qos0: Final = False
+    catches_up: Final = False
+    client_id: Final = HISTORY_CLIENT_ID
+
+    def __init__(self, on_logged: Callable[[int], None]) -> None:
+        self._on_logged = on_logged
+
+    def offer(self, entry: Entry, _qos: int, _options: Options) -> None:
+        """Report an entry that is being logged."""
+        self._on_logged(entry.offset)
+
+    def deliver(self, entry: Entry, qos: int, options: Options) -> None:
+        """Do nothing: a subscription returns no messages with QoS 0."""
+
+
 class HistorySubscription:
     """Messages, in the order of the history. Use it with ``async with`` or call ``aclose``.
 
@@ -237,15 +260,34 @@ class HistorySubscription:
         self._deleted_before = 0
         """With ``previous``: the newest matching message that was gone when it began."""
         self._through = start
+        self._last_match = self._committer.last
+        """No message above this offset matches."""
         self._previous = previous
         self._target = self._committer.head
         self._buffer: deque[Entry] = deque()
         self._waiting: asyncio.Future[None] | None = None
         self._closed = False
-        for name in self.filters:
-            self._router.count(name, 1)
-            self._router.follow(name, 1)
+        self._watcher = _Watcher(self._logged)
+        for subscription in subscriptions:
+            self._router.count(subscription.filter, 1)
+            self._router.follow(subscription.filter, 1)
+            self._router.attach(self._watcher, subscription)
         self._verify()
+
+    def _logged(self, offset: int) -> None:
+        """Note a matching message, and wake the reader."""
+        self._skip_to(offset - 1)
+        self._last_match = offset
+        self._wake()
+
+    def _skip_to(self, offset: int) -> None:
+        """Move on to an offset without reading, if every matching message is read."""
+        if self._last_match <= self._through < offset and not (self._previous or self._closed):
+            self._through = offset
+
+    def _wake(self) -> None:
+        if self._waiting is not None and not self._waiting.done():
+            self._waiting.set_result(None)
 
     def progress(self) -> Position:
         """Return the position to resume from: all matching messages up to it were returned.
@@ -255,6 +297,7 @@ class HistorySubscription:
         """
         if self._previous:
             return Position(self.generation, 0)
+        self._skip_to(self._committer.head)
         offset = self._buffer[0].offset - 1 if self._buffer else self._through
         return Position(self.generation, min(offset, self._committer.head))
 
@@ -286,7 +329,7 @@ class HistorySubscription:
     async def _fill(self, *, waits: bool) -> None:
         """Read the next messages.
 
-        waits: if there are none yet, the method waits for the next commit.
+        waits: if there are none yet, the method waits for a matching message or its commit.
         """
         committer = self._committer
         try:
@@ -294,15 +337,19 @@ class HistorySubscription:
                 self._through = await self._back(self._previous)
                 self._previous = 0
             head = committer.head
+            self._skip_to(head)
             if self._through < head:
                 entries, self._through, lost = await self._read(self._through, head)
                 if lost is not None and (lost.floor > self._deleted_before or lost.__cause__):
                     raise lost
                 self._buffer.extend(entries)
                 self._verify()
-            elif waits:
+            elif waits and not self._closed:
                 self._verify()
-                self._waiting = committer.next_commit()
+                if self._last_match > self._through:
+                    self._waiting = committer.next_commit()
+                else:
+                    self._waiting = asyncio.get_running_loop().create_future()
                 await self._waiting
         except StoreError as error:
             if not self.verified.done():
@@ -321,6 +368,8 @@ class HistorySubscription:
             matched = MatchedRange(
                 [e for e in near.entries if e.offset <= head], min(near.through, head)
             )
+            if matched.through < head:
+                await asyncio.sleep(0)  # more follows, and a read from memory never suspends
         return matched._replace(entries=[e for e in matched.entries if reader.granted(e) > 0])
 
     async def _back(self, count: int) -> int:
@@ -356,12 +405,13 @@ class HistorySubscription:
         """End the subscription, from code that cannot await."""
         if self._closed:
             return
+        self._skip_to(self._committer.head)
         self._closed = True
-        if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_result(None)
+        self._wake()
         if not self.verified.done():
             self.verified.cancel()
         for name in self.filters:
+            self._router.detach(self._watcher, name)
             self._router.follow(name, -1)
             self._router.count(name, -1)
         self._history.closed(self)

@@ -15,7 +15,7 @@ from typing import Final
 
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.routing.options import options_of
-from broker_ext.routing.topics import TopicTree
+from broker_ext.routing.topics import LOOKS_MAX, TopicTree
 from storage.api import Entry, Retain, RetainedDue, Store, Subscription
 from storage.commit.committer import Committer
 from storage.topics.filters import is_wild
@@ -123,12 +123,17 @@ class RetainedStore:
             return None
         return message
 
-    def match(self, queue: RetainedQueue) -> Iterator[Entry | None]:
+    @property
+    def looks(self) -> int:
+        """How many topics all searches have looked at."""
+        return self._topics.looks
+
+    def match(self, queue: RetainedQueue, looks_max: int = LOOKS_MAX) -> Iterator[Entry | None]:
         """Iterate over the messages that a subscription is still to be sent.
 
-        Yields None if the search takes long. The caller then continues after SEARCH_PAUSE_S.
+        Yields None after ``looks_max`` topics. The caller then continues after SEARCH_PAUSE_S.
         """
-        for topic, is_match in self._topics.search(queue.filter, queue.after):
+        for topic, is_match in self._topics.search(queue.filter, queue.after, looks_max=looks_max):
             if not is_match:
                 queue.after = topic
                 yield None

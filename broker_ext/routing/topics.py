@@ -42,10 +42,13 @@ class TopicTree(Generic[T]):
 
     The topics are sorted as bytes. Topics that begin with the same levels are neighbours, so the
     search can jump over those that do not match.
+
+    looks: how many topics all searches have looked at.
     """
 
     def __init__(self) -> None:
         self.values: dict[bytes, T] = {}
+        self.looks = 0
         self._names = SortedList()
 
     def put(self, topic: bytes, value: T) -> None:
@@ -80,6 +83,7 @@ class TopicTree(Generic[T]):
             while at < len(page):
                 topic = page[at]
                 found = _next_candidate(levels, topic)
+                self.looks += 1
                 if found is None:
                     yield topic, True
                     at += 1

@@ -79,9 +79,10 @@ class Subscriptions:
             self.denials.allow([grant.filter for grant in grants if not grant.code])
             for begin in range(0, len(grants), FILTERS_AT_ONCE):
                 some = grants[begin : begin + FILTERS_AT_ONCE]
+                if begin:
+                    await asyncio.sleep(0)  # others have a turn, also if nothing is saved
                 if self._client.record is None:
                     codes += self.subscribe_now(some)
-                    await asyncio.sleep(0)  # others have a turn
                 else:
                     codes += await self._subscribe(some, self._client.record)
         self.finish_downgrades()
@@ -293,6 +294,8 @@ class Subscriptions:
         codes: list[int] = []
         async with self._changing:
             for begin in range(0, len(filters), FILTERS_AT_ONCE):
+                if begin:
+                    await asyncio.sleep(0)  # others have a turn, also if nothing is saved
                 codes += await self._unsubscribe(filters[begin : begin + FILTERS_AT_ONCE])
         return codes
 
