@@ -136,7 +136,7 @@ class Fleet:
         self, port: int, tls: ssl.SSLContext | None = None, *, resumes_tls: bool = False
     ) -> None:
         self.port = port
-        self._tls = tls
+        self.tls = tls
         self.resumes_tls = resumes_tls
         self.tls_sessions: dict[str, ssl.SSLSession | None] = {}
         self.selector = selectors.DefaultSelector()
@@ -152,9 +152,9 @@ class Fleet:
         """Open a connection. Raises Lost if the broker does not resume a TLS session."""
         connection = socket.create_connection((HOST, self.port), timeout=PATIENCE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if self._tls is not None:
+        if self.tls is not None:
             session = self.tls_sessions.pop(client_id, None)
-            connection = self._tls.wrap_socket(connection, server_hostname=HOST, session=session)
+            connection = self.tls.wrap_socket(connection, server_hostname=HOST, session=session)
             if session is not None and not connection.session_reused:
                 connection.close()
                 raise Lost(f"the TLS session of {client_id} was not resumed")

@@ -68,7 +68,7 @@ def state(fleet: Fleet, devices: int) -> Start:
 
 def wake(fleet: Fleet, devices: int) -> Start:
     """Fifty at a time, devices resume, subscribe again, report once and disconnect."""
-    fleet.connect("backend", 1, "f/+/up")
+    (backend,) = fleet.connect("backend", 1, "f/+/up")
     for client in fleet.connect("device", devices, "f/{n}/cmd"):
         client.leave()
     asleep = deque(range(devices))
@@ -85,6 +85,8 @@ def wake(fleet: Fleet, devices: int) -> Start:
     def sleep(client: Client) -> None:
         client.leave()
         asleep.append(awake.pop(client))
+        if fleet.tls is not None:  # a read takes one record, and a poll has many slow handshakes
+            backend.read()
         wake_more()
 
     fleet.on_answered = sleep
