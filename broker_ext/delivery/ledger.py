@@ -309,6 +309,9 @@ class Ledger:
 
         member: see ``Claim.member``.
         """
+        if len(inflights) <= ROW_MAX:  # each delivery of a broadcast comes here
+            self.next_claim += 1
+            return [ClaimRow(self.next_claim - 1, member, inflights)]
         rows = []
         while inflights:
             rows.append(ClaimRow(self.next_claim, member, inflights[:ROW_MAX]))

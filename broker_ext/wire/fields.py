@@ -18,6 +18,10 @@ REMAINING_BYTES_MAX: Final = 268_435_455
 """The largest Variable Byte Integer: the most that four bytes can encode."""
 
 
+def _cut_short() -> MalformedPacket:
+    return MalformedPacket("a packet ends within a field", "MQTT-4.8.0-1")
+
+
 class Fields:
     """One packet body and how far it was read (`at`). Every method raises MalformedPacket."""
 
@@ -36,17 +40,25 @@ class Fields:
         at = self.at
         stop = at + count
         if stop > len(self._body):
-            raise MalformedPacket("a packet ends within a field", "MQTT-4.8.0-1")
+            raise _cut_short()
         self.at = stop
         return self._body[at:stop]
 
     def byte(self) -> int:
         """Return one byte as a number."""
-        return self.take(1)[0]
+        at = self.at
+        if at >= len(self._body):
+            raise _cut_short()
+        self.at = at + 1
+        return self._body[at]
 
     def two(self) -> int:
         """Return a Two Byte Integer."""
-        return int.from_bytes(self.take(2), "big")
+        body, at = self._body, self.at
+        if at + 2 > len(body):
+            raise _cut_short()
+        self.at = at + 2
+        return body[at] << 8 | body[at + 1]
 
     def four(self) -> int:
         """Return a Four Byte Integer."""

@@ -37,7 +37,8 @@ from storage.commit.recent import Recent
 from storage.system.clock import Clock
 
 LAZY_MS: Final = 10
-"""How long a settlement waits for a batch. After a crash meanwhile, its message is sent again."""
+"""How long a settlement waits for a batch. Under a fleet's load its own batch then gathers (rule
+5). After a crash meanwhile, its message is sent again."""
 SOON_MS: Final = 1
 """How long an answer waits for the next message (``commit_with_next``), or as long as the last
 commit took, if that was longer."""
@@ -326,7 +327,7 @@ class Committer:
             self.commit_soon()
         elif self._handle is None:
             self._idle.clear()
-            self._handle = self._loop.call_later(LAZY_MS / 1000, self._flush)
+            self._handle = self._loop.call_later(LAZY_MS / 1000, self._close_batch)
 
     def after(self, call: Callable[[], None]) -> object:
         """Run ``call`` when the open batch is committed. Returns the identity of the batch."""

@@ -39,11 +39,12 @@ def bring_online(
     if progress.id not in history.journal.online:
         for at in _offline_rows(history, progress, subs):
             is_whole &= txn.delete(*at)
-        for filter_state, _ in history.filter_states.of(subs):
+        filter_states = list(history.filter_states.of(subs))
+        for filter_state, _ in filter_states:
             filter_state.offline_position = None
         if not is_whole:
             go_back(txn, history, subs, progress.position())
-        for filter_state, sub in history.filter_states.of(subs):
+        for filter_state, sub in filter_states:
             index.watch(txn, filter_state)
             filter_state.join(progress, sub)
         for offset in progress.in_flight():

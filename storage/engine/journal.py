@@ -87,6 +87,8 @@ class ConsumerProgress:
 
     def in_flight(self) -> list[int]:
         """Return the offsets of its unsettled deliveries from the history."""
+        if not self.claims:
+            return []
         return [
             offset
             for claim in self.claims.values()

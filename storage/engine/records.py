@@ -98,18 +98,19 @@ def progress_of(txn: ReadTxn, journal: Journal, record: ConsumerRow) -> Consumer
         bring_up_to_date(record, progress)
         return progress
     progress = ConsumerProgress.of(record)
-    for key, raw in rows_of(txn, Space.CLAIM, record.id):
-        number = int.from_bytes(key, "big")
+    start, stop = U64.pack(record.id), U64.pack(record.id + 1)
+    for key, raw in txn.scan(Space.CLAIM, start, stop):
+        number = int.from_bytes(key[8:], "big")
         progress.claims[number] = decode_claim(record.id, number, raw)
-    for key, _ in rows_of(txn, Space.INBOUND, record.id):
-        progress.inbound[int.from_bytes(key, "big")] = None
+    for key, _ in txn.scan(Space.INBOUND, start, stop):
+        progress.inbound[int.from_bytes(key[8:], "big")] = None
     return progress
 
 
 def subscriptions_of(txn: ReadTxn, consumer_id: int) -> list[Subscription]:
     """Read the subscriptions of a consumer, in the order of their filters."""
-    rows = rows_of(txn, Space.SUBSCRIPTION, consumer_id)
-    return sorted(decode_subscription(consumer_id, raw) for _, raw in rows)
+    rows = txn.scan(Space.SUBSCRIPTION, U64.pack(consumer_id), U64.pack(consumer_id + 1))
+    return sorted([decode_subscription(consumer_id, raw) for _, raw in rows])
 
 
 def subscriptions_by_name(txn: ReadTxn, client_id: bytes) -> list[Subscription]:
@@ -152,8 +153,8 @@ def read_snapshot(
         tuple(claims),
         copies,
         frozenset(progress.inbound),
-        highest_loss(lost),
-        _gone(txn, claims),
+        highest_loss(lost) if lost else None,
+        _gone(txn, claims) if claims else frozenset(),
     )
 
 

@@ -28,4 +28,5 @@ def is_sound(raw: bytes, begun: int = 0) -> bool:
 def checked(raw: bytes, begun: int, layout: Struct) -> bytes | None:
     """Return a row without its checksum, None = it is damaged, or too short for its layout."""
     packed = raw[:-CRC_BYTES]
-    return packed if len(packed) >= layout.size and is_sound(raw, begun) else None
+    crc = _CRC.pack(crc32(packed, begun & _MASK))
+    return packed if len(packed) >= layout.size and crc == raw[-CRC_BYTES:] else None

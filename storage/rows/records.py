@@ -183,8 +183,8 @@ def encode_subscription(consumer_id: int, sub: Subscription) -> bytes:
 def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
     """Raises RecordDamaged."""
     head, names = _opened(_SUBSCRIPTION, raw, consumer_id, consumer_id)
-    qos, options, identifier, from_offset, behind, through, denied_ms, *offsets, topic_bytes = head
-    subscribed_at, downgraded_at = (None if offset == NONE else offset for offset in offsets)
+    qos, options, identifier, from_offset, behind, through, denied_ms = head[:7]
+    subscribed_at, downgraded_at, topic_bytes = head[7:]
     after, topic_filter = names[:topic_bytes], names[topic_bytes:]
     due = None if behind == NONE else RetainedDue(behind, through, after)
     return Subscription(
@@ -195,8 +195,8 @@ def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
         identifier,
         due,
         denied_ms,
-        subscribed_at,
-        downgraded_at,
+        None if subscribed_at == NONE else subscribed_at,
+        None if downgraded_at == NONE else downgraded_at,
     )
 
 

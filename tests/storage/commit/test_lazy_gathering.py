@@ -1,0 +1,24 @@
+"""Under a fleet's load, settlements that are due wait for a message that is about to be read."""
+
+import asyncio
+
+import pytest
+
+from storage.commit import committer as committer_module
+from tests.storage.commit.test_committer import Saver, acquire, committer, store  # noqa: F401
+
+# ruff: noqa: F811 - the fixtures are imported
+
+
+@pytest.mark.parametrize(("clients", "commits"), [(10, 1), (1, 2)])
+async def test_only_a_crowds_settlements_wait_for_some_turns(
+    store, committer, monkeypatch, clients, commits
+):
+    monkeypatch.setattr(committer_module, "LAZY_MS", 0)
+    await asyncio.gather(*(committer.begin(acquire(b"%d" % n)) for n in range(clients)))
+    committer.join(Saver(committer), lazy=True)
+    for _ in range(4):
+        await asyncio.sleep(0)
+    committer.append(b"t", b"x", 1)
+    await committer.drain()
+    assert len(store.batches) == 1 + commits
