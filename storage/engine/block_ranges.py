@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from storage.rows.blocks import Block, Damage
+from storage.rows.blocks import PICK_PART, Block, Damage
 from storage.rows.index import IndexEntry
 from storage.rows.kv import U64, ReadTxn, Space
 from storage.rows.meta import Ends
@@ -26,6 +26,10 @@ UNINDEXED_BYTES_MAX: Final = 4 << 20
 thousand small blocks a second, and indexes them some seconds later."""
 RUN_BLOCKS: Final = 64
 """Consecutive blocks whose topics are searched at once."""
+DECODED_BYTES_MAX: Final = 16 << 20
+DECODED_ENTRY_BYTES: Final = 320
+"""Memory for decoded blocks that are not indexed, and what an entry takes there beside its row. If
+a fleet returns right after a start, each device needs one entry of most of these blocks."""
 
 
 class BlockRange(NamedTuple):
@@ -113,12 +117,18 @@ class UnindexedBlocks:
         self._runs: NameCache[int, tuple[int, bytes]] = NameCache(
             UNINDEXED_BLOCKS_MAX // RUN_BLOCKS, UNINDEXED_BYTES_MAX
         )
+        self._decoded: NameCache[int, BlockRange] = NameCache(
+            UNINDEXED_BLOCKS_MAX, DECODED_BYTES_MAX
+        )
+        self._decoded_through = 0
 
     def block_ranges(
         self, txn: ReadTxn, ends: Ends, after: int, prefilter: Prefilter
     ) -> Iterator[BlockRange]:
         """Yield the unindexed block ranges above ``after`` that may have matching entries."""
         after = max(after, ends.indexed, ends.floor)
+        if self._decoded_through <= max(ends.indexed, ends.floor):
+            self._decoded.clear()
         texts: list[bytes] = []  # of the blocks from ``run_first`` through ``after``
         while after < ends.head:
             if (run := self._runs.get(after + 1)) is not None:
@@ -131,6 +141,8 @@ class UnindexedBlocks:
             known = self._known.get(after + 1)
             if known is None or prefilter.sift(known[1]) != set():
                 block_range = block_range_at(txn, ends, after + 1, is_shared=True)
+                if known is not None:  # it is not its first reader
+                    block_range = self._kept(block_range)
                 if block_range.block is None:  # damaged: no reader may pass over it
                     yield block_range
                     after, texts = block_range.last, []
@@ -145,3 +157,14 @@ class UnindexedBlocks:
                 text, texts = b"".join(texts), []
                 if run_first not in self._runs:
                     self._runs.keep(run_first, (after, text), len(text))
+
+    def _kept(self, block_range: BlockRange) -> BlockRange:
+        """Return an equal range whose block earlier readers have decoded, or keep this one."""
+        first, last, raw, block = block_range
+        kept = self._decoded.get(first)
+        if kept is not None and kept.raw == raw:
+            return kept
+        if block is not None and block.count >= PICK_PART:  # a smaller one is decoded quickly
+            self._decoded.keep(first, block_range, len(raw) + block.count * DECODED_ENTRY_BYTES)
+            self._decoded_through = max(self._decoded_through, last)
+        return block_range
