@@ -185,9 +185,12 @@ class Fleet:
             key.data.read()
 
     def until(self, is_done: Callable[[], bool]) -> None:
-        end_s = time.monotonic() + PATIENCE_S
+        """Handle packets until a condition holds. Raises Lost after PATIENCE_S without delivery."""
+        end_s, delivered = time.monotonic() + PATIENCE_S, self.delivered
         while not is_done():
-            if time.monotonic() > end_s:
+            if self.delivered != delivered:
+                end_s, delivered = time.monotonic() + PATIENCE_S, self.delivered
+            elif time.monotonic() > end_s:
                 raise Lost(f"{len(self.undelivered)} messages, {self.answers_due} answers missing")
             self.poll(0.05)
 
