@@ -71,6 +71,8 @@ def wake(fleet: Fleet, devices: int) -> Start:
     (backend,) = fleet.connect("backend", 1, "f/+/up")
     for client in fleet.connect("device", devices, "f/{n}/cmd"):
         client.leave()
+    # the broker is done with these disconnects when it has answered a CONNECT behind them
+    fleet.connect("last", 1)
     asleep = deque(range(devices))
     awake: dict[Client, int] = {}
 
