@@ -11,6 +11,7 @@ from typing import Any, Final
 from broker_ext.bridges.bridges import Bridges
 from broker_ext.config.settings import Settings
 from broker_ext.connections.connection_set import ConnectionSet
+from broker_ext.connections.ends import SHUTDOWN
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.resume import EXPIRED
@@ -27,17 +28,17 @@ from broker_ext.routing.rules import Rules
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Groups
-from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.reissued import ReissuedLetters
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.wills import Wills
 from broker_ext.sinks.sinks import Sinks
-from broker_ext.wire import Reason
 from storage.api import Cause, Expire, Headroom, Store
 from storage.api.errors import RecordDamaged, StoreError
 from storage.commit.committer import Committer
+from storage.commit.timekeeper import continue_time, follow_wall_clock, save_time
 from storage.system.clock import Clock
 from storage.system.tasks import Tasks
+from storage.system.timeline import ClockReading, Timeline
 
 log = logging.getLogger("amqtt_durable")
 
@@ -50,8 +51,6 @@ DRAIN_S: Final = 3.0
 """Time that a stop waits for the store, twice."""
 CLOSE_S: Final = 2.0
 """Time that clients have to read their last answers and close, when the broker stops."""
-
-SHUTDOWN: Final = End(EndKind.SHUTDOWN, publish_will=False, reason=Reason.SERVER_SHUTTING_DOWN)
 
 
 class Broker:
@@ -77,19 +76,24 @@ class Broker:
 
     async def start(self) -> None:
         """Open the store and make the parts that use it. Raises StoreUnusable."""
-        opened = await self.store.open(now_ms=self.clock.now_ms())
-        self.clock.go_on_from(max(self.clock.now_ms(), opened.seen_ms))
+        clocks = ClockReading.of(self.clock, int(self.settings.max_downtime_s * 1000))
+        opened = await self.store.open(now_ms=self.clock.now_ms(), clocks=clocks)
+        continue_time(self.clock, opened)
         log_state = opened.log
         if opened.minted:
             level = logging.INFO if opened.minted == "created" else logging.WARNING
             log.log(level, "database generation %s minted: %s", log_state.generation, opened.minted)
         if opened.headroom is not None:
             self._raise_limits(opened.headroom)
+        await self._fit_limits(opened.bytes_max)
         settings, losses = self.settings, self.losses
         self.committer = Committer(
             self.store, self.clock, head=log_state.head, bytes_max=settings.commit_bytes_max
         )
+        self.committer.timeline = opened.timeline
         self.committer.on_health = self._note_health
+        if opened.is_nearly_full:
+            self.committer.note_space(is_nearly_full=True)
         self.retained = RetainedStore(
             self.committer,
             self.metrics,
@@ -147,6 +151,19 @@ class Broker:
             )
         self.settings = replace(self.settings, **raised)
 
+    async def _fit_limits(self, bytes_max: int) -> None:
+        """Lower the default limits that a small disk has no space for."""
+        lowered: dict[str, Any] = self.settings.fitted_to(bytes_max)
+        if "max_dead_bytes" in lowered:  # a lower default must not delete what is stored
+            stored = (queue.dead_bytes for queue in await self.store.outbox.backlog())
+            lowered["max_dead_bytes"] = min(
+                max([lowered["max_dead_bytes"], *stored]), self.settings.max_dead_bytes
+            )
+        if lowered:
+            limits = ", ".join(f"{name} {limit}" for name, limit in lowered.items())
+            log.info("the disk is small, so these defaults are lower: %s", limits)
+            self.settings = replace(self.settings, **lowered)
+
     async def load(self) -> None:
         """Read what has to be in memory, such as retained messages, and start the timers."""
         await self.losses.load(self.committer, self.history.generation)
@@ -157,6 +174,7 @@ class Broker:
         await self.bridges.start()
         settings = self.settings
         self._every(TICK_S, self._look_for_silence)
+        self._every(TICK_S, self._follow_wall_clock)
         self._every(settings.checkpoint_interval_s, self._checkpoint)
         self._every(settings.prune_interval_s, self.retention.wake)
         self._every(1.0, self._expire)
@@ -196,6 +214,8 @@ class Broker:
             await self.history.close()
             self.groups.stop()
             await self.wills.settle()
+            if self.is_writing:
+                save_time(self.committer)
             await self._drain()
             self.committer.close()
             await self.store.close()
@@ -240,6 +260,14 @@ class Broker:
     def _look_for_silence(self) -> None:
         self.connection_set.check_deadlines(self.clock.monotonic())
         self.wills.publish_due()
+
+    def _follow_wall_clock(self) -> None:
+        follow_wall_clock(self.committer)
+
+    @property
+    def timeline(self) -> Timeline:
+        """Gives the dates of broker times. A standby has only its own clock."""
+        return self.committer.timeline if self.is_loaded else Timeline()
 
     def _checkpoint(self) -> None:
         self.registry.checkpoint()

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import uuid
+
 
 class ManualClock:
     """A clock that tests move. Starts at 1,000,000,000,000 ms."""
 
-    __slots__ = ("_mono_ms", "_now_ms", "_wall_ms")
+    __slots__ = ("_boot_id", "_mono_ms", "_now_ms", "_wall_ms")
 
     def __init__(self, now_ms: int = 1_000_000_000_000) -> None:
         self._now_ms = now_ms
         self._wall_ms = now_ms
         self._mono_ms = 0
+        self._boot_id = uuid.uuid4().hex
 
     def now_ms(self) -> int:
         return self._now_ms
@@ -21,6 +24,9 @@ class ManualClock:
 
     def monotonic(self) -> float:
         return self._mono_ms / 1000
+
+    def boot_id(self) -> str:
+        return self._boot_id
 
     def go_on_from(self, ms: int) -> None:
         self._now_ms = ms
@@ -32,7 +38,8 @@ class ManualClock:
         self._mono_ms += ms
 
     def jump(self, *, ms: int) -> None:
-        """Set the wall clock, and start the broker with it."""
+        """Set the wall clock, and start the broker with it after a reboot."""
+        self._boot_id = uuid.uuid4().hex
         self._now_ms += ms
         self._wall_ms += ms
 

@@ -65,6 +65,9 @@ class Health:
         committer = self._broker.committer
         if committer.failing_since is None and not self._broker.is_writing:
             return Check("store", "failing", "the log of the cluster takes no records")
+        if committer.failing_since is None and committer.is_nearly_full:
+            # still ready: the devices that fetch their backlogs free the space
+            return Check("store", "warning", "the disk is nearly full: publishers wait")
         if committer.failing_since is None:
             return Check("store", "ok", "the store writes")
         seconds = self._broker.clock.monotonic() - committer.failing_since

@@ -20,6 +20,7 @@ import msgspec
 from broker_ext.admin import cluster, losses, outbox, overview, sessions
 from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
 from broker_ext.admin.bridges import bridges
+from broker_ext.admin.dates import with_dates
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.problems import problems
 from broker_ext.admin.publish import publish
@@ -134,7 +135,8 @@ class Operations:
         self, name: str, operation: Operation, given: Mapping[str, Any]
     ) -> tuple[int, dict[str, Any]]:
         try:
-            return 200, {"result": msgspec.to_builtins(await operation(self.broker, **given))}
+            result = msgspec.to_builtins(await operation(self.broker, **given))
+            return 200, {"result": with_dates(result, self.broker.timeline)}
         except OperationRefused as refusal:
             return error(refusal.code, str(refusal))
         except StoreUnavailable:

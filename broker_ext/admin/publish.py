@@ -103,6 +103,8 @@ async def _wait_for_capacity(broker: Broker) -> None:
     while True:
         if broker.registry.stopping or not broker.is_writing:
             raise OperationRefused(503, "the store cannot write; nothing was published")
+        if broker.committer.is_nearly_full:
+            raise OperationRefused(503, "the disk is nearly full; nothing was published")
         if not broker.committer.must_wait():
             return
         has_capacity = asyncio.Event()

@@ -107,7 +107,7 @@ async def trace(
     name, store = name_of(topic), broker.store
     if not (topic or offset > 0):
         raise OperationRefused(400, "name a topic or an offset")
-    offset = offset or await _find(store, name, at_ms)
+    offset = offset or await _find(store, name, at_ms and broker.timeline.time_of(at_ms))
     message = await _fetch(store, offset)
     if message is None and not name:
         reason = f"the history does not have message {offset} any more; name its topic, too"

@@ -123,9 +123,10 @@ class Updates:
         await asyncio.sleep(EVERY_S if self._state else 0)
         await asyncio.gather(*(part.get(PATIENCE_S) for part in self._parts.values()))
         known = {name: part for name, part in self._parts.items() if part.at_ms}
+        date_of = self._operations.broker.timeline.date_of
         self._state = {
-            "at_ms": self._clock.now_ms(),
-            "looked_ms": {name: part.at_ms for name, part in known.items()},
+            "at_ms": date_of(self._clock.now_ms()),
+            "looked_ms": {name: date_of(part.at_ms) for name, part in known.items()},
             **{name: part.value for name, part in known.items()},
         }
 

@@ -19,6 +19,7 @@ SECTIONS: Final = {
         "resume",
         "security",
         "containers",
+        "gateway",
         "operating",
         "site",
         "troubleshooting",

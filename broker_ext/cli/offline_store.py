@@ -9,6 +9,7 @@ from typing import Any
 
 import typer
 
+from broker_ext.admin.dates import with_dates
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.admin.operations import OPERATIONS
 from broker_ext.cli.maintenance import as_one_line
@@ -18,9 +19,11 @@ from storage import open_store
 from storage.api import OVERDUE, DelayWill, Opened
 from storage.api.errors import StoreUnusable
 from storage.commit.committer import Committer
+from storage.commit.timekeeper import continue_time
 from storage.disk.store import DurableStore
 from storage.maintenance.files import kind_in, must_not_be_a_backup
 from storage.system.clock import SystemClock
+from storage.system.timeline import ClockReading
 from storage.upgrade.directory import upgrade
 
 
@@ -38,8 +41,8 @@ async def open_offline(data: Path, keys: Keys) -> tuple[DurableStore, SystemCloc
     clock = SystemClock()
     store = open_store(kind, data, keyring=keys.read())
     store.upgrade = _upgrade
-    opened = await store.open(now_ms=clock.now_ms())
-    clock.go_on_from(max(clock.now_ms(), opened.seen_ms))
+    opened = await store.open(now_ms=clock.now_ms(), clocks=ClockReading.of(clock))
+    continue_time(clock, opened)
     return store, clock, opened
 
 
@@ -59,13 +62,14 @@ class OfflineStore:
     async def _open(self, store: StoreOptions) -> None:
         self.store, self.clock, opened = await open_offline(*store)
         self.committer = Committer(self.store, self.clock, head=opened.log.head)
+        self.committer.timeline = opened.timeline
         self._wills = opened.wills
 
     def ask(self, name: str, arguments: dict[str, Any]) -> Any:
         """Carry out one operation. Raises CannotOperate."""
 
         async def answer() -> Any:
-            return await OPERATIONS[name](self, **arguments)
+            return with_dates(await OPERATIONS[name](self, **arguments), self.committer.timeline)
 
         with as_one_line():
             return self._runner.run(answer())

@@ -226,7 +226,7 @@ class ClusterNode:
                     node.heartbeat.applied for node in replica.known() if not node.heartbeat.leaves
                 )
                 await replica.disk.sync()
-                await self._log.trim(applied, self._broker.clock.now_ms() - int(age_s * 1000))
+                await self._log.trim(applied, self._broker.clock.wall_ms() - int(age_s * 1000))
                 has_warned = False
             except StoreUnavailable as error:
                 if not has_warned:

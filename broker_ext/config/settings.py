@@ -218,6 +218,12 @@ class Settings:
     retain_for_s: Seconds = _option(
         0.0, "Time that a message stays in the history after every session has had it.", 0
     )
+    max_downtime_s: Seconds = _option(
+        365 * 86_400.0,
+        "Longest outage across a reboot that counts towards expiry. A longer one is taken for a "
+        "wrong clock. 0 is for a machine without a reliable clock.",
+        0,
+    )
     history_filters: tuple[str, ...] = _option(
         (),
         "Topic filters whose messages are always stored, for programs that follow the history.",
@@ -230,8 +236,8 @@ class Settings:
     )
     max_bytes: Bytes | None = _option(
         None,
-        "Hard cap: bytes of the history; 0: no cap. Without it: half of what the disk has free "
-        "when the database is made, but at least 1 GiB.",
+        "Hard cap: bytes of the history; 0: no cap. Without it: about half of what the disk has "
+        "free when the database is made.",
         0,
     )
     max_messages: int | None = _option(None, "Hard cap: messages in the history.", 1)
@@ -316,7 +322,7 @@ class Settings:
     # Not an option
     prune_interval_s: Seconds = 1.0
     pinned_defaults: tuple[str, ...] = ()
-    """The options of ``Headroom`` that the YAML sets explicitly to their default."""
+    """The limits that depend on the store, and that the YAML sets explicitly to their default."""
 
     def raised_by(self, headroom: Headroom) -> dict[str, int]:
         """Return the limits that are not configured and that a store needs higher, by option."""
@@ -325,6 +331,18 @@ class Settings:
             for name, needed in headroom._asdict().items()
             if name not in self.pinned_defaults
             and getattr(self, name) == OPTIONS[name].default < needed
+        }
+
+    def fitted_to(self, bytes_max: int) -> dict[str, int]:
+        """Return the limits that are not configured and that a small disk needs lower, by option.
+
+        bytes_max: the default limit of the history on this disk, 0 if there is none.
+        """
+        return {
+            name: bytes_max // part
+            for name, part in PARTS_OF_DISK.items()
+            if name not in self.pinned_defaults
+            and 0 < bytes_max // part < getattr(self, name) == OPTIONS[name].default
         }
 
     def allows_name(self, name: bytes) -> bool:
@@ -336,6 +354,15 @@ class Settings:
         """Whether the broker retains messages."""
         return self.max_retained_messages > 0
 
+
+PARTS_OF_DISK: Final = {
+    "max_packet_bytes": 4,
+    "commit_bytes_max": 8,
+    "max_retained_bytes": 4,
+    "max_delayed_will_bytes": 8,
+    "max_dead_bytes": 4,
+}
+"""Option -> its default is at most one part in so many of the default of ``max_bytes``."""
 
 OPTIONS: Final[dict[str, Field[Any]]] = {
     one.name.removesuffix("_s"): one for one in fields(Settings) if one.metadata
@@ -365,7 +392,11 @@ def read_settings(given: object) -> Settings:
         settings[OPTIONS[name].name] = (
             about["read"](value) if about["read"] and value is not None else value
         )
-    pinned = tuple(name for name in Headroom._fields if options.get(name) == OPTIONS[name].default)
+    pinned = tuple(
+        name
+        for name in dict.fromkeys((*Headroom._fields, *PARTS_OF_DISK))
+        if options.get(name) == OPTIONS[name].default
+    )
     return Settings(**settings, pinned_defaults=pinned)
 
 

@@ -8,6 +8,7 @@ from broker_ext.sessions.peer import DISCONNECTED, End, EndKind
 from broker_ext.wire import Reason
 
 LOST: Final = End(EndKind.CONNECTION_LOST)
+SHUTDOWN: Final = End(EndKind.SHUTDOWN, publish_will=False, reason=Reason.SERVER_SHUTTING_DOWN)
 WITH_WILL: Final = End(EndKind.DISCONNECT_WITH_WILL)
 WITH_ERROR: Final = End(EndKind.DISCONNECT_WITH_AN_ERROR)
 BY_CLIENT: Final = frozenset({LOST, DISCONNECTED, WITH_WILL, WITH_ERROR})

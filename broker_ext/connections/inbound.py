@@ -6,6 +6,8 @@ Rule 1. Most packets are handled at once, without an await. A packet that takes 
 Rule 2. A malformed packet ends the connection, after the packets before it were handled. Any
         function may raise MalformedPacket; it is caught where packets are taken from the decoder
         or the inbox.
+Rule 3. While the disk is nearly full, a message that has to be stored waits in the inbox. The
+        client's acknowledgements pass it, so the client can still fetch its backlog.
 """
 
 from __future__ import annotations
@@ -16,7 +18,14 @@ from typing import TYPE_CHECKING, Final
 
 from broker_ext.connections.authentication import Authentication
 from broker_ext.connections.channel import Pause
-from broker_ext.connections.ends import FAILED, NOT_REAUTHENTICATED, WITH_ERROR, WITH_WILL
+from broker_ext.connections.ends import (
+    FAILED,
+    LOST,
+    NOT_REAUTHENTICATED,
+    SHUTDOWN,
+    WITH_ERROR,
+    WITH_WILL,
+)
 from broker_ext.connections.inbox import Inbox
 from broker_ext.connections.mqtt5 import valid_payload
 from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
@@ -50,6 +59,9 @@ log = logging.getLogger("amqtt_durable.connection")
 
 DENIED_LOGGED_MAX: Final = 10
 """Denied topics that are logged for one connection, once each."""
+
+SPACE_AGAIN_S: Final = 0.25
+"""How often a PUBLISH that waits for disk space looks again."""
 
 _NEVER_QUEUED: Final = frozenset({Puback, Pubrec, Pubrel, Pubcomp, Pingreq, Auth})
 _DOLLAR: Final = ord("$")
@@ -88,7 +100,7 @@ class Inbound:
         """Handle packets, then the malformed one behind them, if there is one."""
         connection = self._connection
         try:
-            if connection.hooks.slow or self.inbox is not None:
+            if connection.hooks.slow or self.inbox is not None or self._committer.is_nearly_full:
                 self._queue(packets)
             else:
                 self._handle_now(packets)
@@ -210,11 +222,27 @@ class Inbound:
         elif is_for_plugin:
             hooks.message_received(packet, permitted=None)
             self._answer(packet, Reason.SUCCESS)
-        else:
+        elif not self._committer.is_nearly_full or await self._wait_for_space(packet):
             hooks.message_received(packet, permitted=True)
             waiting_bytes = self._committer.waiting_bytes
             self._publish(packet)
             self._throttle(waiting_bytes)
+
+    async def _wait_for_space(self, packet: Publish) -> bool:
+        """Wait while the disk is nearly full, if the message needs it. Returns False if the
+        connection has ended; the message was not acknowledged then."""
+        connection, committer = self._connection, self._committer
+        publisher, registry = self._session.publisher, connection.connection_set.registry
+        while committer.is_nearly_full and publisher.needs_space(packet):
+            has_left = self.inbox is not None and self.inbox.disconnect is not None
+            if has_left or connection.has_hung_up:
+                connection.finish(LOST)
+            elif registry.stopping:
+                connection.finish(SHUTDOWN)
+            if connection.ended is not None:
+                return False
+            await asyncio.sleep(SPACE_AGAIN_S)
+        return connection.ended is None
 
     def _deny(self, packet: Publish) -> None:
         topic = packet.topic

@@ -11,6 +11,7 @@ from broker_ext.wire import (
     PUBCOMP_HEAD,
     PUBREC_HEAD,
     Puback,
+    Publish,
     Pubrec,
     Reason,
     encode,
@@ -80,6 +81,13 @@ class Publisher:
                 stored = True
         data = _answer(2, packet_id, reason) if reason else PUBREC_HEAD + PACKET_ID[packet_id]
         self.peer.acknowledge(data, stored=stored)
+
+    def needs_space(self, packet: Publish) -> bool:
+        """Return whether a PUBLISH would add a promised message to the store."""
+        if not packet.qos or (packet.qos == 2 and packet.packet_id in self.inbound):
+            return False
+        audience = self.router.audience(packet.topic, self.client_id)
+        return audience is not None and bool(audience.log or (packet.retain and packet.payload))
 
     def _reason(
         self, topic: bytes, payload: bytes, qos: int, properties: bytes, *, retain: bool

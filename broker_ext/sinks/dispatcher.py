@@ -60,7 +60,7 @@ class Outgoing(NamedTuple):
     id: the message's id in the outbox. A reissue has another one.
     event_id: the same for every attempt and reissue, so that a receiver recognises duplicates.
     attempt: 1, 2, ...
-    created_ms: when the message was enqueued.
+    created_ms: when the message was enqueued, by the wall clock.
     """
 
     id: int
@@ -372,7 +372,8 @@ class Dispatcher:
         if 0 < body.expires_ms <= self._clock.now_ms():
             return Sent(Failure.EXPIRED, "its deadline has passed")
         event_id = f"{self._generation}-{message.offset or f'm{message.id}'}"
-        outgoing = Outgoing(message.id, event_id, message.attempts + 1, message.created_ms, body)
+        created_ms = self._committer.timeline.date_of(message.created_ms)
+        outgoing = Outgoing(message.id, event_id, message.attempts + 1, created_ms, body)
         try:
             return await self._sender.send(outgoing)
         except Exception as error:  # noqa: BLE001 - rule 4

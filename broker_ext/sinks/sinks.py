@@ -108,6 +108,8 @@ class Sinks:
             sink.look(queues.get(name) or Backlog(name))
         if self.committer.can_delete:
             await self._trim(list(queues.values()))
+        if self.committer.is_nearly_full:
+            await self._purge_delivered(queues)
         sinks = {sink.name.encode() for sink in self.sinks}  # their leases do not end
         is_leased = any(one.claimed for one in queues.values() if one.queue not in sinks)
         if is_leased and self.committer.failing_since is None:
@@ -144,6 +146,15 @@ class Sinks:
                 "are more than max_dead_letters, or they are larger than max_dead_bytes"
             )
             self.losses.events.add("capped", why=why)
+
+    async def _purge_delivered(self, queues: Mapping[bytes, Backlog]) -> None:
+        """Delete the records of messages that sinks have delivered, whatever ``keep_done`` says."""
+        for name in [sink.name.encode() for sink in self.sinks]:
+            more = name in queues and queues[name].done > 0
+            while more:
+                now_ms = self.committer.clock.now_ms()
+                op = Purge(done_before_ms=now_ms, dead_before_ms=0, limit=STEP_MAX, queue=name)
+                more = cast("PurgeOutcome", await self.committer.delete(op)).more
 
     async def purge(self) -> None:
         """Delete messages that ended long ago."""

@@ -19,6 +19,7 @@ from storage.api.records import (
     Subscription,
     Will,
 )
+from storage.system.timeline import Timeline
 
 _YEAR_S: Final = 365 * 86_400
 
@@ -245,6 +246,13 @@ class RecordLoss:
 
 
 @dataclass(frozen=True, slots=True)
+class SaveTimeline:
+    """Store how broker time relates to the clocks of the machine. Outcome: None."""
+
+    timeline: Timeline
+
+
+@dataclass(frozen=True, slots=True)
 class Expire:
     """Delete up to ``limit`` consumers that have expired at ``now_ms``.
 
@@ -439,6 +447,7 @@ Op: TypeAlias = (
     | TakeOver
     | OutboxOp
     | Assign
+    | SaveTimeline
     | RecordLoss
     | DropQos0
 )

@@ -39,6 +39,7 @@ from storage.api.records import (
     Will,
     WillHeader,
 )
+from storage.system.timeline import ClockReading, Timeline
 
 T = TypeVar("T")
 
@@ -50,12 +51,17 @@ class Batch:
     entries: their offsets follow the head, else AssertionError.
     stored_ms: now, for retention by age.
     blocks: the entries as the store has them, which it adds. A batch from a log has these alone.
+    uses_reserve: the batch may use the space that is kept back for deletions.
+    is_nearly_full: the store sets this if the commit has left the disk nearly full
+        (storage.disk.space).
     """
 
     entries: list[Entry] = field(default_factory=list)
     ops: list[Op] = field(default_factory=list)
     stored_ms: int = 0
     blocks: list[bytes] = field(default_factory=list, repr=False)  # no payload in logs (P13)
+    uses_reserve: bool = field(default=False, compare=False)
+    is_nearly_full: bool = field(default=False, compare=False)
 
 
 def settle(future: asyncio.Future[T], result: T | BaseException) -> None:
@@ -94,9 +100,11 @@ class Opened:
     wills: those that were not published; ``Store.will`` has their messages.
     minted: why this opening made a new generation, "" = it did not.
     seen_ms: the latest time that the store knows: ``now_ms``, or later if the clock was set back.
-    bytes_max: the default limit of the history, 0 = none. The first opening computes it from the
-        free space of the disk, and it never changes.
+    bytes_max: the default limit of the history, 0 = none. It follows from the free space of the
+        disk (storage.disk.space).
     headroom: None = the store was not converted from a release without these limits.
+    timeline: the timeline of this opening, if it was given a reading of the clocks.
+    is_nearly_full: as ``Batch.is_nearly_full``.
     """
 
     log: LogState
@@ -106,6 +114,8 @@ class Opened:
     seen_ms: int = 0
     bytes_max: int = 0
     headroom: Headroom | None = None
+    timeline: Timeline = field(default_factory=Timeline)
+    is_nearly_full: bool = False
 
 
 class BacklogOwner(NamedTuple):
@@ -151,9 +161,13 @@ class Store(Protocol):
         """Reads of the outbox. Batches write to it."""
         ...
 
-    async def open(self, *, now_ms: int) -> Opened:
+    async def open(self, *, now_ms: int, clocks: ClockReading | None = None) -> Opened:
         """Open or create. Raises StoreLocked, StoreOfOtherVersion, StoreCorrupt, StoreUnavailable.
-        The owners of the last process are detached (TakeOver)."""
+        The owners of the last process are detached (TakeOver).
+
+        clocks: a reading of the machine's clocks. With one, the store continues its timeline, and
+            takes the time from there instead of ``now_ms``.
+        """
         ...
 
     def submit(self, batch: Batch, done: Callable[[list[Outcome] | BaseException], None]) -> None:

@@ -35,6 +35,7 @@ from storage.api import Batch, Entry, Op, Outcome, Retain, Store, StoreWill, set
 from storage.api.errors import StoreError, StoreFull, StoreUnavailable
 from storage.commit.recent import Recent
 from storage.system.clock import Clock
+from storage.system.timeline import Timeline
 
 LAZY_MS: Final = 10
 """How long a settlement waits for a batch. Under a fleet's load its own batch then gathers (rule
@@ -53,6 +54,9 @@ RETRY_MS_MAX: Final = 1000
 RECENT_BYTES_MAX: Final = 4 << 20
 """Recent messages stay in memory, so that a consumer that is a little behind reads no disk."""
 ENTRY_OVERHEAD_BYTES: Final = 64
+RESERVE_USE_BYTES_MAX: Final = 1 << 20
+"""Messages that may still be stored on a nearly full disk: those that were accepted before anybody
+knew, and those of the broker itself, such as wills."""
 
 Done: TypeAlias = Callable[[Outcome], None]
 """Called in the event loop with the outcome of an operation, or the exception that it met."""
@@ -179,6 +183,11 @@ class Committer:
         """When the failure began that the log has reported, and not its end."""
         self.full = False
         """The store cannot write because the disk is full."""
+        self.is_nearly_full = False
+        """Publishers have to wait for disk space. Everything else is still written."""
+        self._reserve_used_bytes = 0
+        self.timeline = Timeline()
+        """Gives the dates of broker times (storage.commit.timekeeper)."""
         self.on_health: Callable[[StoreError | None], None] | None = None
         self._loop = asyncio.get_running_loop()
         self.open_batch = _Open()
@@ -413,10 +422,31 @@ class Committer:
         self._send(batch)
 
     def _send(self, batch: _Open) -> None:
-        self.store.submit(
-            Batch(batch.entries, batch.ops, self.clock.now_ms()),
-            lambda result: self._done(batch, result),
+        sent = Batch(batch.entries, batch.ops, self.clock.now_ms())
+        sent.uses_reserve = (
+            not batch.entries
+            or self._reserve_used_bytes + batch.appended_bytes <= RESERVE_USE_BYTES_MAX
         )
+        self.store.submit(sent, partial(self._answered, batch, sent))
+
+    def _answered(self, batch: _Open, sent: Batch, result: list[Outcome] | BaseException) -> None:
+        if not isinstance(result, BaseException):
+            if self.is_nearly_full and batch.entries:
+                self._reserve_used_bytes += batch.appended_bytes
+            if sent.is_nearly_full != self.is_nearly_full:
+                self.note_space(is_nearly_full=sent.is_nearly_full)
+        self._done(batch, result)
+
+    def note_space(self, *, is_nearly_full: bool) -> None:
+        """Note and report that the disk has become nearly full, or has space again."""
+        self.is_nearly_full = is_nearly_full
+        self._reserve_used_bytes = 0
+        if is_nearly_full:
+            log.error("the disk is nearly full: publishers wait, sessions still get their backlogs")
+        else:
+            log.warning("the disk has space again: publishers continue")
+        if self.on_health is not None:
+            self.on_health(StoreFull("the disk is nearly full") if is_nearly_full else None)
 
     def _done(self, batch: _Open, result: list[Outcome] | BaseException) -> None:
         if isinstance(result, BaseException):
@@ -527,7 +557,7 @@ class Committer:
         self._reported_since = None
         self._retry_ms = RETRY_MS_MIN
         log.warning("the store writes again after %.1f s", seconds)
-        if self.on_health is not None:
+        if self.on_health is not None and not self.is_nearly_full:
             self.on_health(None)
 
     def next_commit(self) -> asyncio.Future[None]:
@@ -556,6 +586,7 @@ class Committer:
         """Whether there is capacity for messages that nobody was promised (P11)."""
         return (
             self.failing_since is None
+            and not self.is_nearly_full
             and 2 * self.waiting_bytes < self.bytes_max
             and not self._is_ahead
         )

@@ -65,7 +65,7 @@ class Producer:
             self.queue,
             message,
             self._committer.clock.now_ms(),
-            not_before_ms,
+            not_before_ms and self._committer.timeline.time_of(not_before_ms),
             key,
             supersede_key,
             destination,
@@ -148,10 +148,11 @@ class Worker:
         """Report a failed attempt. Return the new state of the message, or None if the lease has
         ended.
 
-        retry_at_ms: when to try again; 0 means after the next delay.
+        retry_at_ms: when to try again, by the wall clock; 0 means after the next delay.
         erase: keep no body if the message becomes a dead letter.
         """
         now_ms = self._clock.now_ms()
+        retry_at_ms = retry_at_ms and self._committer.timeline.time_of(retry_at_ms)
         due_ms = self.schedule.due_ms(message.attempts, now_ms, retry_at_ms=retry_at_ms)
         outcome = await self._write(
             Settle(message.credential, now_ms, failure, due_ms, erase=erase)

@@ -14,7 +14,7 @@ An opening takes these steps, so that a crash between two of them does not look 
     4. Write the sidecar with boot + 1. Now the store is open.
 
 So after a crash the sidecar has the same boot, or one less. A backup has a lower boot than the
-sidecar; if it was made since the last opening, its head is lower. The sidecar gets the head every
+sidecar; if it was made since the last opening, its head is lower. The sidecar gets a new head every
 WITNESS_MS and at closing. With durability "os" a power cut also lowers the head, and offsets are
 used again. So after an unclean stop the generation stays only if the database has the exact head
 that was acknowledged last (storage.disk.live_head).
@@ -158,9 +158,13 @@ class Witness:
         """Record the head after a commit, before the commit is acknowledged."""
         if self._live is not None:
             self._live.set(head)
-        if self._written is not None and now_ms - self._written_ms >= WITNESS_MS:
-            self._written_ms = now_ms
-            self._update(replace(self._written, head=head))
+        written = self._written
+        if written is None or written.head == head or now_ms - self._written_ms < WITNESS_MS:
+            return
+        self._written_ms = now_ms
+        sidecar = replace(written, head=head)
+        if self._update(sidecar):
+            self._written = sidecar
 
     def close(self, head: int) -> None:
         """Record the last head."""

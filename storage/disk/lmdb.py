@@ -32,6 +32,7 @@ from lmdb.verify import VerifyError, verify
 
 from storage.api.errors import NO_SPACE, StoreFull, StoreUnavailable
 from storage.disk.ownership import own
+from storage.disk.space import DiskSpace
 from storage.disk.store import Durability, DurableStore
 from storage.disk.thread import StoreThread
 from storage.disk.trees import ENDS, PREFIXES, trees
@@ -57,7 +58,8 @@ LENGTHEN_BYTES: Final = 4 << 20
 LENGTHEN_COMMITS: Final = 16
 """After so many commits the file grows by so much, if necessary (``_lengthen``)."""
 LOW_DISK_BYTES: Final = 64 << 20
-"""With less free space the file does not grow ahead."""
+LOW_LENGTHEN_BYTES: Final = 1 << 20
+"""With less free space than LOW_DISK_BYTES, the file grows ahead only by this."""
 _ZEROS: Final = bytes(64 << 10)
 
 UNWRITTEN_BYTES_MAX: Final = 1 << 20
@@ -236,7 +238,8 @@ class LmdbDatabase:
 
     def _lengthen(self) -> None:
         """Write zeros behind the last page. If a file grows with each commit, each sync writes to
-        the journal of the file system, and takes half as much time again."""
+        the journal of the file system, and takes half as much time again. The zeros also let
+        sessions resume when another program has filled the disk."""
         self._commits += 1
         if self._commits % LENGTHEN_COMMITS != 1:
             return
@@ -246,8 +249,10 @@ class LmdbDatabase:
             return
         with suppress(OSError), self._file.open("r+b", buffering=0) as file:
             self._length = file.seek(0, SEEK_END)
-            more = min(end + LENGTHEN_BYTES, info["map_size"]) - self._length
-            if more > 0 and shutil.disk_usage(self._file.parent).free > LOW_DISK_BYTES:
+            disk = DiskSpace.of(self._file.parent)
+            ahead = LENGTHEN_BYTES if disk.free_bytes > LOW_DISK_BYTES else LOW_LENGTHEN_BYTES
+            more = min(end + ahead, info["map_size"]) - self._length
+            if ahead // 2 <= more < disk.usable_bytes:
                 file.writelines([_ZEROS] * (more // len(_ZEROS)))
                 self._length = file.tell()
 
@@ -344,6 +349,19 @@ class LmdbDatabase:
                 raise
             self._env, self._dbs = env, dbs
             self._lost_map_bytes = 0
+
+    def reusable_bytes(self) -> int:
+        dbs = dict(zip(trees("shared"), self._dbs, strict=True))  # each tree once
+        try:
+            with self._env.begin() as txn:
+                stats = [txn.stat(db) for db in dbs.values()]
+            size = self._file.stat().st_size
+        except (lmdb.Error, OSError) as error:
+            raise StoreUnavailable(f"{self._file.name}: {error}") from error
+        return size - sum(
+            stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
+            for stat in stats
+        )
 
     def sync(self) -> None:
         """Put every commit on disk. Raises StoreUnavailable."""

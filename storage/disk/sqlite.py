@@ -18,9 +18,9 @@ A failed sync. Linux marks the pages clean, so they reach the disk only if they 
 failed commit is repeated whole. But SQLite would continue a failed checkpoint behind the pages that
 an earlier, partial one copied without a sync. So the next one starts over (``WalIndex``).
 
-A full disk. SQLite needs space to delete: in the log, and for its copy in the database. So with
-less than MARGIN_BYTES free, the store takes only batches that free space. With a little more, the
-writer copies the log after every LOW_LOG_BYTES. Free pages go back to the disk.
+A full disk. SQLite needs space to delete: in the log, and for its copy in the database. So within
+the reserve (storage.disk.space), the store takes only batches that may use it. With a little more,
+the writer copies the log after every LOW_LOG_BYTES. Free pages go back to the disk.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from weakref import WeakSet
 import aiosqlite
 
 from storage.api.errors import StoreFull, StoreUnavailable, StoreUnusable
+from storage.disk.space import RESERVE_BYTES_MAX, reserve_bytes
 from storage.disk.store import Durability, DurableStore
 from storage.disk.thread import StoreThread
 from storage.disk.trees import ENDS, PREFIXES, trees
@@ -72,12 +73,9 @@ PAGE_BYTES: Final = 4096
 READERS_MS: Final = 50
 """How long a checkpoint waits for readers. Behind a slower one, such as a backup, the WAL grows."""
 
-MARGIN_BYTES: Final = 8 << 20
-"""Free space for batches that free space, or a quarter of a small disk: enough for a Prune of 16
-blocks of 256 KiB, and for the copy of LOW_LOG_BYTES."""
 LOG_BYTES_MAX: Final = 64 << 20
 """The longest log in a burst, about."""
-LOW_DISK_BYTES: Final = 2 * LOG_BYTES_MAX + MARGIN_BYTES
+LOW_DISK_BYTES: Final = 2 * LOG_BYTES_MAX + RESERVE_BYTES_MAX
 LOW_LOG_BYTES: Final = 1 << 20
 
 log = logging.getLogger("amqtt_durable.store")
@@ -314,8 +312,7 @@ class SqliteDatabase:
         except OSError:
             return False, False  # the next write fails, too
         free = disk.f_frsize * disk.f_bavail
-        margin = min(MARGIN_BYTES, disk.f_frsize * disk.f_blocks // 4)
-        return free < LOW_DISK_BYTES, free < margin
+        return free < LOW_DISK_BYTES, free < reserve_bytes(disk.f_frsize * disk.f_blocks)
 
     def checkpoint(self) -> None:
         """Copy the write-ahead log into the database, as far as readers allow."""
@@ -340,6 +337,13 @@ class SqliteDatabase:
         if not is_busy:
             self._frames_left = 0
         return not is_busy
+
+    def reusable_bytes(self) -> int:
+        try:
+            (free,) = self._connection.execute(_SQL["free_pages"]).fetchone()
+        except sqlite3.Error as error:
+            raise _mapped(error) from error
+        return int(free) * PAGE_BYTES
 
     def sync(self) -> None:
         """Put every commit on disk. Raises StoreUnavailable."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
@@ -32,11 +31,18 @@ from storage.api import (
     Outcome,
     TakeOver,
 )
-from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
+from storage.api.errors import (
+    StoreCorrupt,
+    StoreFull,
+    StoreOfOtherVersion,
+    StoreUnavailable,
+    StoreUnusable,
+)
 from storage.api.outbox import OutboxReads
 from storage.disk.identity import Witness, mint, new_identity
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
+from storage.disk.space import AMPLE_BYTES, DiskSpace
 from storage.disk.thread import StoreThread
 from storage.encryption.database import DatabaseKeys, unlock, with_encryption
 from storage.encryption.keys import Keyring
@@ -59,8 +65,11 @@ from storage.rows.meta import (
     log_state,
     read_applied,
     read_ends,
+    read_timeline,
+    write_timeline,
 )
 from storage.system.files import make_directory, sync_directory
+from storage.system.timeline import ClockReading, Timeline
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -70,9 +79,6 @@ FILES = {"lmdb": "history.mdb", "sqlite": "history.sqlite"}
 """Kind of database -> its file in the data directory."""
 SIDECAR: Final = ".identity.json"
 """The name of the sidecar is that of the database and this."""
-
-BYTES_MAX_LEAST: Final = 1 << 30
-"""The least Opened.bytes_max, for a database that begins on a disk that is nearly full."""
 
 LARGE_BATCH_OPS: Final = 32
 """From here on the loop rests while a batch is applied (storage.disk.thread)."""
@@ -139,6 +145,10 @@ class DurableStore(ABC):
         self._inodes: dict[Path, int] = {}
         """Inodes of the open files."""
         self._looked_ms = 0
+        self._space_seen_ms = 0
+        self._is_space_short = True
+        """Each commit looks at the free space, instead of one in LOOK_MS."""
+        self._is_nearly_full = False
         self._is_open = False
         self._is_replica = False
         self._writer: StoreThread | None = None
@@ -167,9 +177,9 @@ class DurableStore(ABC):
 
     # ----------------------------------------------------------------------------- life cycle
 
-    async def open(self, *, now_ms: int) -> Opened:
+    async def open(self, *, now_ms: int, clocks: ClockReading | None = None) -> Opened:
         """Raises SealKeyMissing and SealKeyWrong, too."""
-        return await self._opened(partial(self._boot, now_ms))
+        return await self._opened(partial(self._boot, now_ms, clocks))
 
     async def open_replica(self) -> tuple[Applied, LogState]:
         """Open or create the replica of a log (storage.log): only records of the log change it.
@@ -300,7 +310,9 @@ class DurableStore(ABC):
         self._remember_files()
         return database.read(read_applied), history.ends.log(history.identity)
 
-    def _boot(self, now_ms: int, is_new: bool, database: Database) -> Opened:
+    def _boot(
+        self, now_ms: int, clocks: ClockReading | None, is_new: bool, database: Database
+    ) -> Opened:
         """Take the steps of an opening (storage.disk.identity), in the thread that writes."""
         database, history = self._unlock(is_new, database)
         identity, ends = history.identity, history.ends
@@ -312,12 +324,19 @@ class DurableStore(ABC):
             raise StoreUnusable(str(self.directory), reason)
         minted = "created" if is_new else self._witness.compare(identity, ends.head)
         identity = mint(identity) if minted else replace(identity, boot=identity.boot + 1)
-        bytes_max = self.bytes_max(ends)
+        timeline = database.read(read_timeline)
+        if clocks is not None:
+            timeline = timeline.resumed(clocks, ends.seen_ms)
+            now_ms = timeline.now_ms
+        bytes_max = DiskSpace.of(self.directory).limit(ends.bytes_max, ends.bytes)
         opening = TakeOver(
             **asdict(identity), head=ends.head, now_ms=now_ms, bytes_max=bytes_max, minted=minted
         )
 
         def work(txn: WriteTxn) -> list[Outcome]:
+            history.ends.bytes_max = bytes_max  # a takeover keeps the stored one
+            if clocks is not None:
+                write_timeline(timeline, txn)
             return engine.apply(txn, history, Batch([], [opening]))
 
         # a full disk must not stop the opening, because only an open store can delete
@@ -325,13 +344,28 @@ class DurableStore(ABC):
         self._witness.opened(identity, ends.head, now_ms)
         self._looked_ms = now_ms
         self._remember_files()
-        return cast("Opened", opened)
+        self._look_at_space(database, now_ms)
+        return replace(
+            cast("Opened", opened), timeline=timeline, is_nearly_full=self._is_nearly_full
+        )
 
-    def bytes_max(self, ends: Ends | LogState) -> int:
-        """Return a limit for the history from the free space of the disk. It is set once: a disk
-        that fills up later must not delete messages."""
-        free_bytes = shutil.disk_usage(self.directory).free
-        return ends.bytes + max(free_bytes // 2, BYTES_MAX_LEAST)
+    def bytes_max(self, state: LogState) -> int:
+        """Return the default limit of the history, for a cluster that has none yet."""
+        return DiskSpace.of(self.directory).first_limit(state.bytes)
+
+    async def timeline(self, clocks: ClockReading, known_ms: int) -> Timeline:
+        """Return the timeline for a takeover of this replica. See ``Timeline.resumed``."""
+        return await self._read(
+            lambda txn: read_timeline(txn).resumed(clocks, read_ends(txn).seen_ms, known_ms)
+        )
+
+    def _look_at_space(self, database: Database, now_ms: int) -> None:
+        """Find out whether the disk is nearly full, in the thread that writes."""
+        self._space_seen_ms = now_ms
+        with suppress(OSError, StoreUnavailable):  # the next write fails, too
+            usable_bytes = DiskSpace.of(self.directory).usable_bytes
+            self._is_space_short = usable_bytes < AMPLE_BYTES
+            self._is_nearly_full = usable_bytes < 0 and usable_bytes + database.reusable_bytes() < 0
 
     def _remember_files(self) -> None:
         files = (self._file, self._lock.path, *(self.directory / name for name in self._parts()))
@@ -424,10 +458,17 @@ class DurableStore(ABC):
         try:
             self._must_be_in_place(batch.stored_ms)
             database = with_encryption(database, self._database_keys)
-            outcomes = writer.change(database, work, frees=engine.frees(batch))
+            frees = engine.frees(batch) or (batch.uses_reserve and self._is_nearly_full)
+            outcomes = writer.change(database, work, frees=frees)
+        except StoreFull as error:
+            self._look_at_space(database, batch.stored_ms)  # the next try may use the reserve
+            return error
         except Exception as error:  # noqa: BLE001 - the caller gets every error
             return error
         self._witness.committed(writer.ends.head, batch.stored_ms)
+        if self._is_space_short or batch.stored_ms - self._space_seen_ms >= LOOK_MS:
+            self._look_at_space(database, batch.stored_ms)
+        batch.is_nearly_full = self._is_nearly_full
         return outcomes
 
     async def follow(self, batches: Sequence[Batch], at: Applied) -> None:

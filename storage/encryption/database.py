@@ -329,6 +329,9 @@ class EncryptedDatabase:
         # a transaction that only reads is asked for nothing else
         return self._database.read(lambda txn: work(EncryptedTxn(txn, self._database_keys)))  # type: ignore[arg-type]
 
+    def reusable_bytes(self) -> int:
+        return self._database.reusable_bytes()
+
     def sync(self) -> None:
         self._database.sync()
 

@@ -22,7 +22,7 @@ from storage.outbox import operations as writing
 from storage.outbox.tables import Tables
 from storage.rows.blocks import decode_message, encode_message
 from storage.rows.kv import ReadTxn, Space, WriteTxn
-from storage.rows.meta import Identity, read_headroom
+from storage.rows.meta import Identity, read_headroom, write_timeline
 from storage.rows.names import topic_key
 from storage.rows.records import decode_will, encode_will, sound
 
@@ -58,6 +58,10 @@ def _record_loss(txn: WriteTxn, _: WriterState, op: api.RecordLoss) -> None:
     losses.add(txn, op.lost)
 
 
+def _save_timeline(txn: WriteTxn, _: WriterState, op: api.SaveTimeline) -> None:
+    write_timeline(op.timeline, txn)
+
+
 def _take_over(txn: WriteTxn, history: WriterState, op: api.TakeOver) -> Opened:
     identity = history.identity = Identity(op.db_id, op.generation, op.boot)
     identity.write(txn)
@@ -85,6 +89,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.DelayWill: _delay_will,
     api.DropWill: _drop_will,
     api.RecordLoss: _record_loss,
+    api.SaveTimeline: _save_timeline,
     api.Prune: prune,
     api.Erase: erase,
     api.DropQos0: drop_qos0,
@@ -115,9 +120,14 @@ _FREEING: Final = (
     outbox.Purge,
     outbox.Trim,
     api.TakeOver,
+    api.SaveTimeline,
 )
 """Operations that free space: a batch of these alone may use the space that is kept back."""
 
+
+_POLLING: Final = (api.Expire, api.Prune, api.Erase, outbox.Purge, outbox.Reap, outbox.ClaimNext)
+"""Operations that the broker repeats by the clock. A batch of these alone does not store its time,
+so it writes nothing unless it finds work."""
 
 SEEN_MS: Final = 1000
 """How exact the latest time is that the store knows (Opened.seen_ms)."""
@@ -126,7 +136,7 @@ SEEN_MS: Final = 1000
 def apply(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
     """Apply a batch in a transaction of ``WriterState.change``. Returns the outcomes."""
     ends = history.ends
-    if batch.stored_ms >= ends.seen_ms + SEEN_MS:
+    if batch.stored_ms >= ends.seen_ms + SEEN_MS and not _only_polls(batch):
         ends.seen_ms = batch.stored_ms
     if batch.entries:
         batch.blocks = history.append(txn, batch.entries, batch.stored_ms)
@@ -136,6 +146,10 @@ def apply(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
     outcomes = _outcomes(txn, history, batch)
     history.save(txn)
     return outcomes
+
+
+def _only_polls(batch: Batch) -> bool:
+    return not (batch.entries or batch.blocks) and all(isinstance(op, _POLLING) for op in batch.ops)
 
 
 def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:

@@ -93,6 +93,7 @@ NUMBERED: Final = (
     "RecordLoss",
     "Assign",
     "DropQos0",
+    "SaveTimeline",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)

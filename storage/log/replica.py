@@ -28,6 +28,7 @@ import os
 import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from threading import Event
@@ -35,7 +36,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from storage.api import Batch, Opened, Outcome, TakeOver
+from storage.api import Batch, Opened, Outcome, SaveTimeline, TakeOver
 from storage.api.errors import (
     Ousted,
     StoreError,
@@ -59,6 +60,7 @@ from storage.rows.kv import WriteTxn
 from storage.rows.meta import Applied, read_applied
 from storage.system.clock import Clock
 from storage.system.tasks import Tasks
+from storage.system.timeline import ClockReading
 
 T = TypeVar("T")
 
@@ -145,6 +147,7 @@ class ReplicatedStore:
         self._silence = 0
         """Heartbeats of this node since the owner was heard, or wrote something."""
         self._owner_ms = 0
+        self._downtime_ms_max: int | None = None
         """The clock of the owner, less the monotonic one of this node; 0 = it was not heard."""
         self._left = b""
         """Mark of the last owner that said that it leaves."""
@@ -176,13 +179,15 @@ class ReplicatedStore:
 
     # ------------------------------------------------------------------------- life cycle
 
-    async def open(self, *, now_ms: int = 0) -> Opened:
+    async def open(self, *, now_ms: int = 0, clocks: ClockReading | None = None) -> Opened:
         """Follow the log until nobody owns it, and take over: that may take for ever.
 
         now_ms: is not used, since nobody knows how long ago it was.
+        clocks: for the same reason, only its ``downtime_ms_max`` is used.
         Raises CopyUnfit, and what opening the replica raises.
         """
         del now_ms
+        self._downtime_ms_max = clocks.downtime_ms_max if clocks else None
         await self.follower.open()
         try:
             await self._log.listen(self._hear)
@@ -297,21 +302,23 @@ class ReplicatedStore:
                 )
             generation = uuid.uuid4().hex
             minted = "a log begins with this store" if state.boot else "created"
-        if self._owner_ms:  # so that nothing expires because the clocks of two nodes differ
-            self._clock.go_on_from(self._owner_ms + int(self._clock.monotonic() * 1000))
+        clocks = ClockReading.of(self._clock, self._downtime_ms_max)
+        # so that nothing expires because the clocks of two nodes differ
+        known_ms = self._owner_ms + clocks.monotonic_ms if self._owner_ms else 0
+        timeline = await self.disk.timeline(clocks, known_ms)
         op = TakeOver(
             state.db_id,
             generation,
             state.boot + 1,
             state.head,
-            self._clock.now_ms(),
+            timeline.now_ms,
             self.disk.bytes_max(state),
             minted,
             self.node.encode(),
         )
         done: asyncio.Future[list[Outcome] | BaseException] = self._loop.create_future()
         self.disk.submit(
-            Batch([], [op]),
+            Batch([], [op, SaveTimeline(timeline)]),
             partial(_settle, done),
             partial(self._log_behind, self.follower.at, upgrades=self.follower.upgrades),
         )
@@ -319,7 +326,9 @@ class ReplicatedStore:
         if isinstance(result, BaseException):
             raise result
         self.owns, self.follower.store, self._trouble = self._logged, store_of(op), ""
-        return cast("Opened", result[0])
+        opened = replace(cast("Opened", result[0]), timeline=timeline)
+        self._clock.go_on_from(timeline.time_at(int(self._clock.monotonic() * 1000)))
+        return opened
 
     # ----------------------------------------------------------------------------- writing
 

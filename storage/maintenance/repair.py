@@ -62,7 +62,9 @@ from storage.rows.meta import (
     read_ends,
     read_headroom,
     read_identity,
+    read_timeline,
     write_headroom,
+    write_timeline,
 )
 from storage.rows.names import KEPT_BYTES
 from storage.rows.records import ConsumerRow
@@ -171,6 +173,8 @@ class _Rebuild:
         self._outbox()
         self._history()
         self._headroom()
+        if timeline := self.source.read(read_timeline):
+            self.target.write(partial(write_timeline, timeline))
         self.target.read(self._name_resets)
         for space in sorted(self.source.unread):
             self.report.left_out.append(f"rows of kind {space.name.lower()} that cannot be read")

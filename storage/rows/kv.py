@@ -172,6 +172,10 @@ class Database(Protocol):
         """Run ``work`` in a transaction that reads. Raises StoreUnavailable, and its exceptions."""
         ...
 
+    def reusable_bytes(self) -> int:
+        """Return the size of the free pages in the file. Raises StoreUnavailable."""
+        ...
+
     def sync(self) -> None:
         """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
         ...

@@ -7,20 +7,25 @@ Rows in Space.META, each with a checksum:
     b"ends"      u64 for each field of Ends
     b"applied"   u64 sequence, 16s digest: only of a replica (storage.log)
     b"headroom"  u64 for each field of Headroom: only after a conversion of format 3
+    b"timeline"  ``Timeline`` in MessagePack (storage.system.timeline)
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from pathlib import Path
 from struct import Struct
 from typing import Any, Final, Literal, NamedTuple
 
+import msgspec
+
 from storage.api import Headroom, LogState
 from storage.api.errors import StoreOfOtherVersion
-from storage.rows.checksum import checked, with_crc
-from storage.rows.kv import ReadTxn, Space, WriteTxn
+from storage.rows.checksum import CRC_BYTES, checked, is_sound, with_crc
+from storage.rows.kv import MAX_OFFSET, ReadTxn, Space, WriteTxn
+from storage.system.timeline import Timeline
 
 FORMAT: Final = 14
 """The version of all layouts. storage.upgrade migrates older ones."""
@@ -30,6 +35,7 @@ _IDENTITY_KEY: Final = b"identity"
 _ENDS_KEY: Final = b"ends"
 _APPLIED_KEY: Final = b"applied"
 _HEADROOM_KEY: Final = b"headroom"
+_TIMELINE_KEY: Final = b"timeline"
 _FORMAT: Final = Struct(">I")
 _IDENTITY: Final = Struct(">16s16sQ")
 _APPLIED: Final = Struct(">Q16s")
@@ -193,6 +199,24 @@ def read_headroom(txn: ReadTxn) -> Headroom | None:
 def write_headroom(headroom: Headroom, txn: WriteTxn) -> None:
     """Put the row."""
     txn.put(Space.META, _HEADROOM_KEY, with_crc(_HEADROOM.pack(*headroom)))
+
+
+def read_timeline(txn: ReadTxn) -> Timeline:
+    """Read the timeline. In place of a damaged one, return one by which no outage counts."""
+    raw = txn.get(Space.META, _TIMELINE_KEY)
+    if raw is None:
+        return Timeline()
+    if is_sound(raw):
+        with suppress(msgspec.DecodeError):
+            timeline = msgspec.msgpack.decode(raw[:-CRC_BYTES], type=Timeline)
+            if timeline.shifts:
+                return timeline
+    return Timeline(lag_ms=MAX_OFFSET)
+
+
+def write_timeline(timeline: Timeline, txn: WriteTxn) -> None:
+    """Put the row."""
+    txn.put(Space.META, _TIMELINE_KEY, with_crc(msgspec.msgpack.encode(timeline)))
 
 
 def check_format(txn: ReadTxn, directory: Path) -> None:

@@ -1,19 +1,24 @@
 """The clock. No other module reads the time (``tests/test_layout.py``).
 
-Stored deadlines are times of ``now_ms``. Time-outs use ``monotonic``.
+Stored times are those of ``now_ms``, the broker time (storage.system.timeline). Time-outs use
+``monotonic``.
 """
 
 from __future__ import annotations
 
 import time
-from typing import Protocol
+from functools import cache
+from pathlib import Path
+from typing import Final, Protocol
+
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Clock(Protocol):
     """The time, for everything that needs it."""
 
     def now_ms(self) -> int:
-        """Return milliseconds since 1970. They never go back."""
+        """Return the broker time: about the milliseconds since 1970. It never goes back."""
         ...
 
     def wall_ms(self) -> int:
@@ -25,8 +30,11 @@ class Clock(Protocol):
         ...
 
     def go_on_from(self, ms: int) -> None:
-        """Set ``now_ms``, before anything counts on it. The store knows a later time if the wall
-        clock was set back while the broker was down; and the nodes of a cluster share one time."""
+        """Set ``now_ms`` to the time of the store or the cluster, before anything counts on it."""
+        ...
+
+    def boot_id(self) -> str:
+        """Return a name for the start that ``monotonic`` counts from, or "" if there is none."""
         ...
 
 
@@ -50,3 +58,14 @@ class SystemClock:
 
     def monotonic(self) -> float:
         return time.monotonic()
+
+    def boot_id(self) -> str:
+        return _boot_id()
+
+
+@cache
+def _boot_id() -> str:
+    try:
+        return _BOOT_ID.read_text(encoding="ascii").strip()
+    except (OSError, ValueError):
+        return ""  # only Linux has one

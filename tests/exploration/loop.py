@@ -154,6 +154,9 @@ class LoopClock:
     def monotonic(self) -> float:
         return self._loop.time()
 
+    def boot_id(self) -> str:
+        return ""
+
     def go_on_from(self, now_ms: int) -> None:
         """This clock is set by nobody."""
 

@@ -197,8 +197,8 @@ class ControlledStore:
 
     # ---------------------------------------------------------------- what the broker calls
 
-    async def open(self, *, now_ms: int) -> Opened:
-        return await self.memory.open(now_ms=now_ms)
+    async def open(self, *, now_ms: int, clocks=None) -> Opened:
+        return await self.memory.open(now_ms=now_ms, clocks=clocks)
 
     async def close(self) -> None:
         await self.memory.close()

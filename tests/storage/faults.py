@@ -317,9 +317,9 @@ class FaultyStore:
 
     # ---------------------------------------------------------------------------- life cycle
 
-    async def open(self, *, now_ms: int) -> Opened:
+    async def open(self, *, now_ms: int, clocks=None) -> Opened:
         """Open ``inner``."""
-        return await self.inner.open(now_ms=now_ms)
+        return await self.inner.open(now_ms=now_ms, clocks=clocks)
 
     async def check(self) -> list[str]:
         """Check ``inner``; never fails on purpose."""

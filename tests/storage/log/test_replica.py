@@ -184,7 +184,7 @@ async def test_time_goes_on_from_the_owner_whose_clock_is_ahead(sites: list[Site
     now_ms = one.clock.now_ms()
     await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], now_ms))
     await one.crash()
-    assert (await two.take_over()).seen_ms == now_ms > two.clock.now_ms()
+    assert (await two.take_over()).seen_ms == now_ms > two.clock.wall_ms()
 
 
 async def test_a_node_whose_clock_is_an_hour_ahead_takes_the_time_of_the_owner(

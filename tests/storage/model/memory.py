@@ -64,6 +64,7 @@ from storage.api import (
     Pruned,
     RecordLoss,
     Retain,
+    SaveTimeline,
     Snapshot,
     StoreWill,
     Subscribe,
@@ -98,6 +99,7 @@ from storage.api.outbox import (
     Settle,
     Trim,
 )
+from storage.system.timeline import Timeline
 from tests.storage.model.outbox import OutboxModel, OutboxTables
 
 ROW_BYTES = 13
@@ -164,6 +166,7 @@ class MemoryStore:
         self._generation = generation or uuid.uuid4().hex
         self._minted = "created"
         self._seen_ms = 0
+        self._timeline = Timeline()
         self._boot = 0
         self._tables = _Tables()
         self._outbox = OutboxModel(lambda: self._tables.outbox, self._put)
@@ -176,13 +179,16 @@ class MemoryStore:
 
     # ---------------------------------------------------------------------------- life cycle
 
-    async def open(self, *, now_ms: int) -> Opened:
+    async def open(self, *, now_ms: int, clocks=None) -> Opened:
         """Count a boot, and detach owners that did not leave before the last ``close``."""
         if self._is_open:
             raise StoreLocked(path="memory", reason="it is open already", pid=os.getpid())
         self._is_open = True
         self._boot += 1
         minted, self._minted = self._minted, ""
+        if clocks is not None:
+            self._timeline = self._timeline.resumed(clocks, self._seen_ms)
+            now_ms = self._timeline.now_ms
         now_ms = self._seen_ms = max(now_ms, self._seen_ms)
         for snapshot in list(self._tables.consumers.values()):
             if snapshot.consumer.detached_ms == 0:
@@ -196,6 +202,7 @@ class MemoryStore:
             wills=tuple(will.header for will in self._tables.wills.values()),
             minted=minted,
             seen_ms=now_ms,
+            timeline=self._timeline,
         )
 
     async def close(self) -> None:
@@ -332,6 +339,10 @@ class MemoryStore:
         if found is not None:
             self._save(replace(found, consumer=replace(found.consumer, user=op.user, login=b"")))
         return found is not None
+
+    @_apply.register
+    def _save_timeline(self, op: SaveTimeline) -> None:
+        self._timeline = op.timeline
 
     @_apply.register
     def _record_loss(self, op: RecordLoss) -> None:

@@ -1,0 +1,41 @@
+"""Keeps the stored timeline current while the store is open (storage.system.timeline)."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from storage.api import Opened, SaveTimeline
+from storage.commit.committer import Committer
+from storage.system.clock import Clock
+from storage.system.timeline import ClockReading
+
+STALE_MS: Final = 60_000
+"""A stop saves the time, unless it was saved so recently."""
+
+log = logging.getLogger("amqtt_durable.store")
+
+
+def continue_time(clock: Clock, opened: Opened) -> None:
+    """Set the clock to the broker time of a store that was opened with a reading of this clock."""
+    clock.go_on_from(opened.timeline.time_at(ClockReading.of(clock).monotonic_ms))
+
+
+def follow_wall_clock(committer: Committer) -> None:
+    """Update and store ``committer.timeline`` if the wall clock was set. Else write nothing."""
+    before, clock = committer.timeline, committer.clock
+    timeline = before.observed(ClockReading.of(clock), clock.now_ms())
+    if timeline.shifts != before.shifts:
+        step_s = (timeline.shifts[-1].by_ms - before.shifts[-1].by_ms) / 1000
+        log.warning("the wall clock was set by %+.0f s: dates follow it, deadlines stay", step_s)
+        committer.timeline = timeline
+        committer.submit(SaveTimeline(timeline))
+
+
+def save_time(committer: Committer) -> None:
+    """Store the time at a stop. An idle broker has not done so since its last write."""
+    follow_wall_clock(committer)
+    clock = committer.clock
+    if clock.now_ms() - committer.timeline.now_ms > STALE_MS:
+        committer.timeline = committer.timeline.observed(ClockReading.of(clock), clock.now_ms())
+        committer.submit(SaveTimeline(committer.timeline))

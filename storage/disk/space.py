@@ -1,0 +1,70 @@
+"""How a store divides the free space of its disk.
+
+From the end of the disk upwards:
+
+    the reserve    only for deletions, and for sessions that fetch their backlogs
+    the slack      for the messages that were accepted just before the disk became nearly full
+    the rest       half of it is the default limit of the history; the other half is for the index,
+                   sessions, retained messages, the outbox and free pages
+
+Rule 1. Below reserve and slack the disk is *nearly full*. The store says so with each commit, and
+        the broker accepts no further message that it would have to store. So no batch gets stuck
+        in front of those that free space.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Final, NamedTuple
+
+RESERVE_BYTES_MAX: Final = 8 << 20
+"""Enough for a Prune of 16 blocks of 256 KiB, and for a checkpoint. A small disk has a quarter."""
+SLACK_BYTES_MAX: Final = 32 << 20
+"""Twice the default of ``commit_bytes_max``. A small disk has an eighth."""
+HISTORY_BYTES_MIN: Final = 1 << 20
+"""The default limit on a disk that has no space left."""
+AMPLE_BYTES: Final = 1 << 30
+"""A default limit below this rises when a start finds more free space."""
+
+
+def reserve_bytes(total_bytes: int) -> int:
+    """Return the reserve of a disk of this size."""
+    return min(RESERVE_BYTES_MAX, total_bytes // 4)
+
+
+class DiskSpace(NamedTuple):
+    """The size of a file system, and what is free on it for this user."""
+
+    total_bytes: int
+    free_bytes: int
+
+    @classmethod
+    def of(cls, directory: Path) -> DiskSpace:
+        """Measure the file system of a directory. Raises OSError."""
+        usage = shutil.disk_usage(directory)
+        return cls(usage.total, usage.free)
+
+    @property
+    def usable_bytes(self) -> int:
+        """The free space above reserve and slack. It is negative on a nearly full disk."""
+        slack_bytes = min(SLACK_BYTES_MAX, self.total_bytes // 8)
+        return self.free_bytes - reserve_bytes(self.total_bytes) - slack_bytes
+
+    def first_limit(self, history_bytes: int) -> int:
+        """Return the default limit of the history for a store that has none."""
+        return history_bytes + max(self.usable_bytes // 2, HISTORY_BYTES_MIN)
+
+    def limit(self, stored: int, history_bytes: int) -> int:
+        """Return the default limit of the history at a start.
+
+        A disk that has filled up does not lower the limit, because that would delete messages. Only
+        a limit above the size of the whole disk is replaced, by one that the history is within.
+
+        stored: the limit of the last start, 0 if there is none.
+        """
+        if not 0 < stored <= self.total_bytes:
+            return self.first_limit(history_bytes)
+        if stored < AMPLE_BYTES:
+            return max(stored, (history_bytes + self.usable_bytes) // 2)
+        return stored

@@ -1,0 +1,52 @@
+"""A gateway whose disk is nearly full still sends its backlog, and loses nothing inbound."""
+
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from broker_ext.wire import Puback, Publish
+from tests.broker_ext.bridges.steps import IN, OUT, connected, gateway, pass_time, publish
+
+
+@pytest.fixture
+def usage(monkeypatch):
+    told = SimpleNamespace(total=24 << 20, free=24 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: told)
+    return told
+
+
+async def test_inbound_messages_wait_while_the_backlog_drains(remote, disk, usage):
+    async with gateway(remote, OUT, IN, backend=disk, inflight=1) as edge:
+        hub = await remote.accept(subscribes=True)
+        await connected(edge)
+        await edge.sleeper(b"valve", b"in/#")
+        await publish(edge, b"out/a", b"1", b"2", b"3")
+        usage.free = 0
+        await edge.core._expire()
+        for number in (1, 2):
+            hub.publish(b"in/valve", b"command %d" % number, packet_id=number)
+        for payload in (b"1", b"2", b"3"):
+            sent = await hub.next(Publish)
+            assert sent.payload == payload
+            hub.send(Puback(sent.packet_id))
+        assert edge.core.committer.last == 3
+
+        usage.free = usage.total
+        await edge.core._expire()
+        pass_time(edge, 2)
+        assert [(await hub.next(Puback)).packet_id for _ in range(2)] == [1, 2]
+        assert await (await edge.connect(b"valve")).payloads(2) == [b"command 1", b"command 2"]
+
+
+async def test_a_remote_broker_cannot_fill_the_memory_meanwhile(remote, disk, usage):
+    async with gateway(remote, IN, backend=disk) as edge:
+        hub = await remote.accept(subscribes=True)
+        await connected(edge)
+        await edge.sleeper(b"valve", b"in/#")
+        usage.free = 0
+        await edge.core._expire()
+        for number in range(1, 13):
+            hub.publish(b"in/valve", bytes(100_000), packet_id=number)
+        await remote.dialled()
+        assert edge.core.committer.last == 0
