@@ -242,8 +242,8 @@ class AmqttHooks:
             session.subscriber.deliver(entry, qos)
         if queued and self._context.on_queue_taken is not None:
             self._context.on_queue_taken(view.client_id)
-        for topic_filter, qos, *_ in session.subscriber.subscriptions.values():
-            self._context.show_subscription(topic_filter.decode(), view, qos)
+        for topic_filter, subscription in session.subscriber.subscriptions.items():
+            self._context.show_subscription(topic_filter.decode(), view, subscription.granted_qos)
         self._plugins.fire(
             BrokerEvents.CLIENT_CONNECTED, client_id=view.client_id, client_session=view
         )

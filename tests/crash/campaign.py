@@ -209,7 +209,9 @@ class Campaign:
                 subscriptions = inbound = None
                 if snapshot is not None:
                     inbound = snapshot.inbound
-                    subscriptions = {s.filter.decode(): s.qos for s in snapshot.subscriptions}
+                    subscriptions = {
+                        s.filter.decode(): s.granted_qos for s in snapshot.subscriptions
+                    }
                 self.world.note(facts.Stored(client.name, subscriptions, inbound or frozenset()))
             retained = {
                 entry.topic.decode(): entry.payload.partition(b"\n")[0].decode()

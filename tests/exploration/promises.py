@@ -412,7 +412,7 @@ class Ledger:
             if not self.world.outsiders:
                 self.broken(f"P7: {link} was accepted without its incarnation on the record")
             return
-        stored = {s.filter: s.qos for s in record.subscriptions}
+        stored = {s.filter: s.granted_qos for s in record.subscriptions}
         if not belief.exists:
             belief.base.clear()  # of a clean session
         if packet.session_present:
@@ -450,7 +450,7 @@ class Ledger:
         if request.packet_id != packet.packet_id:
             self.broken(f"P8: {link}: SUBACK out of order")
         record = self._record(link)
-        stored = {} if record is None else {s.filter: s.qos for s in record.subscriptions}
+        stored = {} if record is None else {s.filter: s.granted_qos for s in record.subscriptions}
         for (topic_filter, _), code in zip(request.wants.items(), packet.reasons, strict=True):
             if code >= 0x80:
                 continue
@@ -470,7 +470,7 @@ class Ledger:
         if request.packet_id != packet.packet_id:
             self.broken(f"P8: {link}: UNSUBACK out of order")
         record = self._record(link)
-        stored = {} if record is None else {s.filter: s.qos for s in record.subscriptions}
+        stored = {} if record is None else {s.filter: s.granted_qos for s in record.subscriptions}
         for topic_filter in request.wants:
             belief.base.pop(topic_filter, None)
             saved = {None, *(r.wants[topic_filter] for r in requests if topic_filter in r.wants)}
@@ -702,7 +702,9 @@ class Ledger:
             told = any(link.session for link in world.links if link.identity.client_id == client_id)
             if record is not None and not (told or belief.plugins or world.outsiders):
                 self.broken(f"P7: {client_id!r} has a session that it was never told of")
-            stored = {} if record is None else {s.filter: s.qos for s in record.subscriptions}
+            stored = (
+                {} if record is None else {s.filter: s.granted_qos for s in record.subscriptions}
+            )
             if belief.exists:
                 self._compare(None, belief, stored)
             if (
