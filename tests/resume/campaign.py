@@ -35,6 +35,7 @@ from broker_ext.wire import (
     encode,
 )
 from tests.broker_ext.mqtt import Broker
+from tests.resume.deployment import HOST, Deployment
 from tests.resume.judge import (
     Accepted,
     Answered,
@@ -47,7 +48,6 @@ from tests.resume.judge import (
     Subscribed,
     judge,
 )
-from tests.resume.site import HOST, Site
 from tests.storage import faults
 from tests.storage.engine.raw import Files, Kind
 from tests.storage.harness import Memory
@@ -99,30 +99,32 @@ class InProcess:
     pace_s = 0.5
 
     def __init__(self, folder: Path, kind: Kind, mode: Mode) -> None:
-        self.site = Site(folder, kind, durability="os", on_generation_change=mode, prune_often=True)
+        self.deployment = Deployment(
+            folder, kind, durability="os", on_generation_change=mode, prune_often=True
+        )
 
     @property
     def port(self) -> int:
-        return self.site.port
+        return self.deployment.port
 
     async def start(self, **options: Any) -> None:
-        await asyncio.to_thread(self.site.start, checkpoint_interval=0.1, **options)
+        await asyncio.to_thread(self.deployment.start, checkpoint_interval=0.1, **options)
 
     async def stop(self) -> None:
-        await asyncio.to_thread(self.site.stop)
+        await asyncio.to_thread(self.deployment.stop)
 
     async def kill(self) -> None:
-        await asyncio.to_thread(self.site.kill)
+        await asyncio.to_thread(self.deployment.kill)
 
     def copy(self, number: int) -> None:
         shutil.copytree(
-            self.site.data,
-            self.site.folder / f"copy-{number}",
+            self.deployment.data,
+            self.deployment.folder / f"copy-{number}",
             ignore=shutil.ignore_patterns("*.sock"),
         )
 
     def restore(self, number: int) -> None:
-        self.site.restore(self.site.folder / f"copy-{number}")
+        self.deployment.restore(self.deployment.folder / f"copy-{number}")
 
 
 class InThisProcess:

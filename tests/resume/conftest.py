@@ -1,4 +1,4 @@
-"""A site for each store."""
+"""A deployment for each store."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.resume.site import Site
+from tests.resume.deployment import Deployment
 from tests.storage.engine.raw import KINDS, Kind
 from tests.storage.harness import scratch
 
@@ -20,12 +20,12 @@ def kind(request: pytest.FixtureRequest) -> Kind:
 
 
 @pytest.fixture
-def site(kind: Kind) -> Callable[..., AbstractContextManager[Site]]:
+def deployment(kind: Kind) -> Callable[..., AbstractContextManager[Deployment]]:
     """What starts a broker process, with the plugin options it is given."""
 
     @contextmanager
-    def started(**options: Any) -> Iterator[Site]:
-        with scratch() as folder, Site(folder, kind, durability="os", **options) as running:
+    def started(**options: Any) -> Iterator[Deployment]:
+        with scratch() as folder, Deployment(folder, kind, durability="os", **options) as running:
             yield running
 
     return started

@@ -10,17 +10,17 @@ import pytest
 
 from storage.rows.kv import U64, Space
 from storage.rows.meta import read_ends
-from tests.resume.site import until
+from tests.resume.deployment import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractContextManager
 
     from storage.rows.kv import WriteTxn
-    from tests.resume.site import Site
+    from tests.resume.deployment import Deployment
     from tests.storage.engine.raw import Files
 
-    Sites = Callable[..., AbstractContextManager[Site]]
+    Deployments = Callable[..., AbstractContextManager[Deployment]]
 
 
 def numbered(first: int, last: int) -> list[str]:
@@ -30,8 +30,8 @@ def numbered(first: int, last: int) -> list[str]:
 # ------------------------------------------------------------------------------------- ok
 
 
-def test_a_session_resumes_where_it_was(site: Sites) -> None:
-    with site() as s:
+def test_a_session_resumes_where_it_was(deployment: Deployments) -> None:
+    with deployment() as s:
         device = s.sleeper("dev", "a/+")
         s.publish("a/1", *numbered(1, 20))
         s.kill().start()
@@ -48,8 +48,8 @@ def test_a_session_resumes_where_it_was(site: Sites) -> None:
 
 
 @pytest.mark.case("HK-17")
-def test_a_session_that_lost_history_is_told(site: Sites) -> None:
-    with site(max_messages=10) as s:
+def test_a_session_that_lost_history_is_told(deployment: Deployments) -> None:
+    with deployment(max_messages=10) as s:
         device = s.sleeper("dev", "a")
         s.publish("a", *numbered(1, 50))
         s.counted(resets={"max_messages": 1})
@@ -69,9 +69,9 @@ def test_a_session_that_lost_history_is_told(site: Sites) -> None:
         assert device.up().present is True
 
 
-def test_a_delivery_in_flight_that_was_pruned_resets(site: Sites) -> None:
+def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) -> None:
     """It was sent and never acknowledged: the broker cannot send it again."""
-    with site(max_age=1) as s:
+    with deployment(max_age=1) as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
         device.up().subscribe("a")
@@ -86,8 +86,8 @@ def test_a_delivery_in_flight_that_was_pruned_resets(site: Sites) -> None:
 
 
 @pytest.mark.case("HK-17")
-def test_only_who_would_have_received_what_was_pruned_is_refused(site: Sites) -> None:
-    with site(max_messages=10) as s:
+def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Deployments) -> None:
+    with deployment(max_messages=10) as s:
         resumed = {
             "exact": s.sleeper("exact", "quiet/1"),
             "wild": s.sleeper("wild", "quiet/+", "elsewhere/#"),
@@ -137,9 +137,9 @@ def lose_sidecar(files: Files) -> None:
 @pytest.mark.case("HK-16")
 @pytest.mark.parametrize("change", [replace_generation, lose_sidecar])
 def test_another_generation_is_resumed_unchecked_and_bound(
-    site: Sites, change: Callable[[Files], None]
+    deployment: Deployments, change: Callable[[Files], None]
 ) -> None:
-    with site() as s:
+    with deployment() as s:
         device = s.sleeper("dev", "a")
         s.publish("a", *numbered(1, 20))
         s.stop()
@@ -162,9 +162,9 @@ def test_another_generation_is_resumed_unchecked_and_bound(
 @pytest.mark.case("HK-16")
 @pytest.mark.parametrize("change", [replace_generation, lose_sidecar])
 def test_another_generation_is_reset_where_so_configured(
-    site: Sites, change: Callable[[Files], None]
+    deployment: Deployments, change: Callable[[Files], None]
 ) -> None:
-    with site(on_generation_change="reset") as s:
+    with deployment(on_generation_change="reset") as s:
         device = s.sleeper("dev", "a")
         s.publish("a", *numbered(1, 20))
         s.stop()
@@ -181,9 +181,9 @@ def test_another_generation_is_reset_where_so_configured(
 @pytest.mark.case("HK-16")
 @pytest.mark.parametrize("choice", ["resume", "reset"])
 def test_an_older_copy_of_the_data_is_another_generation(
-    site: Sites, choice: Literal["resume", "reset"]
+    deployment: Deployments, choice: Literal["resume", "reset"]
 ) -> None:
-    with site(on_generation_change=choice) as s:
+    with deployment(on_generation_change=choice) as s:
         device = s.sleeper("dev", "a")
         s.publish("a", *numbered(1, 5))
         copy = s.stop().back_up()
@@ -223,9 +223,9 @@ def lose_tail(files: Files, head: int) -> None:
 @pytest.mark.case("HK-16")
 @pytest.mark.parametrize("choice", ["resume", "reset"])
 def test_a_position_ahead_of_the_log_is_never_trusted(
-    site: Sites, choice: Literal["resume", "reset"]
+    deployment: Deployments, choice: Literal["resume", "reset"]
 ) -> None:
-    with site(on_generation_change=choice) as s:
+    with deployment(on_generation_change=choice) as s:
         ahead = s.device("ahead").up().subscribe("a")
         behind = s.sleeper("behind", "a")
         s.publish("a", *numbered(1, 20))
@@ -251,8 +251,8 @@ def test_a_position_ahead_of_the_log_is_never_trusted(
 # -------------------------------------------------------------------------- 410, damaged
 
 
-def test_a_damaged_entry_resets_those_who_should_have_it(site: Sites) -> None:
-    with site() as s:
+def test_a_damaged_entry_resets_those_who_should_have_it(deployment: Deployments) -> None:
+    with deployment() as s:
         hit = [s.sleeper("hit", "a"), s.sleeper("wild", "#")]
         spared = s.sleeper("spared", "b/+")
         s.publish("a", "m1", "m2", "m3")
@@ -277,8 +277,8 @@ def test_a_damaged_entry_resets_those_who_should_have_it(site: Sites) -> None:
         assert hit[0].payloads(1) == ["m4"]
 
 
-def test_a_damaged_delivery_in_flight_resets(site: Sites) -> None:
-    with site() as s:
+def test_a_damaged_delivery_in_flight_resets(deployment: Deployments) -> None:
+    with deployment() as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
         device.up().subscribe("a")
@@ -294,9 +294,9 @@ def test_a_damaged_delivery_in_flight_resets(site: Sites) -> None:
         s.counted(resets={"history-unavailable": 1})
 
 
-def test_a_damaged_record_is_neither_resumed_nor_replaced(site: Sites) -> None:
+def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployments) -> None:
     """Whose session it was cannot be told, so nobody gets it (P14)."""
-    with site() as s:
+    with deployment() as s:
         device = s.sleeper("dev", "a")
         other = s.sleeper("other", "a")
         s.publish("a", *numbered(1, 3))
@@ -313,8 +313,8 @@ def test_a_damaged_record_is_neither_resumed_nor_replaced(site: Sites) -> None:
 
 
 @pytest.mark.case("HK-17")
-def test_skip_delivers_what_is_left_and_says_what_is_not(site: Sites) -> None:
-    with site(max_messages=10, on_history_pruned="skip") as s:
+def test_skip_delivers_what_is_left_and_says_what_is_not(deployment: Deployments) -> None:
+    with deployment(max_messages=10, on_history_pruned="skip") as s:
         device = s.sleeper("dev", "a")
         s.publish("a", *numbered(1, 50))
         s.counted(head=50, floor=40)
@@ -329,8 +329,8 @@ def test_skip_delivers_what_is_left_and_says_what_is_not(site: Sites) -> None:
         s.counted(gaps=1)
 
 
-def test_skip_drops_a_delivery_in_flight_that_is_gone(site: Sites) -> None:
-    with site(max_messages=10, on_history_pruned="skip") as s:
+def test_skip_drops_a_delivery_in_flight_that_is_gone(deployment: Deployments) -> None:
+    with deployment(max_messages=10, on_history_pruned="skip") as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
         device.up().subscribe("a")
@@ -350,8 +350,8 @@ def test_skip_drops_a_delivery_in_flight_that_is_gone(site: Sites) -> None:
 # ---------------------------------------------------------------------------------- expiry
 
 
-def test_a_session_that_expired_is_gone(site: Sites) -> None:
-    with site(session_expiry_interval=1) as s:
+def test_a_session_that_expired_is_gone(deployment: Deployments) -> None:
+    with deployment(session_expiry_interval=1) as s:
         device = s.sleeper("dev", "a")
         s.publish("a", *numbered(1, 5))
         device.up()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.broker_ext.cli.processes import run, serving
-from tests.resume.site import Device
+from tests.resume.deployment import Device
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])

@@ -22,7 +22,7 @@ from broker_ext.admin.client import call
 from broker_ext.wire import Publish, encode
 from tests.broker_ext.cli.processes import START_S, Serving, executed, run, serving
 from tests.broker_ext.plugin.conftest import make_certificate
-from tests.resume.site import until
+from tests.resume.deployment import until
 
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a"
 CONNACK = b"\x20\x02\x00\x00"

@@ -39,7 +39,7 @@ def until(condition: Callable[[], object], what: str) -> None:
         time.sleep(0.005)
 
 
-class Site:
+class Deployment:
     """One broker's place on the disk: configuration, data, log, and what the witness wrote."""
 
     def __init__(self, folder: Path, kind: Kind, **options: Any) -> None:
