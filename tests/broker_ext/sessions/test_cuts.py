@@ -12,8 +12,9 @@ from contextlib import suppress
 
 import pytest
 
-from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel
+from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel
 from tests.broker_ext.mqtt import Broker, Client, running
+from tests.broker_ext.receiver import Receiver
 
 MESSAGES = [(b"1", 1), (b"2", 2), (b"3", 2), (b"4", 1), (b"5", 2)]
 
@@ -46,31 +47,6 @@ class Publisher:
                 del self.pending[packet.packet_id]
 
 
-class Subscriber:
-    """taken: what the application got. acknowledged: payloads of QoS 1 that it has said it has."""
-
-    def __init__(self) -> None:
-        self.taken: list[bytes] = []
-        self.half: set[int] = set()
-
-    async def run(self, client: Client) -> None:
-        while True:
-            packet = await client.any()
-            if type(packet) is Publish:
-                if packet.qos == 1:
-                    self.taken.append(packet.payload)
-                    client.send(Puback(packet.packet_id))
-                else:
-                    if packet.packet_id not in self.half:
-                        self.taken.append(packet.payload)
-                        self.half.add(packet.packet_id)
-                    client.send(Pubrec(packet.packet_id))
-            else:
-                assert type(packet) is Pubrel, packet
-                self.half.discard(packet.packet_id)
-                client.send(Pubcomp(packet.packet_id))
-
-
 async def stopped(*tasks: asyncio.Task[None]) -> None:
     for task in tasks:
         task.cancel()
@@ -85,7 +61,7 @@ async def test_whatever_ends_after_whatever_turn_nothing_is_lost_or_doubled(
     turns: int, how: str
 ) -> None:
     async with running() as broker:
-        publisher, subscriber = Publisher(), Subscriber()
+        publisher, subscriber = Publisher(), Receiver()
         reading = await broker.subscriber(b"s", (b"#", 2))
         writing = await broker.connect(b"p")
         tasks = [
@@ -112,8 +88,8 @@ async def test_whatever_ends_after_whatever_turn_nothing_is_lost_or_doubled(
         await check(broker, subscriber)
 
 
-async def check(broker: Broker, subscriber: Subscriber) -> None:
-    taken = subscriber.taken
+async def check(broker: Broker, subscriber: Receiver) -> None:
+    taken = subscriber.payloads
     for payload, qos in MESSAGES:
         copies = taken.count(payload)
         # QoS 1: published again and delivered again, each because an answer was cut off

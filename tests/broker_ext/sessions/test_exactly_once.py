@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
 
 import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from storage.api import RECEIVED
 from tests.broker_ext.mqtt import Broker, Client, running
+from tests.broker_ext.receiver import Receiver
 from tests.storage.harness import Memory, OnDisk, scratch
 
 ENDS = ["cut", "takeover", "stop", "crash"]
@@ -154,34 +154,6 @@ async def test_a_transient_publisher_is_taken_once_within_its_connection(broker:
 # ------------------------------------------------------------------------------ outbound
 
 
-class Device:
-    """The application of a subscriber: it remembers what a session has to, and what it took."""
-
-    def __init__(self) -> None:
-        self.taken: list[bytes] = []
-        self.half: set[int] = set()
-
-    def take(self, packet: Publish) -> None:
-        if packet.packet_id not in self.half:
-            self.taken.append(packet.payload)
-            if packet.qos == 2:
-                self.half.add(packet.packet_id)
-
-    async def work(self, client: Client) -> None:
-        """Settle everything that comes, until nothing more does."""
-        broker, client_id = client.broker, client.client_id
-        while not broker.is_idle(client_id):
-            for packet in await client.until_ping():
-                if type(packet) is Publish:
-                    self.take(packet)
-                    kind: Any = Pubrec if packet.qos == 2 else Puback
-                    client.send(kind(packet.packet_id))
-                elif type(packet) is Pubrel:
-                    self.half.discard(packet.packet_id)
-                    client.send(Pubcomp(packet.packet_id))
-            await broker.core.committer.drain()
-
-
 @pytest.mark.case("HK-23")
 @pytest.mark.parametrize(
     ("step", "how"),
@@ -198,7 +170,7 @@ class Device:
 async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
     broker: Broker, how: str, step: str
 ) -> None:
-    device = Device()
+    device = Receiver()
     subscriber = await broker.subscriber(b"s", (b"#", 2))
     publisher = await broker.connect(b"p", clean=True)
     hang = broker.store.hang_submit
@@ -223,7 +195,7 @@ async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
             assert snapshot is not None
             assert snapshot.claims[0].deliveries[0].state == RECEIVED
         if step in ("settle under way", "settled"):
-            device.half.discard(packet.packet_id)
+            device.awaiting_pubrel.discard(packet.packet_id)
             gate = hang() if step == "settle under way" else None
             subscriber.send(Pubcomp(packet.packet_id))
             if gate is not None:
@@ -236,11 +208,11 @@ async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
         gate.release()
     again = await broker.connect(b"s")
     assert again.connack.session_present
-    await device.work(again)
+    await device.settle(again)
     # the publisher was not told in one case: what it did not hear of may be gone with a crash
     lost = step == "claim under way" and how == "crash"
-    assert device.taken == ([] if lost else [b"1"])
-    assert device.half == set()
+    assert device.payloads == ([] if lost else [b"1"])
+    assert device.awaiting_pubrel == set()
     assert await broker.unsettled(b"s") == []
 
 
@@ -250,7 +222,7 @@ async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_deli
     broker: Broker, how: str
 ) -> None:
     """A bridge does so; a PUBLISH behind the PUBREL would be a second message to it."""
-    device = Device()
+    device = Receiver()
     subscriber = await broker.subscriber(b"s", (b"#", 2))
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1", b"2", qos=2)
@@ -263,12 +235,12 @@ async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_deli
     await reading.reached.wait()
     again.send(Pubrec(first.packet_id))
     assert (await again.next(Pubrel)).packet_id == first.packet_id
-    device.half.discard(first.packet_id)
+    device.awaiting_pubrel.discard(first.packet_id)
     again.send(Pubcomp(first.packet_id))
     await again.quiet()
     reading.release()
-    await device.work(again)
-    assert device.taken == [b"1", b"2"]
+    await device.settle(again)
+    assert device.payloads == [b"1", b"2"]
     assert await broker.unsettled(b"s") == []
 
 
@@ -376,7 +348,7 @@ async def test_messages_stay_in_order_when_the_client_falls_behind_and_catches_u
 
 
 async def test_a_restart_resumes_exactly(broker: Broker) -> None:
-    device = Device()
+    device = Receiver()
     subscriber = await broker.subscriber(b"s", (b"#", 2))
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1", b"2", qos=2)
@@ -390,8 +362,8 @@ async def test_a_restart_resumes_exactly(broker: Broker) -> None:
     await broker.restart()
     again = await broker.connect(b"s")
     assert again.connack.session_present
-    await device.work(again)
-    assert device.taken == [b"1", b"2", b"3", b"3", b"4"]  # QoS 1 was not acknowledged
+    await device.settle(again)
+    assert device.payloads == [b"1", b"2", b"3", b"3", b"4"]  # QoS 1 was not acknowledged
     await broker.restart()
     last = await broker.connect(b"s")
     await last.quiet()
