@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -32,26 +33,82 @@ IN_ONE_TURN = {
 }
 """These rely on what happens within one turn of the loop, which a plugin that waits spreads out."""
 
+SESSIONS = Path(__file__).with_name("sessions")
+"""These tests run again on SQLite with tiny limits, and with a compaction in each commit."""
+IN_CAMPAIGN = {
+    "test_access_outages",
+    "test_acknowledgements",
+    "test_cuts",
+    "test_exactly_once",
+    "test_letters",
+    "test_recovered_wills",
+    "test_subscriptions",
+    "test_takeover",
+    "test_wills",
+}
+"""These files depend less on retention, so only campaigns run them again."""
+NOT_COMPACTED = {
+    "test_0x83_a_position_whose_messages_are_gone_is_refused",
+    "test_a_loss_while_reading_ends_the_connection_with_the_verdict",
+    "test_after_the_grace_period_the_backlog_is_a_recorded_loss",
+    "test_an_offline_session_is_gone_and_its_client_is_told",
+    "test_what_the_group_had_is_pruned_although_members_sleep",
+    "test_what_was_settled_is_pruned_when_everybody_has_left",
+}
+"""These look at what the broker's own compaction deletes, so they only get the tiny limits."""
+NOT_AGAIN = {
+    # they damage or replace the store in memory
+    "test_a_group_ahead_of_the_head_begins_again_at_the_head",
+    "test_a_group_of_another_generation_begins_again_where_so_configured",
+    "test_a_group_of_another_generation_goes_on_and_is_bound",
+    "test_a_group_whose_record_was_left_out_by_a_repair_begins_again",
+    "test_an_unchecked_resume_is_told_until_the_client_has_answered",
+    # it needs a read to return more than one block
+    "test_own_and_shared_deliveries_take_turns_in_a_full_window",
+    # they take seconds, and store no message
+    "test_a_session_may_have_ten_thousand_filters",
+    "test_a_thousand_connects_for_one_id_end_with_one_owner",
+}
+ON_SQLITE = {"tiny", "compacted"}
+
 
 def pytest_generate_tests(metafunc):
-    path = metafunc.definition.path
+    path, name, again = metafunc.definition.path, metafunc.function.__name__, []
     if f"{path.parent.name}/{path.stem}" in WIRE_SUITES:
-        names = ["abrupt"] if metafunc.function.__name__ in IN_ONE_TURN else ["abrupt", "plugin"]
-        again = [pytest.param(name, marks=pytest.mark.campaign) for name in names]
+        names = ["abrupt"] if name in IN_ONE_TURN else ["abrupt", "plugin"]
+        again += [pytest.param(one, marks=pytest.mark.campaign) for one in names]
+    if path.is_relative_to(SESSIONS) and name not in NOT_AGAIN:
+        marks = [pytest.mark.campaign] if path.stem in IN_CAMPAIGN else []
+        again.append(pytest.param("tiny" if name in NOT_COMPACTED else "compacted", marks=marks))
+    if again:
         plain = pytest.param("plain", id=pytest.HIDDEN_PARAM)
         metafunc.parametrize("variant", [plain, *again], indirect=True)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """A test that is given each store in turn runs again on SQLite only."""
+
+    def is_on_another_store(item):
+        params = item.callspec.params if hasattr(item, "callspec") else {}
+        store = params.get("disk") or params.get("broker") or "sqlite"
+        return params.get("variant") in ON_SQLITE and store != "sqlite"
+
+    items[:] = [item for item in items if not is_on_another_store(item)]
 
 
 @pytest.fixture(autouse=True)
 def variant(request, monkeypatch):
     name = getattr(request, "param", "plain")
-    monkeypatch.setattr(Variant, "is_abrupt", name != "plain")
+    monkeypatch.setattr(Variant, "is_abrupt", name in {"abrupt", "plugin"})
     monkeypatch.setattr(Variant, "has_plugin", name == "plugin")
+    if name in ON_SQLITE:
+        Variant.use_sqlite(monkeypatch, compacts=name == "compacted")
 
 
 @pytest.fixture
 async def broker() -> AsyncIterator[Broker]:
-    """A broker over the store in memory."""
+    """A broker over the store in memory, unless the variant is on SQLite."""
     async with running() as broker:
         yield broker
 

@@ -1,7 +1,7 @@
 """A broker behind real sockets, and a raw client: what the tests of sessions use.
 
-The broker is the real ``Core`` with the real ``Connection``; only amqtt is not there: a ``Guard``
-that permits everything, unless it is told otherwise, stands in its place. Time stands still
+The broker is the real ``Core`` with the real ``Connection``; only amqtt is not there: ``Hooks``
+that permit everything, unless they are told otherwise, stand in its place. Time stands still
 unless a test moves it, and what the broker does by the clock is done when a test calls for it.
 """
 
@@ -11,7 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from itertools import count
 from typing import Any, Final, TypeVar
 
@@ -48,10 +48,14 @@ from broker_ext.wire import (
 )
 from broker_ext.wire.properties import Property
 from storage.api import Snapshot
+from storage.disk.store import DurableStore
+from storage.rows.meta import read_ends
+from tests.broker_ext.compacting import EagerCompaction
+from tests.broker_ext.hooks import SilentHooks
 from tests.clock import ManualClock
 from tests.storage import faults
 from tests.storage.faults import FaultyStore
-from tests.storage.harness import Backend, Memory
+from tests.storage.harness import SMALL, Backend, Memory, OnDisk, scratch
 from tests.storage.model.memory import MemoryStore
 
 P = TypeVar("P")
@@ -63,12 +67,25 @@ PATIENCE_S: Final = 20.0
 class Variant:
     """How the suites are run once more (see conftest.py).
 
-    is_abrupt: clients close right behind their DISCONNECT. has_plugin: a topic plugin is awaited
-    for every packet and delivery, and takes a turn of the loop.
+    is_abrupt: clients close right behind their DISCONNECT.
+    has_plugin: a topic plugin is awaited for every packet and delivery, and takes a turn of the
+        loop.
+    is_on_sqlite: a test that chooses no store gets SQLite instead of the model in memory.
+    compacts: each commit deletes what nobody is owed (``EagerCompaction``).
     """
 
     is_abrupt = False
     has_plugin = False
+    is_on_sqlite = False
+    compacts = False
+
+    @classmethod
+    def use_sqlite(cls, monkeypatch, *, compacts: bool) -> None:
+        """For one test: SQLite by default, and tiny limits in the engine."""
+        monkeypatch.setattr(cls, "is_on_sqlite", True)
+        monkeypatch.setattr(cls, "compacts", compacts)
+        for limit, value in SMALL.items():
+            monkeypatch.setattr(limit, value)
 
 
 def will(topic: bytes, payload: bytes = b"gone", qos: int = 1, *, retain: bool = False) -> Any:
@@ -77,7 +94,7 @@ def will(topic: bytes, payload: bytes = b"gone", qos: int = 1, *, retain: bool =
 
 
 @dataclass(eq=False)
-class Guard:
+class Hooks(SilentHooks):
     """amqtt's plugins, as a test wants them. Refusals and gates are looked up in the broker."""
 
     broker: Broker
@@ -97,9 +114,6 @@ class Guard:
     def exchange(self, method: bytes, client_id: bytes) -> Exchange | None:
         make = self.broker.methods.get(method)
         return make(client_id) if make is not None else None
-
-    def accepted(self, connect: Connect, user: bytes) -> None:
-        pass
 
     async def _think(self) -> None:
         if Variant.has_plugin:
@@ -121,29 +135,16 @@ class Guard:
         await self._think()
         return not topic.startswith(b"secret")
 
-    def packet_received(self, packet: Packet) -> None:
-        pass
-
-    def packet_sent(self, data: bytes) -> None:
-        pass
-
-    def message_received(self, packet: Publish, *, permitted: bool | None) -> None:
-        pass
-
-    def subscribed(self, topic_filter: bytes, qos: int) -> None:
-        pass
-
-    def unsubscribed(self, topic_filter: bytes) -> None:
-        pass
-
-    def connected(self, session: Session) -> None:
-        pass
-
     def disconnected(self, session: Session, end: End) -> None:
         self.broker.ends.append((session.client_id, end.kind.value))
 
     def closed(self) -> None:
         self.gone.set()
+
+
+def _sets_a_limit(settings: Settings) -> bool:
+    limits = [one for one in fields(settings) if one.name.startswith("max_")]
+    return any(getattr(settings, one.name) != one.default for one in limits)
 
 
 class Broker:
@@ -163,15 +164,19 @@ class Broker:
         self.methods: dict[bytes, Callable[[bytes], Exchange]] = {}
         self.ends: list[tuple[bytes, str]] = []
         self.clients: list[Client] = []
-        self.hooks_by_name: dict[str, Guard] = {}
+        self.hooks_by_name: dict[str, Hooks] = {}
         self.store: FaultyStore
         self.core: Core
         self._server: asyncio.Server
         self._names = count(1)
+        self._compaction = EagerCompaction()
+        self.may_lose = False
+        """A limit was set, or the test records the loss of a limit itself."""
 
     async def start(self, **settings: Any) -> None:
         if settings:
             self.settings = Settings(**settings)
+        self.may_lose |= _sets_a_limit(self.settings)
         self.store = FaultyStore(self.backend.start())
         self.core = Core(self.store, self.settings, self.clock)
         await self.core.start()
@@ -179,9 +184,24 @@ class Broker:
         await self.core.load()
         if not self.timers:
             await self._stop_timers()
+        if Variant.compacts:
+            self._compaction.attach(self.store, self.core)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _Accepted(self), "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
+
+    async def assert_no_false_loss(self) -> None:
+        """No loss is recorded, unless a limit or the test has deleted messages."""
+        store = self.store.inner
+        reasons = {lost.reason for lost in self.core.losses.recent}
+        if not self.may_lose:
+            assert not [reason for reason in reasons if reason.startswith("max_")]
+        if not (await store.log()).forced:
+            assert "history-pruned" not in reasons
+        # a sink that starts in the past learns from its filter states what is compacted
+        if isinstance(store, DurableStore) and all(s.start == "head" for s in self.settings.sinks):
+            ends = await store._read(read_ends)
+            assert ends.lost <= ends.forced
 
     async def _stop_timers(self) -> None:
         await self.core._timers.cancel()
@@ -298,13 +318,20 @@ class Broker:
         return [d.packet_id for claim in snapshot.claims for d in claim.deliveries]
 
     async def history(self) -> list[bytes]:
-        """Payloads of what is stored, in order."""
+        """Payloads of what is stored, in order; without the deletions of ``EagerCompaction``."""
         await self.core.wills.settle()
         await self.core.committer.drain()
-        chunk = await self.store.inner.read(
-            0, lambda _: 2, entries_max=1_000_000, bytes_max=1 << 30
-        )
-        return [entry.payload for entry, _ in chunk.entries]
+        if Variant.compacts:
+            return list(self._compaction.history.values())
+        payloads, after = [], 0
+        while True:
+            found = await self.store.inner.read(
+                after, lambda _: 2, entries_max=1_000_000, bytes_max=1 << 30
+            )
+            payloads += [entry.payload for entry, _ in found.entries]
+            if found.through >= found.head:
+                return payloads
+            after = found.through
 
 
 class _Accepted(asyncio.Protocol):
@@ -317,7 +344,7 @@ class _Accepted(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         host, port = transport.get_extra_info("peername")[:2]
-        hooks = Guard(self._broker, self._broker.slow)
+        hooks = Hooks(self._broker, self._broker.slow)
         name = f"{host}:{port}"
         self._broker.hooks_by_name[name] = hooks
         transport.set_protocol(
@@ -425,7 +452,19 @@ class Client:
         while Variant.has_plugin and asked < self.broker.questions:  # PINGREQ overtakes a plugin
             asked = self.broker.questions
             got += await self._ping()
+        reads = -1
+        while Variant.is_on_sqlite and reads < (reads := await self._reads_answered()):
+            got += await self._ping()  # PINGREQ overtakes the store's reader, too
         return got
+
+    async def _reads_answered(self) -> int:
+        """Wait for the reads that the store has begun, and return how many there ever were."""
+        store = getattr(self.broker, "store", None)
+        if not isinstance(store, FaultyStore):
+            return 0
+        reads = store.reads
+        await store.inner.stored_ms(0)
+        return reads
 
     async def _ping(self) -> list[Any]:
         self.send(Pingreq())
@@ -568,7 +607,13 @@ async def running(
     prepare: Callable[[Broker], None] | None = None,
     **settings: Any,
 ) -> AsyncIterator[Broker]:
-    """A broker that runs; at the end its store is sound and no connection is left."""
+    """A broker that runs. At the end its store is sound, no loss is recorded without a cause, and
+    no connection is left."""
+    if backend is None and Variant.is_on_sqlite:
+        with scratch() as path:
+            async with running(OnDisk("sqlite", path), prepare=prepare, **settings) as broker:
+                yield broker
+        return
     broker = Broker(backend, **settings)
     if prepare is not None:
         prepare(broker)
@@ -578,6 +623,7 @@ async def running(
         broker.store.heal()
         await asyncio.wait_for(broker.core.committer.drain(), PATIENCE_S)
         assert await broker.store.check() == []
+        await broker.assert_no_false_loss()
     finally:
         broker.store.heal()
         for client in broker.clients:

@@ -5,14 +5,14 @@ import asyncio
 import pytest
 
 from broker_ext.wire import Connack, Disconnect, Pubcomp, Publish, Pubrec, Pubrel
-from tests.broker_ext.mqtt import Guard, will
+from tests.broker_ext.mqtt import Hooks, will
 
 
 @pytest.fixture
 def answers(monkeypatch):
     """Each release lets the plugin allow one PUBLISH."""
     semaphore = asyncio.Semaphore(0)
-    monkeypatch.setattr(Guard, "may_publish", lambda *_: semaphore.acquire())
+    monkeypatch.setattr(Hooks, "may_publish", lambda *_: semaphore.acquire())
     return semaphore
 
 

@@ -32,12 +32,12 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
+from tests.broker_ext.hooks import SilentHooks
 from tests.exploration.choices import Option
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from broker_ext.sessions.peer import End
     from broker_ext.wire import Packet
     from storage.api import Entry
     from tests.exploration.world import World
@@ -168,7 +168,7 @@ def _nothing(link: Link) -> None:
     del link
 
 
-class FakeGuard:
+class Hooks(SilentHooks):
     """amqtt's plugins (``PluginHooks``): each answer may be held back by the world."""
 
     def __init__(self, world: World, link: Link) -> None:
@@ -181,16 +181,6 @@ class FakeGuard:
         await self.world.ask("authenticate", self.link)
         self.link.arrived = self.world.ledger.arrival()
         return self.link.user
-
-    def remembers(self, connect: Connect) -> bool:
-        del connect
-        return False
-
-    def exchange(self, method: bytes, client_id: bytes) -> None:
-        del method, client_id
-
-    def accepted(self, connect: Connect, user: bytes) -> None:
-        pass
 
     async def may_publish(self, topic: bytes) -> bool:
         return await self._may("may_publish", topic)
@@ -205,24 +195,10 @@ class FakeGuard:
         await self.world.ask(question, self.link)
         return question == "may_publish" or name not in self.world.forbidden
 
-    def packet_received(self, packet: Packet) -> None: ...
-
-    def packet_sent(self, data: bytes) -> None: ...
-
-    def message_received(self, packet: Publish, *, permitted: bool | None) -> None: ...
-
-    def subscribed(self, topic_filter: bytes, qos: int) -> None: ...
-
-    def unsubscribed(self, topic_filter: bytes) -> None: ...
-
     def connected(self, session: Session) -> None:
         self.link.session = session
         if self.link.claims_max and session.durable:
             session.subscriber.window.limit = self.link.claims_max
-
-    def disconnected(self, session: Session, end: End) -> None: ...
-
-    def closed(self) -> None: ...
 
 
 class _Watched(Connection):
@@ -352,7 +328,7 @@ class Link:
 
     def dial(self) -> None:
         self.connection = _Watched(
-            self.world.core.connection_set, self, FakeGuard(self.world, self), peername=self.name
+            self.world.core.connection_set, self, Hooks(self.world, self), peername=self.name
         )
         properties = None
         if self.version == 5 and not self.clean:

@@ -40,7 +40,7 @@ from broker_ext.wire import (
 )
 from storage.api import Entry, Snapshot
 from storage.topics.filters import matches
-from tests.broker_ext.mqtt import Broker, Client, running
+from tests.broker_ext.mqtt import Broker, Client, Variant, running
 from tests.storage.harness import BACKENDS, Backend, Memory, scratch
 
 TOPICS: Final = (b"a", b"b", b"c")
@@ -349,9 +349,9 @@ class Model:
 
     async def certified(self) -> None:
         """The rule, for what is stored now."""
+        floor = (await self.broker.store.inner.log()).floor  # first: a commit may come between
         snapshots = [await self.broker.store.inner.snapshot(d.client_id) for d in self.devices]
         self.committed()
-        floor = (await self.broker.store.inner.log()).floor
         for device, snapshot in zip(self.devices, snapshots, strict=True):
             if snapshot is None:
                 continue
@@ -403,7 +403,7 @@ def wants(device: Device, snapshot: Snapshot, entry: Entry) -> bool:
     )
 
 
-async def play(seed: int, backend: Backend, patch: pytest.MonkeyPatch) -> None:
+async def play(seed: int, backend: Backend | None, patch: pytest.MonkeyPatch) -> None:
     """One random run, with small windows and chunks so that sessions lag, and read."""
     rng = random.Random(seed)  # noqa: S311 - it has to be repeatable
     patch.setattr(subscriber, "AHEAD_MIN", rng.choice((1, 3, 256)))
@@ -435,6 +435,13 @@ async def test_a_stored_position_never_passes_it_on_disk(
     seed: int, backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await play(seed, backend, monkeypatch)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("seed", range(200, 220))
+async def test_a_stored_position_never_passes_it_under_eager_compaction(seed, monkeypatch):
+    Variant.use_sqlite(monkeypatch, compacts=True)
+    await play(seed, None, monkeypatch)
 
 
 @pytest.mark.timeout(900)

@@ -50,6 +50,22 @@ C: Final = b"C" * 16
 
 NOW_MS: Final = 1_700_000_000_000
 
+SMALL: Final = {
+    "storage.rows.blocks.BLOCK_ENTRIES_MAX": 2,
+    "storage.engine.reading.SLICE_BYTES_MAX": 200,
+    "storage.engine.block_ranges.UNINDEXED_BLOCKS_MAX": 3,
+    "storage.engine.journal.CAPACITY_BYTES_MIN": 1000,
+    "storage.engine.journal.ROW_CONSUMERS": 1,
+    "storage.engine.compaction.RELEASE_MAX": 2,
+    "storage.engine.index.OPEN_ENTRIES_MAX": 1,
+    "storage.engine.index.ROW_ENTRIES_MAX": 2,
+    "storage.engine.marks.ROW_MARKS": 1,
+    "storage.engine.marks.MERGE_MARKS": 1,
+    "storage.engine.marks.OPEN_BYTES": 10,
+    "storage.disk.lmdb.MAP_BYTES": 1 << 17,
+}
+"""Limits of the engine, so small that a history of some ten entries goes beyond each of them."""
+
 
 # -------------------------------------------------------------------------------- backends
 

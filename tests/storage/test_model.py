@@ -72,6 +72,7 @@ from tests.storage.harness import (
     BACKENDS,
     ENCRYPTED,
     NOW_MS,
+    SMALL,
     Database,
     Memory,
     counts,
@@ -607,23 +608,6 @@ def _told(outcome: Outcome) -> object:
     if isinstance(outcome, tuple) and outcome and isinstance(outcome[0], Expired):
         return [(gone.client_id, sorted(gone.filters), gone.consumer_id) for gone in outcome]
     return outcome
-
-
-SMALL: Final = {
-    "storage.rows.blocks.BLOCK_ENTRIES_MAX": 2,
-    "storage.engine.reading.SLICE_BYTES_MAX": 200,
-    "storage.engine.block_ranges.UNINDEXED_BLOCKS_MAX": 3,
-    "storage.engine.journal.CAPACITY_BYTES_MIN": 1000,
-    "storage.engine.journal.ROW_CONSUMERS": 1,
-    "storage.engine.compaction.RELEASE_MAX": 2,
-    "storage.engine.index.OPEN_ENTRIES_MAX": 1,
-    "storage.engine.index.ROW_ENTRIES_MAX": 2,
-    "storage.engine.marks.ROW_MARKS": 1,
-    "storage.engine.marks.MERGE_MARKS": 1,
-    "storage.engine.marks.OPEN_BYTES": 10,
-    "storage.disk.lmdb.MAP_BYTES": 1 << 17,
-}
-"""Limits of the engine, so small that a history of some ten entries goes beyond each of them."""
 
 
 @pytest.mark.timeout(7200)

@@ -18,7 +18,7 @@ from tests.broker_ext.admin.test_metrics import samples
 from tests.broker_ext.admin.test_page import opened
 from tests.broker_ext.admin.test_tracing import outcomes, traced
 from tests.broker_ext.mqtt import running
-from tests.broker_ext.sessions.test_denials import HOUR_MS, Site
+from tests.broker_ext.sessions.test_denials import HOUR_MS, Acl
 from tests.broker_ext.sinks.steps import publish, sink, until
 from tests.storage.harness import BACKENDS
 
@@ -165,7 +165,7 @@ async def test_a_skipped_message_stays_lost_when_the_session_has_moved_on(backen
 
 
 async def test_a_denied_backlog_is_queued_then_lost(durable_broker, monkeypatch):
-    broker, acl = durable_broker, Site(durable_broker, monkeypatch)
+    broker, acl = durable_broker, Acl(durable_broker, monkeypatch)
     await broker.sleeper(b"c", b"a", b"b")
     await acl.publish(b"a", b"a", b"b")
     acl.denied = (b"a",)

@@ -16,8 +16,6 @@ from broker_ext.config.settings import Settings
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange, method_of
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.mqtt5 import ConnectOptions
-from broker_ext.sessions.peer import End
-from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     Auth,
     Connack,
@@ -37,6 +35,7 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
+from tests.broker_ext.hooks import SilentHooks
 from tests.broker_ext.wire import strategies
 from tests.clock import ManualClock
 from tests.storage.harness import Memory
@@ -59,7 +58,7 @@ class Echo:
         return Challenge(data)
 
 
-class Guard:
+class Hooks(SilentHooks):
     """Plugins that permit almost everything."""
 
     def __init__(self, *, slow: bool) -> None:
@@ -68,16 +67,9 @@ class Guard:
     async def authenticate(self, connect: Connect) -> bytes | None:
         return None if connect.username == b"nobody" else b""
 
-    def remembers(self, connect: Connect) -> bool:
-        del connect
-        return False
-
     def exchange(self, method: bytes, client_id: bytes) -> Exchange | None:
         del client_id
         return None if method == b"unknown" else Echo()
-
-    def accepted(self, connect: Connect, user: bytes) -> None:
-        pass
 
     async def may_publish(self, topic: bytes) -> bool:
         return topic != b"no"
@@ -88,15 +80,6 @@ class Guard:
     async def may_receive(self, topic: bytes) -> bool:
         del topic
         return True
-
-    def packet_received(self, packet: Packet) -> None: ...
-    def packet_sent(self, data: bytes) -> None: ...
-    def message_received(self, packet: Publish, *, permitted: bool | None) -> None: ...
-    def subscribed(self, topic_filter: bytes, qos: int) -> None: ...
-    def unsubscribed(self, topic_filter: bytes) -> None: ...
-    def connected(self, session: Session) -> None: ...
-    def disconnected(self, session: Session, end: End) -> None: ...
-    def closed(self) -> None: ...
 
 
 @dataclass
@@ -352,7 +335,7 @@ async def tell(
     await core.load()
     for connect, steps, end in drawn:
         client = Client(connect)
-        connection = Connection(core.connection_set, client, Guard(slow=slow), peername="fuzz")
+        connection = Connection(core.connection_set, client, Hooks(slow=slow), peername="fuzz")
         await say(client, connection, connect)
         for step in steps:
             if client.closed:
@@ -376,7 +359,7 @@ async def tell(
 async def bystanders_notice_nothing(core: Core) -> None:
     connect = Connect(5, b"bystander", clean_start=True)
     client = Client(connect)
-    connection = Connection(core.connection_set, client, Guard(slow=False), peername="bystander")
+    connection = Connection(core.connection_set, client, Hooks(slow=False), peername="bystander")
     subscribe = Subscribe(1, (SubscribeFilter(b"quiet", 1),))
     for packet in (connect, subscribe, Publish(2, b"quiet", 1, b"x"), Pingreq()):
         await say(client, connection, packet)

@@ -13,17 +13,17 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions import backoff
 from broker_ext.sessions import wills as wills_module
 from broker_ext.wire import Puback, Pubrec
-from tests.broker_ext.mqtt import Guard, running, will
+from tests.broker_ext.mqtt import Hooks, running, will
 from tests.broker_ext.plugin import amqtt_broker
-from tests.broker_ext.sessions.test_denials import HOUR_MS, Site, topics
+from tests.broker_ext.sessions.test_denials import HOUR_MS, Acl, topics
 from tests.broker_ext.sessions.test_wills import wills
 
 MODES = [mode.value for mode in ResponseMode]
 
 
 @pytest.fixture
-def site(broker, monkeypatch):
-    return Site(broker, monkeypatch)
+def acl(broker, monkeypatch):
+    return Acl(broker, monkeypatch)
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ def publishing(broker, monkeypatch):
         return plugin.answers[topic]
 
     broker.slow = True
-    monkeypatch.setattr(Guard, "may_publish", may_publish)
+    monkeypatch.setattr(Hooks, "may_publish", may_publish)
     return plugin
 
 
@@ -181,53 +181,53 @@ async def test_another_plugins_none_skips_the_message_and_pauses_nothing(tmp_pat
         assert broker.core.metrics.forbidden == 1
 
 
-async def test_a_plugin_that_contradicted_itself_is_asked_more_often(broker, site, monkeypatch):
+async def test_a_plugin_that_contradicted_itself_is_asked_more_often(broker, acl, monkeypatch):
     client = await broker.subscriber(b"c", b"a/#")
     answers = chain([False, True], [False] * 10, repeat(True))
-    monkeypatch.setattr(Guard, "may_receive", in_turn(answers))
-    await site.publish(*topics(b"a", 3))
+    monkeypatch.setattr(Hooks, "may_receive", in_turn(answers))
+    await acl.publish(*topics(b"a", 3))
     assert await client.payloads(2) == topics(b"a", 2)
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-async def test_an_undecided_topic_waits_for_the_grace_period(broker, site, monkeypatch, recovers):
+async def test_an_undecided_topic_waits_for_the_grace_period(broker, acl, monkeypatch, recovers):
     client = await broker.subscriber(b"c", b"a/#")
     answers = {b"a/0": None, b"a/1": True}
-    monkeypatch.setattr(Guard, "may_receive", lambda _, topic: asyncio.sleep(0, answers[topic]))
-    await site.publish(*answers)
+    monkeypatch.setattr(Hooks, "may_receive", lambda _, topic: asyncio.sleep(0, answers[topic]))
+    await acl.publish(*answers)
     await broker.turns(lambda: broker.core.losses.denied or broker.core.metrics.forbidden)
     assert broker.core.metrics.forbidden == 0
-    await site.wait(HOUR_MS // 2)
-    await site.paused()
+    await acl.wait(HOUR_MS // 2)
+    await acl.paused()
     if recovers:
         answers[b"a/0"] = True
-    await site.wait(HOUR_MS // 2)
+    await acl.wait(HOUR_MS // 2)
     assert await client.payloads(1) == [b"a/0" if recovers else b"a/1"]
     assert broker.core.metrics.forbidden == (0 if recovers else 1)
 
 
-async def test_two_short_outages_a_day_apart_drop_nothing(broker, site):
+async def test_two_short_outages_a_day_apart_drop_nothing(broker, acl):
     await broker.sleeper(b"c", b"a/#")
-    await site.publish(*topics(b"a", 5))
-    site.denied = (b"a",)
+    await acl.publish(*topics(b"a", 5))
+    acl.denied = (b"a",)
     await (await broker.connect(b"c")).disconnect()
     broker.clock.advance(ms=24 * HOUR_MS)
     client = await broker.connect(b"c")
-    await site.wait()
+    await acl.wait()
     assert broker.core.metrics.forbidden == 0
     assert broker.core.losses.denied[b"c"] > broker.clock.now_ms()
-    await site.allow()
+    await acl.allow()
     assert await client.payloads(5) == topics(b"a", 5)
 
 
-async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, site):
+async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, acl):
     await broker.sleeper(b"c", b"a/#")
-    await site.publish(*[b"a/1"] * 50)
-    site.denied = (b"a/#",)
+    await acl.publish(*[b"a/1"] * 50)
+    acl.denied = (b"a/#",)
     client = await broker.subscriber(b"c", b"a/1")
-    await site.publish(b"a/1")
+    await acl.publish(b"a/1")
     await client.payloads(1)
-    await site.wait(HOUR_MS)
+    await acl.wait(HOUR_MS)
     assert [lost.messages for lost in broker.core.losses.recent] == [50]
     assert broker.core.metrics.forbidden == 50
 
@@ -235,17 +235,17 @@ async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, site
 @pytest.mark.parametrize(("granted", "qos"), [(0, 0), (0, 1), (1, 0)])
 async def test_what_is_not_queued_for_a_paused_subscription_is_counted(monkeypatch, granted, qos):
     async with running(queue_qos0=False) as broker:
-        site = Site(broker, monkeypatch)
+        acl = Acl(broker, monkeypatch)
         await broker.sleeper(b"c", (b"a/#", granted), b"a/1")
-        site.denied = (b"a/#",)
+        acl.denied = (b"a/#",)
         for connections in (1, 2):
             client = await broker.connect(b"c")
-            await site.publish(b"a/0", b"a/1", qos=qos)
+            await acl.publish(b"a/0", b"a/1", qos=qos)
             assert await client.payloads(1) == [b"a/1"]
             await client.quiet()
             assert broker.core.metrics.forbidden == connections
-        await site.allow()
-        await site.publish(b"a/2", qos=qos)
+        await acl.allow()
+        await acl.publish(b"a/2", qos=qos)
         assert await client.payloads(1) == [b"a/2"]
         assert broker.core.metrics.forbidden == 2
 
@@ -263,20 +263,20 @@ async def hung(monkeypatch):
     return request
 
 
-async def test_a_hung_request_pauses_only_its_own_subscription(broker, site, monkeypatch, hung):
+async def test_a_hung_request_pauses_only_its_own_subscription(broker, acl, monkeypatch, hung):
     await broker.sleeper(b"c", b"a", b"b")
-    await site.publish(b"a", b"b")
+    await acl.publish(b"a", b"b")
     hangs_s = [10, 5]  # of the first recheck, and of the CONNECT
 
     async def may_subscribe(_, name):
         return await hung(hangs_s.pop()) if name == b"a" and hangs_s else True
 
-    monkeypatch.setattr(Guard, "may_subscribe", may_subscribe)
+    monkeypatch.setattr(Hooks, "may_subscribe", may_subscribe)
     client = await broker.connect(b"c")
     assert await client.payloads(1) == [b"b"]
-    await site.wait()
+    await acl.wait()
     await client.quiet()
-    await site.wait()
+    await acl.wait()
     assert await client.payloads(1) == [b"a"]
 
 

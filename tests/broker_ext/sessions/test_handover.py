@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker_ext.wire import Disconnect, Reason
-from tests.broker_ext.mqtt import Guard
+from tests.broker_ext.mqtt import Hooks
 
 NOT_AUTHORIZED = 5
 ALICE = {"user": b"alice", "password": b"x"}
@@ -17,7 +17,7 @@ def names_need_a_password(monkeypatch):
     async def authenticate(_, connect):
         return connect.username if connect.password else b""
 
-    monkeypatch.setattr(Guard, "authenticate", authenticate)
+    monkeypatch.setattr(Hooks, "authenticate", authenticate)
 
 
 async def is_refused(broker, **options):

@@ -27,6 +27,13 @@ async def publish(publisher: Client, *payloads: bytes, topic: bytes = b"t") -> N
     await publisher.quiet()
 
 
+async def publish_large(publisher: Client) -> None:
+    """No faster than the store writes: QoS 0 is not queued while it is behind."""
+    for start in range(0, len(LARGE), 50):
+        await publish(publisher, *LARGE[start : start + 50])
+        await publisher.broker.core.committer.drain()
+
+
 def told(packets: Sequence[object]) -> list[tuple[bytes, int]]:
     """Payload and QoS of what was sent; none of it as sent again."""
     assert all(type(packet) is Publish and not packet.dup for packet in packets)
@@ -176,7 +183,7 @@ async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broke
     """At most once is no leave to throw it away."""
     await broker.sleeper(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
-    await publish(publisher, *LARGE)
+    await publish_large(publisher)
     device = await broker.connect(b"dev")
     session = broker.session(b"dev")
     await broker.turns(lambda: session.peer.congested)
@@ -197,7 +204,7 @@ async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -
     """P12: no more of it is in memory than what fills a socket."""
     await broker.sleeper(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
-    await publish(publisher, *LARGE)
+    await publish_large(publisher)
     device = await broker.connect(b"dev")
     session = broker.session(b"dev")
     await broker.turns(lambda: session.peer.congested)

@@ -74,6 +74,7 @@ async def test_a_lost_backlog_is_counted_and_its_reason_outlives_a_crash(
     elif reason == "deleted":
         await broker.core.forget(b"c")
     else:
+        broker.may_lose = True
         finding = Finding(Verdict.RESET, reason, ResumeHistoryUnavailable(1, 4))
         await broker.core.registry.forget(b"c", reset_by(finding))
     assert getattr(broker.core.metrics, counter) == 3

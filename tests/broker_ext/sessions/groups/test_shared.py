@@ -36,7 +36,7 @@ def numbered(count: int, start: int = 0) -> list[bytes]:
     return [b"%d" % n for n in range(start, start + count)]
 
 
-class Takers:
+class Recipients:
     """Clients that acknowledge whatever they get."""
 
     def __init__(self) -> None:
@@ -79,8 +79,8 @@ class Takers:
 
 
 @asynccontextmanager
-async def taking(*clients: Client) -> AsyncIterator[Takers]:
-    recipients = Takers()
+async def taking(*clients: Client) -> AsyncIterator[Recipients]:
+    recipients = Recipients()
     recipients.add(*clients)
     try:
         yield recipients
