@@ -82,7 +82,10 @@ def go_back(
         start = start_of(sub, position)
         if start < ends.watermark and start < (slowest := filter_state.slowest(txn)):
             if loss := _loss(txn, filter_state, min(ends.coarse, slowest), start):
-                filter_state.lose(txn, ends, loss)
+                # Above the slowest position every loss is noted already. A mark there is of a
+                # superseded entry, for which the other subscribers must not be reset.
+                through = min(loss.pruned_through, slowest)
+                filter_state.lose(txn, ends, Loss(loss.topic, through))
             ends.indexed = min(ends.indexed, start)
             ends.cleaned = min(ends.cleaned, start)
 

@@ -1,0 +1,26 @@
+"""A sink that starts in the past, beside sessions with the same filter."""
+
+from broker_ext.config.filters import FilterRule
+from tests.broker_ext.mqtt import running
+from tests.broker_ext.sinks.receiver import answering
+from tests.broker_ext.sinks.steps import done, publish
+from tests.broker_ext.sinks.test_sinks import bodies, hook
+
+
+async def test_a_new_sink_resets_no_session_for_superseded_messages(disk):
+    latest = {"filters": (FilterRule(b"alerts/#", keep_latest=True),)}
+    async with answering() as receiver, running(disk, **latest) as broker:
+        await broker.sleeper(b"other", b"commands")
+        await publish(broker, b"keeps the floor low", topic=b"commands")
+        await broker.sleeper(b"device", b"alerts/#")
+        await publish(broker, b"old")
+        await publish(broker, b"new")
+        broker.clock.advance(ms=60_000)
+        await broker.core.retention.prune()
+        assert await broker.history() == [b"keeps the floor low", b"new"]
+        await broker.restart(sinks=hook(receiver, start="earliest"), **latest)
+        await done(broker, 1)
+        assert bodies(receiver) == [b"new"]
+        device = await broker.connect(b"device")
+        assert device.connack.session_present
+        assert await device.payloads(1) == [b"new"]
