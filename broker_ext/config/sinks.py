@@ -142,6 +142,7 @@ class WebhookSettings(SinkSettings):
     url: str = ""
     body: Literal["json", "raw"] = "json"
     workers: int = 4
+    qos0: bool = False
     secret_file: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
     header_files: Mapping[str, str] = field(default_factory=dict)

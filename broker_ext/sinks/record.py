@@ -47,7 +47,7 @@ class SinkRecord(Record):
     def collect(self) -> None:
         """Move the cursor and enqueue what was taken, with the open batch."""
         self.joined = False
-        if self.cursor is None or self.cursor.at == self.saved_at:
+        if self.cursor is None or (self.cursor.at == self.saved_at and not self.taken):
             return
         taken, self.taken = self.taken, []
         self.saved_at = self.cursor.at

@@ -10,6 +10,8 @@ Rule 1. The cursor moves in the operation that enqueues the messages that it pas
 Rule 2. At most ``outstanding`` messages (and OUTSTANDING_BYTES_MAX) wait in the outbox. While the
         destination is down, the rest is history behind the cursor.
 Rule 3. While the outbox has capacity, the commit that stores a message also enqueues and claims it.
+Rule 4. With ``qos0``, a message of QoS 0 goes straight into the outbox. It is dropped if the outbox
+        has no capacity, or if other messages wait in the history.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ from broker_ext.history.followers import store_filters
 from broker_ext.history.losses import Losses
 from broker_ext.history.reader import Reader
 from broker_ext.history.resume import Finding, Verdict, verdict
-from broker_ext.metrics.counters import SinkFigures
+from broker_ext.metrics.counters import DropReason, SinkFigures
+from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import Options
 from broker_ext.routing.router import Router
 from broker_ext.sinks.dispatcher import Destination, Dispatcher
@@ -131,6 +134,7 @@ class Sink:
         )
         self._subscriptions: tuple[Subscription, ...] = ()
         self._is_damaged = False
+        self._has_skipped_qos0 = False
         self._is_unbound = False
         """Whether the position is of another generation."""
         self._outstanding = 0
@@ -192,7 +196,22 @@ class Sink:
             self.cursor.fall_behind(entry)
 
     def deliver(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Ignore a message of QoS 0."""
+        """Take a message of QoS 0, if the sink is to (rule 4)."""
+        if not (isinstance(self.settings, WebhookSettings) and self.settings.qos0):
+            if not self._has_skipped_qos0:
+                self._has_skipped_qos0 = True
+                can_take = isinstance(self.settings, WebhookSettings)
+                log.warning(
+                    "sink %r skips a message with QoS 0 on %r, like all that follow; "
+                    "publish with QoS 1, or %s",
+                    self.name,
+                    text_of(entry.topic),
+                    "set qos0: true" if can_take else "use a bridge of the option bridges",
+                )
+            return
+        has_capacity = self.cursor.live and self.committer.has_spare_capacity
+        if not (has_capacity and self.take(entry, qos, options)):
+            self.router.metrics.drop(DropReason.SLOW_CLIENT)
 
     @property
     def _quota(self) -> int:
@@ -272,10 +291,13 @@ class Sink:
             self._read_more()
             return
         if taken:  # read them again, and what was taken since
-            self.cursor.go_back(taken[0].offset - 1)
             since, self.record.taken = self.record.taken, []
             for entry in taken + since:
                 self._uncount(len(entry.payload))
+                if entry.offset:
+                    self.cursor.go_back(entry.offset - 1)
+                else:  # QoS 0, which the history does not have
+                    self.router.metrics.drop(DropReason.SLOW_CLIENT)
         self.failed(outcome)
 
     # ---------------------------------------------------------------------- from its record
