@@ -12,6 +12,8 @@ from broker_ext.bridges.bridges import Bridges
 from broker_ext.config.settings import Settings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.ends import SHUTDOWN
+from broker_ext.events.announcer import Announcer
+from broker_ext.events.publisher import PREFIX
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.resume import EXPIRED
@@ -106,20 +108,30 @@ class Broker:
             self.retained,
             self.metrics,
             Rules(settings.filters),
-            allows_name=settings.allows_name,
+            allows_name=lambda topic: settings.allows_name(topic) or topic.startswith(PREFIX),
             queues_qos0=settings.queue_qos0,
         )
         self.groups = Groups(router, settings, losses)
         self.history = History(router, settings.history_filters, log_state)
         self.wills = Wills(router, settings, self.events)
-        parts = BrokerParts(router, self.groups, settings, self.history, losses)
+        announcer = self.announcer = Announcer(router, settings, losses, self.groups, opened.wills)
+        self.groups.receipts = announcer.receipts
+        parts = BrokerParts(
+            router,
+            self.groups,
+            settings,
+            self.history,
+            losses,
+            announcer.presence,
+            announcer.receipts,
+        )
         self.registry = Registry(parts, self.wills)
         self.connection_set = ConnectionSet(self.registry, self.events)
         self.sinks = Sinks(router, settings, losses, log_state)
         self.bridges = Bridges(self.connection_set, log_state.db_id)
         self.reissued = ReissuedLetters(self.committer, self.groups, self._online)
         router.load(opened.filters)
-        self.wills.load(opened.wills)
+        self.wills.load(tuple(will for will in opened.wills if will.client_id[:1] != b"\0"))
         # without filters and wills, which may be as many as the sessions
         self.opened = replace(opened, filters={}, wills=())
         consumers = Consumers(
@@ -128,6 +140,7 @@ class Broker:
             self.registry,
             self._other_records,
             self.bridges.lend_record,
+            announcer.reports,
         )
         self.retention = Retention(consumers, settings, losses, self.metrics, self.bytes_max)
 
@@ -168,10 +181,12 @@ class Broker:
         """Read what has to be in memory, such as retained messages, and start the timers."""
         await self.losses.load(self.committer, self.history.generation)
         await self.retained.load(self.store)
+        await self.announcer.reports.load()
         await self._load_history()
         await self.groups.load()
         await self.sinks.start()
         await self.bridges.start()
+        await self.announcer.start()
         settings = self.settings
         self._every(TICK_S, self._look_for_silence)
         self._every(TICK_S, self._follow_wall_clock)
@@ -201,6 +216,7 @@ class Broker:
         self.registry.stopping = self.groups.stopping = True
         await self._timers.cancel()
         await self.retention.close()
+        await self.announcer.reports.close()
         # Store and acknowledge everything that was received. Packets that arrive now are not read,
         # so clients send them again.
         self.bridges.stop_reading()

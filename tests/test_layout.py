@@ -25,7 +25,7 @@ LINE = {
         system api topics rows encryption outbox commit engine disk maintenance upgrade log
     """.split(),  # noqa: SIM905
     "broker_ext": """
-        wire client config metrics access routing delivery history retention sessions
+        wire client config metrics access routing delivery history events retention sessions
         connections listeners sinks bridges broker cluster admin plugin mosquitto cli
     """.split(),  # noqa: SIM905
 }

@@ -249,7 +249,8 @@ class Bridge:
             reason=loss.reason,
         )
         head, now_ms = self._router.committer.last, self._clock.now_ms()
-        self._losses.record(LostBacklog(options.session_id, now_ms, "skipped", *loss, head, head))
+        lost = LostBacklog(options.session_id, now_ms, "skipped", *loss, head, head)
+        self._losses.record(lost, is_remote=True)
 
     async def _serve(self, link: BridgeLink) -> None:
         """Be connected until the connection ends."""

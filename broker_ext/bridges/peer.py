@@ -29,6 +29,7 @@ class BridgePeer:
     """The sender checks the size, under the remote topic."""
     will_flags: Final = 0
     has_hung_up: Final = False
+    peername = ""
 
     def __init__(
         self, registry: Registry, connection: BridgeConnection | None, receive_maximum: int

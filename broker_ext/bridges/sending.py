@@ -203,6 +203,8 @@ class BridgeSender:
             # be a new message.
             self._queue_bytes -= len(message.packet)
             message.packet = b""
+        if not self._report(packet, is_sent=message is not None):
+            return
         if type(packet) is Pubcomp:  # "not found" means that an earlier PUBREL had arrived
             self._count(is_settled=window.pubcomp(packet_id))
         elif packet.reason >= Reason.UNSPECIFIED_ERROR:
@@ -216,6 +218,17 @@ class BridgeSender:
             self._count(is_settled=True)
         else:
             self._count(is_settled=window.puback(packet_id))
+
+    def _report(self, packet: Puback | Pubrec | Pubcomp, *, is_sent: bool) -> bool:
+        """Publish the receipt of a success. Returns False if the packet has to be ignored."""
+        receipts = self._subscriber.receipts
+        if (
+            receipts is None
+            or isinstance(packet, Pubcomp)
+            or packet.reason >= Reason.UNSPECIFIED_ERROR
+        ):
+            return True
+        return receipts.acknowledged(packet, is_downgraded=is_sent and self._limits.qos_max == 1)
 
     def _count(self, *, is_settled: bool) -> None:
         if is_settled:
@@ -235,10 +248,13 @@ class BridgeSender:
     def _give_up(self, entry: Entry, packet_id: int, failure: Failure, why: str) -> None:
         """End a delivery that cannot cross. With QoS 1 or 2 it becomes a dead letter."""
         client, is_large = self._client, failure is Failure.TOO_LARGE
-        client.metrics.drop(DropReason.TOO_LARGE if is_large else DropReason.REJECTED)
+        reason = DropReason.TOO_LARGE if is_large else DropReason.REJECTED
+        client.metrics.drop(reason)
         if not packet_id:
             return
         assert client.record is not None
+        if (receipts := self._subscriber.receipts) is not None:
+            receipts.dropped(entry, reason, self._window.inflights[packet_id])
         self._metrics.dead += 1
         if self._metrics.dead.bit_count() == 1:  # the 1st, 2nd, 4th, ...
             name, count = self._options.name, self._metrics.dead

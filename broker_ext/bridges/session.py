@@ -62,7 +62,9 @@ class BridgeSession:
             on_history_pruned="skip",
             on_generation_change="resume",
         )
-        self.registry = Registry(clients.parts._replace(settings=settings), clients.wills)
+        self.registry = Registry(
+            clients.parts._replace(settings=settings, presence=None), clients.wills
+        )
         self.is_prepared = False
         self.remote_client_id = b""
         self.outdated: list[bytes] = []

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from broker_ext.config.bridges import BridgeOptions
 from storage.topics.filters import matches
 
-_RESERVED: Final = (b"$SYS/", b"$share/")
+_RESERVED: Final = (b"$SYS/", b"$share/", b"$events/")
 
 
 class _Mapping(NamedTuple):

@@ -23,8 +23,9 @@ from broker_ext.config.validation import (
     read_values,
 )
 from broker_ext.wire import valid_filter
+from storage.api.reports import BRIDGE
 
-BRIDGE_PREFIX: Final = b"\x00bridge/"
+BRIDGE_PREFIX: Final = BRIDGE
 """Begins the id of a bridge's session. No MQTT client id has a NUL [MQTT-1.5.3-2]."""
 TEXT_BYTES_MAX: Final = 16_384
 """Longest filter, topic, client id and user name of a bridge."""

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 from broker_ext.config.access import AccessSettings, access_settings
 from broker_ext.config.bridges import BridgeOptions, bridges_settings
 from broker_ext.config.cluster import ClusterSettings, cluster_settings
+from broker_ext.config.events import receipt_filters
 from broker_ext.config.filters import FilterRule, filter_rules
 from broker_ext.config.sinks import SinkSettings, sinks_settings
 from broker_ext.config.validation import (
@@ -284,6 +285,17 @@ class Settings:
     )
     will_recovery_delay_s: Seconds = _option(
         10.0, "Time that the clients of these wills have to reconnect first.", 0
+    )
+
+    # Events and receipts
+    events: bool = _option(
+        False,
+        "Publish connects, disconnects, and resets and expiries of sessions under `$events/`.",
+    )
+    receipts: tuple[str, ...] = _option(
+        (),
+        "Topic filters whose messages get a receipt for each subscriber, under `$events/`.",
+        read=receipt_filters,
     )
 
     # Webhooks, bridges and dead letters

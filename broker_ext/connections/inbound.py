@@ -123,7 +123,7 @@ class Inbound:
                 )
             else:
                 may_have_quota = True
-                if type(packet) is Puback and not packet.reason:
+                if type(packet) is Puback and not packet.reason and subscriber.receipts is None:
                     subscriber.window.puback(packet.packet_id)
                 elif not self._control(packet):
                     self._queue([packet, *rest])
@@ -292,7 +292,10 @@ class Inbound:
 
     def _handle_out_of_turn(self, packet: Packet) -> None:
         subscriber = self._session.subscriber
+        receipts = subscriber.receipts
         match packet:
+            case Puback() | Pubrec() if receipts is not None and not receipts.acknowledged(packet):
+                pass  # the message is sent again first
             case Puback():
                 if subscriber.window.puback(packet.packet_id) and packet.reason >= _FIRST_ERROR:
                     self._metrics.drop(DropReason.REJECTED)

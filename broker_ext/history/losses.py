@@ -63,6 +63,8 @@ class Losses:
         self._times_reported: dict[bytes, int] = {}
         self.denied: dict[bytes, int] = {}
         self.on_reset: Callable[[bytes, str, int, int], None] | None = None
+        self.on_recorded: Callable[[LostBacklog, bool], None] = lambda *_: None
+        """Called with the arguments of ``record``, while the batch of that loss is open."""
 
     async def load(self, committer: Committer, generation: str) -> None:
         """Read the stored losses, and find the clients that have not heard of theirs."""
@@ -167,10 +169,14 @@ class Losses:
         filters = tuple((s.filter, s.from_offset) for s in denied[:FILTERS_MAX])
         self.record(LostBacklog(*about, after, through, messages, filters))
 
-    def record(self, lost: LostBacklog) -> None:
-        """Store a loss, without counting it."""
+    def record(self, lost: LostBacklog, *, is_remote: bool = False) -> None:
+        """Store a loss, without counting it.
+
+        is_remote: the remote broker of a bridge has lost the bridge's session.
+        """
         self._remember(lost)
         self._committer.submit(RecordLoss(lost))
+        self.on_recorded(lost, is_remote)
 
     def _remember(self, lost: LostBacklog) -> None:
         """Add to ``recent``. As in the store, a requested loss evicts only requested ones."""

@@ -63,6 +63,7 @@ class Reader:
         client_id: bytes = b"",
         router: Router | None = None,
         are_stored: bool = True,
+        on_stale: Callable[[Entry], None] | None = None,
     ) -> None:
         self._committer = committer
         wanted = self._wanted = Filters[Subscription]()
@@ -76,6 +77,7 @@ class Reader:
                 self._served[subscription.filter] = subscription
         self._client_id = client_id
         self._router = router
+        self._on_stale = on_stale
         self.newest = router.rules.newest if router is not None else None
         self.accepts = _highest_qos(wanted)
         """Topic -> the highest QoS of the filters that match it, 0 = none."""
@@ -104,8 +106,11 @@ class Reader:
         return PLAIN if self._is_plain else self.look(entry)[1]
 
     def is_stale(self, entry: Entry) -> bool:
-        """Whether an entry has expired or is superseded."""
-        return self._router is not None and self._router.is_stale(entry)
+        """Whether an entry has expired or is superseded. Then the caller passes over it."""
+        is_stale = self._router is not None and self._router.is_stale(entry)
+        if is_stale and self._on_stale is not None:
+            self._on_stale(entry)
+        return is_stale
 
     def count_denied(self) -> None:
         """Count an entry that is passed over because its subscription was denied."""

@@ -11,6 +11,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from broker_ext.events.reports import Reports
 from broker_ext.history.record import Record
 from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
@@ -58,6 +59,7 @@ class Consumers:
 
     others: returns the records of the groups, sinks and connected bridges.
     lend_record: opens the record of a bridge for a skip, by its client id; None = it is no bridge.
+    reports: publishes the receipts of dropped backlogs, which keep their messages until then.
     """
 
     committer: Committer
@@ -65,6 +67,7 @@ class Consumers:
     sessions: Sessions
     others: Callable[[], Iterable[Record]]
     lend_record: Callable[[bytes], AbstractAsyncContextManager[Record | None]]
+    reports: Reports
 
     async def save_positions(self) -> None:
         """Store the cursors that have passed messages without a delivery (No Local, QoS 0)."""

@@ -140,6 +140,9 @@ class HistoryLimit:
     async def _exceeded(self) -> str:
         """Stop publishers, delete what no consumer is owed, and return the option whose limit the
         history still exceeds, "" = none."""
+        if self._consumers.reports.is_busy:  # what was reset still takes room
+            self._compaction.admit(Admission.BEYOND)
+            await self._consumers.reports.published()
         self._compaction.admit(Admission.PAUSED)
         await self._consumers.save_positions()
         return self._compaction.exceeded(await self._compaction.run(indexes_all=True))

@@ -49,6 +49,7 @@ class Route:
 
     expire_after_ms: int
     keeps_latest: bool
+    has_receipts: bool = False
     matching: tuple[FilterSubscribers, ...] = ()
     filters_added: int = 0
 
@@ -73,6 +74,10 @@ class Router:
         """Called with a shared subscription that no durable session has any more."""
         self.on_deleted: Callable[[int], None] = lambda _: None
         """Called with the id of a consumer whose record was deleted."""
+        self.on_routed: Callable[[Entry, Audience], bool] | None = None
+        """Called before a message of ``Route.has_receipts`` is delivered. Returns whether it has
+        added to the open batch."""
+        self.has_receipts: Callable[[bytes], bool] = lambda _: False
         self.retained = retained
         self.metrics = metrics
         self.rules = rules
@@ -191,6 +196,7 @@ class Router:
             if not self._allows_name(topic):
                 return None
             route = Route(self.rules.expire_after_ms(topic), self.rules.keeps_latest(topic))
+            route.has_receipts = self.has_receipts(topic)
             self._routes.keep(topic, route, len(topic))
         if route.filters_added != self._filters_added:
             route.filters_added = self._filters_added
@@ -219,7 +225,7 @@ class Router:
             self._joined.keep((matching, origin), audience, receivers * RECEIVER_BYTES)
         return audience
 
-    def publish(
+    def publish(  # noqa: C901, PLR0912 - a call more would cost every message
         self,
         topic: bytes,
         payload: bytes,
@@ -252,6 +258,9 @@ class Router:
         if retain:
             stored = self.retained.keep(topic, payload, qos, origin, expires_ms, properties)
             flags = RETAINED
+        if route.has_receipts and qos and self.on_routed is not None:
+            message = Entry(0, topic, b"", qos, flags, origin, expires_ms, properties)
+            stored |= self.on_routed(message, audience)
         if qos and audience.log:
             if route.expire_after_ms:
                 expires_ms = self._deadline(route, expires_ms)

@@ -7,6 +7,8 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_ext.config.settings import Settings
+from broker_ext.events.presence import Presence
+from broker_ext.events.receipts import Receipts
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.resume import Finding, Verdict
@@ -37,13 +39,19 @@ ENDED: Final = SessionState.ENDED
 
 
 class BrokerParts(NamedTuple):
-    """The parts of a broker that its sessions use."""
+    """The parts of a broker that its sessions use.
+
+    presence: None = the option ``events`` is off.
+    receipts: None = the option ``receipts`` is empty.
+    """
 
     router: Router
     groups: Groups
     settings: Settings
     history: History
     losses: Losses
+    presence: Presence | None = None
+    receipts: Receipts | None = None
 
 
 class Client:

@@ -40,6 +40,7 @@ from broker_ext.history.resume import (
     is_untold,
     verdict,
 )
+from broker_ext.metrics.events import text_of
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
 from broker_ext.sessions.peer import DISCONNECTED, ConnectRequest, End, EndKind, Peer, reset_by
@@ -323,10 +324,14 @@ class Registry:
         try:
             opened = await self._open(request, is_stored=stored is not None)
             await self._settle_wills(connection, packet, incarnation)
+            if self.parts.presence is not None and not _is_gone(connection):
+                await self.parts.presence.connected(client_id, incarnation, _about(request, opened))
             is_accepted = not _is_gone(connection)
         finally:
             if not is_accepted:  # without a CONNACK there is no will [MQTT-3.1.2-8]
                 self.wills.abandon(incarnation)
+                if self.parts.presence is not None:
+                    self.parts.presence.disconnected(incarnation, "no connack")
                 if opened is not None:  # an older record stays as it is
                     opened.session.end(DISCONNECTED, keeps=not opened.is_fresh)
         if is_accepted:
@@ -463,6 +468,8 @@ class Registry:
             del self.owners[session.client_id]
         keeps = session.expiry_s != 0 and not end.resets  # [MQTT5-3.1.2.11.2]
         session.end(end, keeps=keeps)
+        if self.parts.presence is not None:
+            self.parts.presence.disconnected(session.incarnation, end.kind.value)
         self.wills.ended(session, end)
 
 
@@ -494,6 +501,17 @@ async def delete_offline(
     filters = tuple(sub.filter for sub in snapshot.subscriptions if sub.qos)
     assert lost is None or isinstance(lost, LostBacklog)
     return Expired(client_id, filters, consumer.id, lost=lost)
+
+
+def _about(request: ConnectRequest, opened: _PendingSession) -> dict[str, object]:
+    """Return what the event ``connected`` says of a CONNECT."""
+    made = "new" if opened.session.durable else "transient"
+    return {
+        "user": text_of(request.user),
+        "address": request.connection.peername,
+        "version": request.connection.version,
+        "session": "resumed" if opened.present else made,
+    }
 
 
 def _is_gone(connection: Peer) -> bool:

@@ -302,6 +302,8 @@ class Denials:
         else:
             subscriber.window.discard(inflight)
         self._client.metrics.drop(DropReason.FORBIDDEN)
+        if subscriber.receipts is not None:
+            subscriber.receipts.dropped(entry, DropReason.FORBIDDEN, inflight)
 
     # ----------------------------------------------------------------------- asking again
 

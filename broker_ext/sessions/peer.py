@@ -121,6 +121,7 @@ class Peer(Protocol):
 
     session: Session | None
     ended: End | None
+    peername: str
     version: int
     """Protocol level: 3, 4 or 5."""
     receive_maximum: int

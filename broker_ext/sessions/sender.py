@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.ledger import COPY, PAST, InFlightMessage
 from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Window, qos0_bytes
+from broker_ext.events.receipts import ClientReceipts
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
@@ -46,6 +47,11 @@ STALL_S: Final = 1.0
 DEAD_BYTES_MAX: Final = 16 << 20
 """Payloads in the dead letters of one connection. A client that takes only small packets could have
 every message stored twice. Beyond this size dead letters have no payload."""
+
+_DROP_REASONS: Final = {
+    Failure.TOO_LARGE: DropReason.TOO_LARGE,
+    Failure.UNDELIVERABLE: DropReason.NEVER_ACKNOWLEDGED,
+}
 
 
 def publish_bytes(entry: Entry, qos: int, identifiers: bytes) -> int:
@@ -83,6 +89,7 @@ class Sender:
         "_has_moved",
         "_is_behind",
         "_overtaking",
+        "_receipts",
         "_stall_timer",
         "_watches_after_answer",
         "_window",
@@ -92,8 +99,11 @@ class Sender:
         "shared",
     )
 
-    def __init__(self, client: Client, window: Window) -> None:
+    def __init__(
+        self, client: Client, window: Window, receipts: ClientReceipts | None = None
+    ) -> None:
         self._client = client
+        self._receipts = receipts
         self._window = window
         self.packet_bytes_max = client.peer.packet_bytes_max
         self.authorizer: Authorizer | None = None
@@ -128,14 +138,19 @@ class Sender:
         ):
             return False
         if entry.expires_ms and client.router.has_expired(entry):
+            self._report(entry, qos, Failure.NONE)
             return True
         if self.packet_bytes_max and self._is_too_large(entry, qos, options):
+            self._report(entry, qos, Failure.TOO_LARGE)
             return True
         client.metrics.delivered += 1
+        packet_id = window.begin(qos) if qos else 0
+        if qos and self._receipts is not None:
+            self._receipts.sent(entry, packet_id)
         client.peer.publish(
             entry,
             qos,
-            window.begin(qos) if qos else 0,
+            packet_id,
             dup=False,
             retain=options.retain and entry.flags & RETAINED != 0,
             identifiers=options.identifiers,
@@ -202,6 +217,8 @@ class Sender:
             if qos:
                 self._has_moved = True
                 window.note_sent(inflight)
+                if self._receipts is not None:
+                    self._receipts.sent(entry, inflight.packet_id, inflight.state)
                 if inflight.offset >= 0:  # else it is in memory only, and may go to another member
                     inflight.entry = None
             else:
@@ -377,8 +394,16 @@ class Sender:
             inflight.owner.add_dead_letter(
                 DeadLetter(entry, failure, now_ms, inflight.attempts, erase)
             )
+        self._report(entry, inflight.qos, failure, inflight)
         self._window.discard(inflight)
         return False
+
+    def _report(
+        self, entry: Entry, qos: int, failure: Failure, inflight: InFlightMessage | None = None
+    ) -> None:
+        """Publish the receipt of a message that is not sent."""
+        if qos and self._receipts is not None:
+            self._receipts.dropped(entry, _DROP_REASONS.get(failure), inflight)
 
     def _failure(self, inflight: InFlightMessage, entry: Entry) -> Failure | None:
         """Return why a delivery is not sent.

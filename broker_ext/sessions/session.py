@@ -156,6 +156,8 @@ class Session:
                 not f.state & RECEIVED for f in subscriber.window.inflights.values()
             )
             client.metrics.drop(DropReason.SESSION_ENDED, unacknowledged)
+            if subscriber.receipts is not None:
+                subscriber.receipts.clean_session_ended()
         elif keeps:
             self._save(record, unsent_qos0_after)
         else:

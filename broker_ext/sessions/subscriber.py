@@ -7,10 +7,12 @@ import asyncio
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.ledger import Changes, InFlightMessage
 from broker_ext.delivery.window import PACKET_IDS, Window
+from broker_ext.events.receipts import ClientReceipts
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.reader import Reader
 from broker_ext.history.retained import RetainedBacklog
@@ -62,6 +64,7 @@ class Subscriber:
         "feeds",
         "keeps_qos0",
         "member",
+        "receipts",
         "retained",
         "saving",
         "sender",
@@ -90,7 +93,12 @@ class Subscriber:
         self._last_missed = 0
         size = min(client.parts.settings.max_inflight, client.peer.receive_maximum)
         self.window = Window(size, max(size, AHEAD_MIN) if self.durable else 0, record)
-        self.sender = Sender(client, self.window)
+        self.receipts: ClientReceipts | None = None
+        if (receipts := client.parts.receipts) is not None:
+            self.receipts = ClientReceipts(
+                receipts, client.id, self.window, is_durable=self.durable
+            )
+        self.sender = Sender(client, self.window, self.receipts)
         self.retained = RetainedBacklog(self, router.retained)
         self.retained.restore(snapshot.subscriptions, client.committer.last)
         self.cursor = Cursor(
@@ -199,6 +207,8 @@ class Subscriber:
             or len(window.inflights) >= PACKET_IDS
         ):
             self.client.metrics.drop(DropReason.QUEUE_FULL)
+            if self.receipts is not None:
+                self.receipts.dropped(entry, DropReason.QUEUE_FULL)
         elif waits:
             self.sender.send_after_commit(window.queue(entry, qos, options))
         else:
@@ -297,8 +307,12 @@ class Subscriber:
     def reader(self) -> Reader:
         """Make a reader for the session's subscriptions, without those of groups."""
         own = (s for s in self.subscriptions.values() if not is_shared(s.filter))
-        client = self.client
-        return Reader(client.committer, own, client_id=client.id, router=client.router)
+        client, on_stale = self.client, None
+        if client.parts.receipts is not None and client.record is not None:
+            on_stale = partial(client.parts.receipts.passed_over, client.id, client.record)
+        return Reader(
+            client.committer, own, client_id=client.id, router=client.router, on_stale=on_stale
+        )
 
     def reached(self) -> None:
         """The cursor is live. The first time, this verifies the stored position."""
@@ -357,6 +371,8 @@ class Subscriber:
 
     def rewind(self) -> None:
         """Give back the claimed entries that were never sent, and move the cursor before them."""
+        if self.receipts is not None and self.durable:
+            self.receipts.rewound(self.subscriptions)
         offset = self.window.release_unsent()
         if offset is not None:
             self.cursor.go_back(offset)

@@ -311,6 +311,8 @@ class Subscriptions:
             return codes
         backlogs = sum(map(self._has_backlog, self._counted.intersection(filters)))
         with self._subscriber.paused():
+            if self._subscriber.receipts is not None:
+                record.collect()  # what is claimed is not part of the backlog that is dropped
             op = Unsubscribe(record.consumer_id, record.incarnation, tuple(filters))
             if not await self._save(op):
                 return [REFUSED] * len(filters)

@@ -16,7 +16,7 @@ from typing import Any, Final
 from interop.bench import brokers, hooking, queueing, resuming, storing, watching
 from interop.bench.comparing import cluster_goals, compare, goals, is_chosen, overview, tell
 from interop.bench.fleet import compare as fleet
-from interop.bench.fleet import soak
+from interop.bench.fleet import events, soak
 from interop.bench.scenarios import FULL, TINY
 
 _QUICK: Final = 1
@@ -35,6 +35,7 @@ def _arguments() -> argparse.Namespace:
         nargs="?",
         choices=(
             "fleet",
+            "events",
             "soak",
             "brokers",
             "cluster",
@@ -46,6 +47,7 @@ def _arguments() -> argparse.Namespace:
         ),
         default="brokers",
         help="fleet: many devices with one message in flight each, beside Mosquitto; "
+        "events: the CPU of a wake with and without events and receipts; "
         "soak: memory and disk over a long run; "
         "brokers: every broker that is installed (default); cluster: ours alone, and with "
         "another node; resume: what coming back and "
@@ -143,6 +145,9 @@ def main() -> None:
     tell(host)
     if arguments.what == "fleet":
         texts, figures = _fleet(arguments)
+    elif arguments.what == "events":
+        devices, seconds = arguments.devices or fleet.DEVICES, arguments.seconds or fleet.SECONDS
+        texts, figures = events.run(arguments.stores, devices, seconds, arguments.repeat)
     elif arguments.what == "soak":
         devices, seconds = arguments.devices or soak.DEVICES, arguments.seconds or soak.SECONDS
         texts, figures = soak.run(arguments.stores, devices, seconds)

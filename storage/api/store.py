@@ -39,6 +39,7 @@ from storage.api.records import (
     Will,
     WillHeader,
 )
+from storage.api.reports import Reported
 from storage.system.timeline import ClockReading, Timeline
 
 T = TypeVar("T")
@@ -54,6 +55,7 @@ class Batch:
     uses_reserve: the batch may use the space that is kept back for deletions.
     is_nearly_full: the store sets this if the commit has left the disk nearly full
         (storage.disk.space).
+    reports: what the operations have left for the broker to publish. The store sets it.
     """
 
     entries: list[Entry] = field(default_factory=list)
@@ -62,6 +64,7 @@ class Batch:
     blocks: list[bytes] = field(default_factory=list, repr=False)  # no payload in logs (P13)
     uses_reserve: bool = field(default=False, compare=False)
     is_nearly_full: bool = field(default=False, compare=False)
+    reports: Sequence[Reported] = field(default=(), repr=False, compare=False)
 
 
 def settle(future: asyncio.Future[T], result: T | BaseException) -> None:

@@ -27,12 +27,13 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache, partial
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from storage.api import Batch, Entry, Op, Outcome, Retain, Store, StoreWill, settle
 from storage.api.errors import StoreError, StoreFull, StoreUnavailable
+from storage.api.reports import Reported
 from storage.commit.recent import Recent
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
@@ -189,6 +190,8 @@ class Committer:
         self.timeline = Timeline()
         """Gives the dates of broker times (storage.commit.timekeeper)."""
         self.on_health: Callable[[StoreError | None], None] | None = None
+        self.on_reports: Callable[[Sequence[Reported]], None] = lambda _: None
+        """Called with ``Batch.reports``, after the outcomes of that batch."""
         self._loop = asyncio.get_running_loop()
         self.open_batch = _Open()
         """The batch that is being filled. For others it is an identity."""
@@ -292,7 +295,7 @@ class Committer:
         if not self.full:
             return await self.apply(op)
         future: asyncio.Future[list[Outcome]] = self._loop.create_future()
-        self.store.submit(Batch([], [op], self.clock.now_ms()), partial(settle, future))
+        self._submit(Batch([], [op], self.clock.now_ms()), partial(settle, future))
         self._deleting.add(future)
         future.add_done_callback(self._deleting.discard)
         (outcome,) = await future
@@ -427,7 +430,7 @@ class Committer:
             not batch.entries
             or self._reserve_used_bytes + batch.appended_bytes <= RESERVE_USE_BYTES_MAX
         )
-        self.store.submit(sent, partial(self._answered, batch, sent))
+        self._submit(sent, partial(self._answered, batch, sent))
 
     def _answered(self, batch: _Open, sent: Batch, result: list[Outcome] | BaseException) -> None:
         if not isinstance(result, BaseException):
@@ -447,6 +450,14 @@ class Committer:
             log.warning("the disk has space again: publishers continue")
         if self.on_health is not None:
             self.on_health(StoreFull("the disk is nearly full") if is_nearly_full else None)
+
+    def _submit(self, batch: Batch, done: Callable[[list[Outcome] | BaseException], None]) -> None:
+        def applied(result: list[Outcome] | BaseException) -> None:
+            done(result)
+            if batch.reports and not (self._closed or isinstance(result, BaseException)):
+                self.on_reports(batch.reports)
+
+        self.store.submit(batch, applied)
 
     def _done(self, batch: _Open, result: list[Outcome] | BaseException) -> None:
         if isinstance(result, BaseException):

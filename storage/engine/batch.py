@@ -143,6 +143,7 @@ def apply(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
     else:
         for block in batch.blocks:
             history.append_block(txn, block)
+    batch.reports = history.reports = []
     outcomes = _outcomes(txn, history, batch)
     history.save(txn)
     return outcomes

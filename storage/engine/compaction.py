@@ -26,6 +26,7 @@ from storage.engine.history import WriterState
 from storage.engine.index import FilterIndex
 from storage.engine.records import progress_of, records, subscriptions_of
 from storage.engine.removal import Matches, Removal
+from storage.engine.reports import DeletionReports
 from storage.engine.tasks import CompactionTask
 from storage.rows.blocks import Block
 from storage.rows.index import UNKNOWN, IndexEntry
@@ -77,6 +78,7 @@ class _Pruning:
         self._topics = self._bytes = self._waste = 0
         self._to_revisit: list[int] = []
         self.removal = Removal(txn, history, op.now_ms)
+        self._reports = DeletionReports(txn, history)
         self.expired = self.superseded = 0
 
     def close(self) -> bool:
@@ -127,6 +129,7 @@ class _Pruning:
                 removal.drop_damaged(block_range)
                 continue
             matches = self._match(block)
+            self._topics += self._reports.forced(block, count, op.now_ms)
             removal.lose(block, range(count), matches)
             removal.keep_only(block_range, block, range(count, block.count), matches)
             if count < block.count:
@@ -373,6 +376,7 @@ class _Pruning:
             superseded = self._superseded(block, needed - expired)
             self.expired += len(expired - in_flight)
             self.superseded += len(superseded - in_flight)
+            self._topics += self._reports.stale(block, expired - in_flight, superseded - in_flight)
             owed = needed - expired - superseded
         for at in sorted(in_flight - owed):
             # one of an offline consumer gets its task when that consumer returns, or is deleted

@@ -38,7 +38,7 @@ from storage.api import (
     notice_s,
 )
 from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
-from storage.engine import index, losses
+from storage.engine import index, losses, reports
 from storage.engine.activity import bring_online, go_back, take_offline
 from storage.engine.backlogs import Counting, backlog_owner_of
 from storage.engine.filter_state import start_of
@@ -279,6 +279,7 @@ def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
         ]
         if position < was_at:
             moved += [sub for sub in subscriptions_of(txn, record.id) if sub.filter not in wanted]
+        reports.denied_backlogs(txn, history, record, progress.cursor, had=had, wanted=wanted)
         for sub in wanted.values():
             _replace_subscription(txn, history, progress, had[sub.filter], sub)
             if sub != had[sub.filter]:
@@ -317,6 +318,7 @@ def unsubscribe(txn: WriteTxn, history: WriterState, op: Unsubscribe) -> tuple[b
     was_there: list[bool] = []
     with _online(txn, history, op) as (record, progress):
         subs = {unwanted: _subscription(txn, record, unwanted) for unwanted in op.filters}
+        reports.subscriptions_given_up(txn, history, record, progress.cursor, subs)
         for unwanted in op.filters:
             before = subs.pop(unwanted, None)
             was_there.append(before is not None)
@@ -441,6 +443,8 @@ def _delete(
     except RecordDamaged:
         progress = _forget_damaged_claims(txn, record)
     lost = None if why is None else _lose(txn, history, record, progress, subs, why)
+    messages = 0 if lost is None else lost.messages
+    reports.consumer_deleted(txn, history, record, progress, subs, why=why, messages=messages)
     bring_online(txn, history, progress, subs)
     history.journal.end(progress)
     for sub in subs:

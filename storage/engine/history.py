@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from storage.api import Entry
 from storage.api.errors import RecordDamaged
+from storage.api.reports import Reported
 from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.filter_state import FilterState, FilterStates
 from storage.engine.journal import Journal
@@ -32,6 +33,8 @@ class WriterState:
         self.journal = Journal()
         self.unindexed = UnindexedBlocks()
         self.lends = True
+        self.reports: list[Reported] = []
+        """``Batch.reports`` of the batch that is being applied."""
         self._before = identity, ends.values()
         self._saved = ends.values()
         self._is_dirty = False

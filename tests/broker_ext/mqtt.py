@@ -220,6 +220,7 @@ class Broker:
             await sink.dispatcher.abandon()
             await sink.sender.close()
         self.core.committer.close()
+        await self.core.announcer.reports.close()
         if self.store._pump is not None:
             self.store._pump.cancel()
         if isinstance(self.store.inner, MemoryStore):

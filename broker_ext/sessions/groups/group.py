@@ -144,6 +144,7 @@ class Group:
             return
         self.metrics.drop(DropReason.SESSION_ENDED, len(self.unassigned))
         for inflight in self.unassigned.inflights[:]:
+            self._report(inflight, DropReason.SESSION_ENDED)
             self.settle(inflight)
         record = self.record
         if self.durable:
@@ -281,6 +282,7 @@ class Group:
                 self.record.read(self.unassigned.inflights[:FETCH_MAX])
                 return
             if self.router.has_expired(entry):
+                self._report(entry, DropReason.EXPIRED)
                 self.settle(inflight)
                 continue
             member, fits = self.turns.choose(entry, inflight.forbidden)
@@ -294,6 +296,7 @@ class Group:
                     self.metrics.drop(DropReason.SLOW_CLIENT)
                 elif inflight.forbidden:
                     self.metrics.drop(DropReason.FORBIDDEN)
+                    self._report(entry, DropReason.FORBIDDEN)
                 else:
                     self.too_large(entry, inflight.attempts)
                 self.settle(inflight)
@@ -366,12 +369,14 @@ class Group:
             or unassigned.memory_bytes >= settings.max_queued_bytes
         ):
             self.metrics.drop(DropReason.QUEUE_FULL)
+            self._report(entry, DropReason.QUEUE_FULL)
         else:
             unassigned.put(self._new_delivery(entry))
 
     def too_large(self, entry: Entry, attempts: int = 0) -> None:
         """Give up a message that is too large for all online members [MQTT5-3.1.2-25]."""
         self.metrics.drop(DropReason.TOO_LARGE)
+        self._report(entry, DropReason.TOO_LARGE)
         now_ms = self.committer.clock.now_ms()
         self.add_dead_letter(DeadLetter(entry, Failure.TOO_LARGE, now_ms, attempts))
 
@@ -489,7 +494,10 @@ class Group:
             self.record.bind()
 
     def reader(self) -> Reader:
-        return Reader(self.committer, [self.subscription], router=self.router)
+        receipts, on_stale = self.groups.receipts, None
+        if receipts is not None:
+            on_stale = partial(receipts.passed_over, self.name, self.record)
+        return Reader(self.committer, [self.subscription], router=self.router, on_stale=on_stale)
 
     def read(self, inflights: Iterable[InFlightMessage]) -> None:
         self.record.read(inflights)
@@ -534,7 +542,13 @@ class Group:
         """End a QoS 2 delivery that its member cannot finish, and no other one may have."""
         if not inflight.state & PAST:
             self.metrics.drop(DropReason.SESSION_ENDED)
+            self._report(inflight, DropReason.SESSION_ENDED)
         self.settle(inflight)
+
+    def _report(self, dropped: Entry | GroupDelivery, reason: DropReason) -> None:
+        """Publish the receipt of a message that no member gets."""
+        if self.groups.receipts is not None:
+            self.groups.receipts.group_dropped(self.name, self.record, dropped, reason)
 
     def receive(self, inflight: InFlightMessage) -> bool:
         return self.record.receive(inflight)

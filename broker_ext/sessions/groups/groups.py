@@ -20,6 +20,7 @@ from typing import Final
 from weakref import WeakSet
 
 from broker_ext.config.settings import Settings
+from broker_ext.events.receipts import Receipts
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
@@ -72,6 +73,7 @@ class Groups:
         self.metrics = router.metrics
         self.settings = settings
         self.losses = losses
+        self.receipts: Receipts | None = None
         self.stopping = False
         """The broker stops: no delivery is assigned any more."""
         self.incarnation = os.urandom(INCARNATION_BYTES)
@@ -262,6 +264,15 @@ class Groups:
         group.awaits_history = False
         group.follow(head, follows)
         record.save_position(lazy=False)
+
+    def takes(self, topic: bytes) -> bool:
+        """Whether a group that follows the history takes the messages of a topic."""
+        return any(group.durable and matches(group.filter, topic) for group in self.groups.values())
+
+    def name_of(self, client_id: bytes) -> bytes:
+        """Return the shared subscription of a group's record, or the client id if none has it."""
+        names = (name for name, one in self.groups.items() if one.record.client_id == client_id)
+        return next(names, client_id)
 
     def recipient(self, client_id: bytes, message: Entry) -> tuple[Subscriber | None, int]:
         """Find a durable member for a message that was a dead letter.

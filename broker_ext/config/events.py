@@ -1,0 +1,17 @@
+"""The option ``receipts``. ``broker_ext.events`` publishes them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from broker_ext.wire import valid_filter
+
+
+def receipt_filters(names: Iterable[str]) -> tuple[str, ...]:
+    """Read ``receipts`` of the configuration. Raises ValueError."""
+    for name in names:
+        if not valid_filter(name.encode()) or "\0" in name:
+            raise ValueError(f"receipts has {name!r}, which is no topic filter [MQTT-4.7.1]")
+        if name.startswith("$"):  # a receipt for a receipt would never end
+            raise ValueError(f"receipts has {name!r}; topics that begin with $ get no receipts")
+    return tuple(dict.fromkeys(names))

@@ -1,0 +1,81 @@
+"""Makes the parts that publish events and receipts, and connects those that the options ask for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from broker_ext.config.settings import Settings
+from broker_ext.events.presence import Presence
+from broker_ext.events.publisher import EventPublisher
+from broker_ext.events.receipts import Receipts
+from broker_ext.events.reports import Reports
+from broker_ext.history.losses import Losses
+from broker_ext.metrics.events import text_of
+from broker_ext.routing.router import Router
+from storage.api import GROUP, LostBacklog, WillHeader
+from storage.api.reports import BRIDGE
+
+
+class SharedSubscriptions(Protocol):
+    """What receipts need of the groups, which stand above them."""
+
+    def takes(self, topic: bytes) -> bool:
+        """Whether a group that follows the history takes the messages of a topic."""
+        ...
+
+    def name_of(self, client_id: bytes) -> bytes:
+        """Return the shared subscription of a group's record."""
+        ...
+
+
+class Announcer:
+    """The events and receipts of one broker.
+
+    wills: all that the store had when it was opened.
+    presence: None = the option ``events`` is off.
+    receipts: None = the option ``receipts`` is empty.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        settings: Settings,
+        losses: Losses,
+        groups: SharedSubscriptions,
+        wills: Iterable[WillHeader],
+    ) -> None:
+        self._settings = settings
+        self._groups = groups
+        self._left = [will for will in wills if will.client_id[:1] == b"\0"]
+        self._publisher = EventPublisher(router)
+        self._presence = Presence(self._publisher)
+        receipts = Receipts(self._publisher, settings.receipts, groups.takes)
+        self.presence = self._presence if settings.events else None
+        self.receipts = receipts if settings.receipts else None
+        self.reports = Reports(receipts, has_events=settings.events)
+        if settings.receipts:
+            router.has_receipts, router.on_routed = receipts.wants, receipts.routed
+        if settings.events or settings.receipts:
+            losses.on_recorded = self._loss_recorded
+        router.committer.on_reports = self.reports.add
+
+    async def start(self) -> None:
+        """Publish what the last run of the broker has left. Call this when the sinks and
+        ``history_filters`` are in force, and before clients connect. Raises StoreError."""
+        left, self._left = self._left, []
+        await self._presence.recover(left)
+        await self.reports.start(left, self._settings.receipts)
+
+    def _loss_recorded(self, lost: LostBacklog, is_remote: bool) -> None:
+        name = lost.client_id
+        if is_remote:
+            if self._settings.events:
+                name = name.removeprefix(BRIDGE)
+                fields = {"bridge": text_of(name), "code": lost.code, "reason": lost.reason}
+                self._publisher.add("bridge_session_lost", name, fields)
+            return
+        if name.startswith(GROUP):
+            name = self._groups.name_of(name)
+        if lost.kind == "skipped" and (name[:1] != b"\0" or name.startswith(BRIDGE)):
+            self._publisher.gap(name, lost.reason, lost.messages)

@@ -1,0 +1,101 @@
+"""Reports: what a transaction has deleted, stored by that transaction until the broker has told it.
+
+The event loop assigns offsets, so an operation cannot append a message to the history. It stores a
+*report* instead. The broker publishes the events of a report and deletes it in one later batch, so
+each event is published once, whenever the process dies.
+
+Rule 1. The store makes reports while it has the consumer ``REPORTING``. The subscriptions of that
+        consumer have QoS 0, and are the filters of the messages that get receipts.
+Rule 2. A report is stored as a will of the client id ``REPORT``. Like a will, it waits for a batch
+        that publishes it and has its ``DropWill``.
+Rule 3. A backlog may be too large for a report. So a subscriber that gives one up leaves a
+        *dropped backlog*: a consumer that is owed the same messages, and keeps them in the history
+        until the broker has read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from storage.api.entry import Entry
+from storage.api.records import Cause, Subscription
+
+REPORTING: Final = b"\x00reporting"
+REPORT: Final = b"\x00report"
+BRIDGE: Final = b"\x00bridge/"
+"""The client id of a bridge's session begins with this. It gets receipts as a client does."""
+
+DROPPED_PREFIX: Final = b"\x00dropped/"
+"""The client id of a dropped backlog begins with this, and goes on with its consumer id.
+
+Its ``user`` is the name of the subscriber, its ``login`` is the reason, and its ``qos0_after`` is
+the last offset that the subscriber was owed. Its subscriptions are those of a ``Debt``.
+"""
+DROPPED_INCARNATION: Final = b"dropped backlog "
+OPEN_ENDED: Final = 1 << 62
+"""The last offset of a dropped backlog until the broker has set it. The router logs messages for a
+subscription until it hears that the subscription is gone."""
+
+
+class Debt(NamedTuple):
+    """What one subscriber was owed.
+
+    name: the client id, or the shared subscription of a group.
+    subscriptions: each was owed its messages above ``from_offset``, and has had those between
+        ``subscribed_at`` and there. One with QoS 0 goes on, so its messages are not lost.
+    in_flight: the offsets of the deliveries that were not acknowledged.
+    """
+
+    name: bytes
+    subscriptions: Sequence[Subscription]
+    in_flight: Sequence[int] = ()
+
+
+class SessionDeleted(msgspec.Struct, tag=1, array_like=True, frozen=True):
+    """A persistent session was deleted.
+
+    messages: how many messages were queued for the session, or in flight.
+    """
+
+    client_id: bytes
+    user: bytes
+    cause: Cause
+    messages: int
+
+
+class MessagesDeleted(msgspec.Struct, tag=2, array_like=True, frozen=True):
+    """Compaction has deleted messages of one block that some of these subscribers were owed.
+
+    messages: each without its payload, and with "expired", "superseded" or "retention".
+    """
+
+    messages: Sequence[tuple[Entry, str]]
+    debts: Sequence[Debt]
+
+
+class StoredReport(NamedTuple):
+    """A report, and the incarnation of its will."""
+
+    key: bytes
+    report: SessionDeleted | MessagesDeleted
+
+
+class DroppedBacklog(NamedTuple):
+    """A dropped backlog that was made.
+
+    is_open_ended: the broker has to set its last offset.
+    """
+
+    consumer_id: int
+    client_id: bytes
+    is_open_ended: bool
+
+
+Reported: TypeAlias = StoredReport | DroppedBacklog
+"""What the operations of a batch have left for the broker."""
+
+encode_report: Final = msgspec.msgpack.Encoder().encode
+decode_report: Final = msgspec.msgpack.Decoder(SessionDeleted | MessagesDeleted).decode

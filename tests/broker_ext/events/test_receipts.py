@@ -1,0 +1,386 @@
+"""Each way that a message can end has one receipt for each subscriber."""
+
+import asyncio
+import random
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from broker_ext.config.filters import FilterRule
+from broker_ext.events import reports
+from broker_ext.wire import Properties, Property, Puback, Publish, Pubrec, Pubrel
+from tests.broker_ext.events.backend import (
+    OPTIONS,
+    assert_nothing_is_left,
+    heard,
+    listen,
+    receipts,
+    send,
+    settled,
+)
+from tests.broker_ext.mqtt import running
+
+ONE_AT_A_TIME = Properties(((Property.RECEIVE_MAXIMUM, 1),))
+
+
+@pytest.fixture
+async def broker(request, files):
+    async with running(files, **OPTIONS, **getattr(request, "param", {})) as broker:
+        await listen(broker)
+        yield broker
+        await assert_nothing_is_left(broker)
+
+
+def with_options(**options):
+    return pytest.mark.parametrize("broker", [options], indirect=True, ids=[""])
+
+
+def numbers(count):
+    return [b"%d" % number for number in range(count)]
+
+
+async def compact(broker, after_s):
+    broker.clock.advance(ms=after_s * 1000)
+    await broker.core.retention.prune()
+
+
+@pytest.mark.parametrize("clean", [False, True])
+@pytest.mark.parametrize("version", [4, 5])
+async def test_the_receipt_follows_the_acknowledgement(broker, clean, version):
+    device = await broker.subscriber(b"dev", b"cmd/dev", b"other", clean=clean, version=version)
+    await send(broker, b"cmd/dev", b"\xff\x00")
+    await send(broker, b"other", b"2")
+    packets = await device.publishes(2, ack=False)
+    assert await receipts(broker) == []
+    device.send(*(Puback(packet.packet_id) for packet in packets * 2))
+    await device.quiet()
+    (receipt,) = await heard(broker, "delivered")
+    assert receipt["on"] == b"$events/delivered/dev"
+    assert (receipt["id"], receipt["topic"], receipt["publisher"]) == (
+        b"\xff\x00",
+        "cmd/dev",
+        "sender",
+    )
+
+
+async def test_qos_2_is_delivered_at_its_pubrec_and_not_again_after_a_crash(broker):
+    device = await broker.subscriber(b"dev", (b"cmd/dev", 2))
+    await (await broker.connect(b"sender", clean=True)).deliver(b"cmd/dev", b"1", qos=2)
+    device.send(Pubrec((await device.next(Publish)).packet_id))
+    await device.next(Pubrel)
+    await broker.crash_and_restart()
+    await broker.core.forget(b"dev")
+    (receipt,) = await heard(broker, "delivered", "dropped")
+    assert (receipt["event"], receipt["correlation_data"]) == ("delivered", None)
+
+
+async def test_an_acknowledgement_that_overtakes_the_redelivery_loses_no_receipt(broker):
+    device = await broker.subscriber(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"1")
+    packet = await device.next(Publish)
+    await broker.crash_and_restart()
+    device = await broker.dial()
+    device.send(device.connect_packet(b"dev"), Puback(packet.packet_id))
+    await device.any()
+    assert await device.payloads(1) == [b"1"]
+    await device.quiet()
+    assert await receipts(broker) == [("dev", b"1", "delivered")]
+
+
+async def test_a_rejection_has_its_reason_code(broker):
+    device = await broker.subscriber(b"dev", b"cmd/dev", version=5)
+    await send(broker, b"cmd/dev", b"1")
+    device.send(Puback((await device.next(Publish)).packet_id, 0x83))
+    await device.quiet()
+    (receipt,) = await heard(broker, "delivered", "dropped")
+    assert (receipt["reason"], receipt["reason_code"]) == ("rejected", 0x83)
+
+
+@with_options(history_filters=("#",))
+async def test_a_command_without_a_subscriber_has_its_receipt_before_its_puback(broker):
+    await broker.subscriber(b"spy", (b"#", 0))
+    await send(broker, b"cmd/dev", b"1")
+    await broker.crash_and_restart()
+    assert await receipts(broker) == [(None, b"1", "no_subscriber")]
+
+
+@pytest.mark.parametrize("clean", [False, True])
+async def test_a_command_that_is_too_large(broker, clean):
+    small = Properties(((Property.MAXIMUM_PACKET_SIZE, 100),))
+    await broker.subscriber(b"dev", b"cmd/dev", version=5, clean=clean, properties=small)
+    await send(broker, b"cmd/dev", b"1", payload=bytes(200))
+    assert await receipts(broker) == [("dev", b"1", "too_large")]
+
+
+@with_options(max_delivery_attempts=1)
+async def test_a_command_that_is_never_acknowledged(broker):
+    device = await broker.subscriber(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"1")
+    await device.next(Publish)
+    await device.cut()
+    await broker.connect(b"dev")
+    await broker.turns(lambda: broker.is_idle(b"dev"))
+    assert await receipts(broker) == [("dev", b"1", "never_acknowledged")]
+
+
+@with_options(max_queued_messages=1)
+async def test_a_clean_session_with_a_full_queue_ends(broker):
+    options = {"clean": True, "version": 5, "properties": ONE_AT_A_TIME}
+    device = await broker.subscriber(b"dev", b"cmd/dev", **options)
+    await send(broker, b"cmd/dev", b"1", b"2", b"3")
+    await device.cut()
+    assert [(e["id"], e["reason"], e["in_flight"]) for e in await heard(broker, "dropped")] == [
+        (b"3", "queue_full", False),
+        (b"1", "session_ended", True),
+        (b"2", "session_ended", False),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("end", "reason"),
+    [("forget", "session_reset"), ("expire", "session_expired"), ("clean", "session_ended")],
+)
+async def test_a_deleted_session_has_receipts_for_its_whole_backlog(broker, end, reason):
+    device = await broker.subscriber(b"dev", b"cmd/#", b"cmd/dev", b"other", version=5, expiry=9)
+    await broker.sleeper(b"bystander", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"sent")
+    await device.cut()
+    await send(broker, b"cmd/dev", *numbers(600))
+    await send(broker, b"other", b"none")
+    await compact(broker, 5)
+    if end == "forget":
+        await broker.core.forget(b"dev")
+    elif end == "clean":
+        await broker.connect(b"dev", clean=True)
+    else:
+        broker.clock.advance(ms=5000)
+        await broker.core._expire()
+    assert [(e["id"], e["reason"], e["in_flight"]) for e in await heard(broker, "dropped")] == [
+        (one, reason, one == b"sent") for one in (b"sent", *numbers(600))
+    ]
+    assert len(await (await broker.connect(b"bystander")).payloads(601)) == 601
+
+
+async def test_a_command_that_comes_while_the_deletion_is_committed_has_its_receipt(broker):
+    await broker.sleeper(b"dev", b"cmd/dev")
+    sender = await broker.connect(b"sender", clean=True)
+    await settled(broker)
+    gate = broker.store.hang_submit()
+    forgetting = asyncio.ensure_future(broker.core.forget(b"dev"))
+    await gate.reached.wait()
+    sender.publish(b"cmd/dev")
+    await broker.turns(lambda: broker.core.committer.open_batch.entries)
+    gate.release()
+    await forgetting
+    await sender.next(Puback)
+    await sender.deliver(b"cmd/dev", b"")
+    reasons = [event["reason"] for event in await heard(broker, "dropped")]
+    assert sorted(reasons) == ["no_subscriber", "session_reset"]
+
+
+@pytest.mark.parametrize("commits", range(1, 8))
+async def test_a_crash_at_any_commit_of_a_deletion_loses_and_repeats_nothing(broker, commits):
+    device = await broker.subscriber(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"sent")
+    await device.cut()
+    await send(broker, b"cmd/dev", *numbers(9), payload=bytes(100_000))  # three to a page
+    await settled(broker)
+    gate = broker.store.hang_submit(nth=commits + 1)
+    await broker.core.forget(b"dev")
+    waits = [asyncio.ensure_future(one) for one in (gate.reached.wait(), settled(broker))]
+    await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+    for one in waits:
+        one.cancel()
+    await broker.crash_and_restart()
+    await send(broker, b"cmd/dev", b"late")
+    reset, *dropped = await heard(broker, "reset", "dropped")
+    assert (reset["event"], reset["messages"]) == ("reset", 10)
+    assert sorted((e["id"], e["reason"]) for e in dropped) == sorted(
+        [*((one, "session_reset") for one in (b"sent", *numbers(9))), (b"late", "no_subscriber")]
+    )
+
+
+async def test_an_unsubscribe_drops_what_no_other_subscription_gets(broker):
+    options = {"version": 5, "properties": ONE_AT_A_TIME}
+    device = await broker.subscriber(b"dev", b"cmd/#", b"cmd/kept", **options)
+    await send(broker, b"cmd/dev", *numbers(1100))  # some are claimed, and some are not
+    await send(broker, b"cmd/kept", b"kept")
+    await device.next(Publish)
+    await device.unsubscribe(b"cmd/#")
+    await device.cut()
+    device = await broker.connect(b"dev")
+    assert await device.payloads(2) == [b"0", b"kept"]
+    await device.quiet()
+    assert Counter(await receipts(broker)) == Counter(
+        ("dev", one, "delivered" if one in {b"0", b"kept"} else "unsubscribed")
+        for one in (*numbers(1100), b"kept")
+    )
+
+
+@pytest.mark.parametrize("first", ["compaction", "session"])
+async def test_an_expired_command_has_one_receipt_for_each_who_waited(broker, first):
+    online = await broker.subscriber(b"online", b"cmd/all")
+    await broker.sleeper(b"gone", b"cmd/all")
+    await broker.sleeper(b"late", b"cmd/+", b"cmd/all")
+    await send(broker, b"cmd/all", b"1", expiry=5)
+    await broker.sleeper(b"new", b"cmd/all")
+    await online.publishes(1)
+    await online.quiet()
+    await settled(broker)
+    broker.clock.advance(ms=6000)
+    if first == "compaction":
+        await compact(broker, 0)
+    await (await broker.connect(b"late")).quiet()
+    await settled(broker)
+    await compact(broker, 0)
+    assert sorted(await receipts(broker)) == [
+        ("gone", b"1", "expired"),
+        ("late", b"1", "expired"),
+        ("online", b"1", "delivered"),
+    ]
+
+
+@pytest.mark.parametrize("commits", range(1, 5))
+async def test_a_crash_repeats_no_receipt_of_an_expired_broadcast(broker, commits, monkeypatch):
+    monkeypatch.setattr(reports, "PAGE", 50)
+    for name in numbers(70):
+        await broker.sleeper(name, b"cmd/all")
+    await send(broker, b"cmd/all", b"1", expiry=5)
+    await compact(broker, 1)
+    await settled(broker)
+    broker.clock.advance(ms=6000)
+    gate = broker.store.hang_submit(nth=commits + 1)
+    compacting = asyncio.ensure_future(compact(broker, 0))
+    with suppress(TimeoutError):  # there are fewer commits
+        await asyncio.wait_for(gate.reached.wait(), 0.3)
+    compacting.cancel()
+    await broker.crash_and_restart()
+    await compact(broker, 1)
+    expected = [(name.decode(), b"1", "expired") for name in numbers(70)]
+    assert sorted(await receipts(broker)) == sorted(expected)
+
+
+@with_options(filters=(FilterRule(b"cmd/#", keep_latest=True),))
+@pytest.mark.parametrize("compacts", [False, True])
+async def test_a_superseded_command(broker, compacts):
+    await broker.sleeper(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"1", b"2")
+    if compacts:
+        await compact(broker, 10)
+    device = await broker.connect(b"dev")
+    assert await device.payloads(1) == [b"2"]
+    await device.quiet()
+    assert sorted(await receipts(broker)) == [
+        ("dev", b"1", "superseded"),
+        ("dev", b"2", "delivered"),
+    ]
+
+
+@with_options(max_age_s=100)
+async def test_max_age_has_receipts_for_what_it_deletes_and_for_the_rest(broker):
+    device = await broker.subscriber(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"sent")
+    await device.cut()
+    await send(broker, b"cmd/dev", b"old")
+    await compact(broker, 60)
+    await send(broker, b"cmd/dev", b"young")
+    await heard(broker)  # or the backend is reset, too
+    await compact(broker, 60)
+    assert sorted(
+        (e["id"], e["reason"], e["in_flight"]) for e in await heard(broker, "dropped")
+    ) == [
+        (b"old", "retention", False),
+        (b"sent", "retention", True),
+        (b"young", "session_reset", False),
+    ]
+
+
+@with_options(max_bytes=2_000_000)
+async def test_a_dropped_backlog_costs_no_bystander_its_session(broker):
+    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.sleeper(b"bystander", b"cmd/other")
+    await send(broker, b"cmd/other", *numbers(4), payload=bytes(100_000))
+    await send(broker, b"cmd/dev", *numbers(16), payload=bytes(100_000))
+    await compact(broker, 1)
+    assert await receipts(broker) == [("dev", one, "session_reset") for one in numbers(16)]
+    assert len(await (await broker.connect(b"bystander")).payloads(4)) == 4
+
+
+async def test_on_a_full_disk_a_deletion_makes_room_and_says_that_receipts_are_missing(broker):
+    await broker.sleeper(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"1")
+    sender = await broker.connect(b"sender", clean=True)
+    await settled(broker)
+    broker.store.fill()
+    sender.publish(b"cmd/dev")
+    await broker.turns(lambda: broker.core.committer.full)
+    await broker.core.forget(b"dev")
+    await broker.core.announcer.reports.published()
+    assert (await broker.store.backlog_owners())[-1].client_id == b"backend"
+    broker.store.heal()
+    assert await receipts(broker) == [("dev", "gap", "disk-full")]
+
+
+async def test_a_group_has_one_receipt_for_each_command(broker):
+    name = b"$share/g/cmd/jobs"
+    worker = await broker.subscriber(b"worker", name)
+    await send(broker, b"cmd/jobs", b"1")
+    await worker.publishes(1)
+    await worker.disconnect()
+    await worker.gone()
+    await send(broker, b"cmd/jobs", b"2", expiry=5)
+    await send(broker, b"cmd/jobs", b"3")
+    await settled(broker)
+    await compact(broker, 6)
+    await settled(broker)
+    await broker.core.forget(b"worker")
+    assert await receipts(broker) == [
+        ("worker", b"1", "delivered"),
+        (name.decode(), b"2", "expired"),
+        (name.decode(), b"3", "session_ended"),
+    ]
+
+
+async def test_a_backend_may_subscribe_to_its_own_commands_and_their_receipts(broker):
+    client = await broker.subscriber(b"dev", b"cmd/dev", b"$events/delivered/dev")
+    await send(broker, b"cmd/dev", b"1")
+    assert [p.topic for p in await client.publishes(2)] == [b"cmd/dev", b"$events/delivered/dev"]
+    await client.quiet()
+    assert await receipts(broker) == [("dev", b"1", "delivered")]
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_whatever_happens_each_command_has_one_receipt(broker, seed):
+    chance = random.Random(seed)  # noqa: S311 - a seeded test
+    commands, acknowledged = [], set()
+    for step in range(80):
+        name = chance.choice([b"a", b"b", b"c"])
+        action = chance.choice(["send"] * 4 + ["wake"] * 3 + ["clean", "forget", "crash", "wait"])
+        if action == "send":
+            commands.append(b"%d" % step)
+            await send(broker, b"cmd/" + name, commands[-1], expiry=chance.choice([None, 5]))
+        elif action == "wake":
+            device = await broker.connect(name, version=5, expiry=20)
+            device.send_subscribe(b"cmd/" + name)
+            for packet in [*await device.until_ping(), *await device.until_ping()]:
+                if type(packet) is Publish and chance.random() < 0.6:
+                    acknowledged.add(packet.payload)
+                    device.send(Puback(packet.packet_id))
+            if chance.random() < 0.2:
+                await broker.crash_and_restart()
+            await device.cut()
+        elif action == "clean":
+            await (await broker.connect(name, clean=True)).cut()
+        elif action == "forget":
+            await broker.core.forget(name)
+        elif action == "crash":
+            await broker.crash_and_restart()
+        else:
+            await compact(broker, 8)
+            await broker.core._expire()
+    for name in (b"a", b"b", b"c"):
+        await broker.core.forget(name)
+    got = await receipts(broker)
+    assert sorted(one for _, one, _ in got) == sorted(commands)
+    assert {one for _, one, outcome in got if outcome == "delivered"} <= acknowledged

@@ -1,0 +1,230 @@
+"""Events of connections and sessions are durable messages."""
+
+import asyncio
+from urllib.parse import unquote_to_bytes
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from broker_ext.config.settings import read_settings
+from broker_ext.events import presence
+from broker_ext.events.publisher import LEVEL_BYTES_MAX, level_of
+from broker_ext.sessions.connect import delete_offline
+from broker_ext.wire import Connack, Puback, Reason
+from storage.api.errors import StoreUnavailable
+from storage.commit.committer import Committer
+from tests.broker_ext.events.backend import OPTIONS, heard, listen, receipts, send, settled
+from tests.broker_ext.mqtt import running, will
+
+
+@pytest.fixture
+async def broker(files):
+    async with running(files, **OPTIONS) as broker:
+        await listen(broker)
+        yield broker
+
+
+def kinds(events):
+    return [(event["event"], event.get("reason") or event.get("session")) for event in events]
+
+
+async def test_a_connection_has_two_events_with_one_id(broker):
+    device = await broker.connect(b"dev", user=b"ann", version=5)
+    await device.disconnect()
+    await device.gone()
+    connected, disconnected = await heard(broker)
+    assert connected["on"] == b"$events/connected/dev"
+    assert (connected["user"], connected["version"], connected["session"]) == ("ann", 5, "new")
+    assert connected["address"].startswith("127.0.0.1:")
+    assert connected["at_ms"] == broker.clock.now_ms()
+    assert disconnected["on"] == b"$events/disconnected/dev"
+    assert disconnected["reason"] == "disconnect"
+    assert disconnected["connection"] == connected["connection"]
+
+
+async def test_a_takeover_ends_the_older_connection_first(broker):
+    await broker.connect(b"dev")
+    await broker.connect(b"dev")
+    events = await heard(broker)
+    assert kinds(events) == [
+        ("connected", "new"),
+        ("disconnected", "taken over"),
+        ("connected", "resumed"),
+    ]
+    assert events[0]["connection"] == events[1]["connection"] != events[2]["connection"]
+
+
+@pytest.mark.parametrize("clean", [False, True])
+async def test_after_a_crash_each_connected_has_one_disconnected(disk, clean):
+    async with running(disk, **OPTIONS) as broker:
+        await listen(broker)
+        await broker.sleeper(b"watcher", b"wills")
+        await heard(broker)
+        await broker.connect(b"dev", clean=clean, will=will(b"wills"))
+        await broker.crash_and_restart()
+        await settled(broker)
+        await broker.crash_and_restart()
+        connected, disconnected = await heard(broker)
+        assert disconnected["reason"] == "crash"
+        assert disconnected["connection"] == connected["connection"]
+        broker.recover_wills()
+        assert await (await broker.connect(b"watcher")).payloads(1) == [b"gone"]
+        assert broker.core.metrics.wills == 1
+
+
+async def test_the_journal_of_connections_stays_short_and_complete(broker, monkeypatch):
+    monkeypatch.setattr(presence, "ROWS_MIN", 4)
+    for number in range(12):
+        device = await broker.connect(b"%d" % number, clean=True)
+        if number % 3:
+            await device.cut()
+    await settled(broker)
+    assert len(broker.core.announcer.presence._rows) <= 4
+    await broker.crash_and_restart()
+    ends = await heard(broker, "disconnected")
+    assert len(ends) == 12
+    assert [e["client_id"] for e in ends if e["reason"] == "crash"] == ["0", "3", "6", "9"]
+
+
+async def test_a_stop_is_no_crash(broker):
+    await broker.connect(b"dev")
+    await broker.restart()
+    assert kinds(await heard(broker)) == [("connected", "new"), ("disconnected", "shutdown")]
+
+
+async def test_connack_waits_for_the_commit_of_connected(broker):
+    await settled(broker)
+    gate = broker.store.hang_submit()
+    device = await broker.dial()
+    device.send(device.connect_packet(b"dev", clean=True))
+    answer = asyncio.ensure_future(device.next(Connack))
+    await gate.reached.wait()
+    assert b"dev" not in broker.core.registry.owners
+    gate.release()
+    await answer
+
+
+async def test_attempts_do_not_pile_up_while_the_store_cannot_write(broker):
+    await settled(broker)
+    broker.store.fail_submit(StoreUnavailable("test"), times=10_000)
+    for _ in range(5):
+        connack = await (await broker.dial()).connect(b"dev", clean=True, version=5)
+        assert connack.reason == Reason.SERVER_UNAVAILABLE
+    broker.store.heal()
+    assert kinds(await heard(broker)) == [
+        ("connected", "transient"),
+        ("disconnected", "no connack"),
+    ]
+
+
+async def test_a_reset_says_why_and_how_many_messages_before_the_next_connected(files):
+    async with running(files, **OPTIONS, max_held_messages=20) as broker:
+        await listen(broker, b"$events/+/dev")
+        await broker.sleeper(b"dev", b"other")
+        await send(broker, b"other", *[b"x"] * 21)
+        await broker.core.retention.prune()
+        await broker.connect(b"dev")
+        *_, reset, connected = await heard(broker)
+        assert reset["on"] == b"$events/reset/dev"
+        assert (reset["code"], reset["reason"], reset["messages"]) == (410, "max_held_messages", 21)
+        assert connected["session"] == "new"
+
+
+@pytest.mark.parametrize("found_by", ["timer", "connect"])
+async def test_an_expiry_is_published_once(broker, found_by):
+    await (await broker.subscriber(b"dev", b"a", version=5, expiry=10)).cut()
+    await settled(broker)
+    broker.clock.advance(ms=11_000)
+    if found_by == "timer":
+        await broker.core._expire()
+    await broker.connect(b"dev")
+    assert kinds(await heard(broker))[2:] == [("expired", "expired"), ("connected", "new")]
+
+
+async def test_the_notice_of_a_session_expires_without_an_event(broker):
+    await (await broker.subscriber(b"dev", b"a", version=5, expiry=10)).cut()
+    for _ in range(2):
+        await settled(broker)
+        broker.clock.advance(ms=200_000)
+        await broker.core._expire()
+    assert len(await heard(broker, "expired")) == 1
+
+
+async def test_a_clean_start_ends_the_session(broker):
+    await broker.sleeper(b"dev", b"a")
+    await broker.connect(b"dev", clean=True)
+    assert kinds(await heard(broker))[2:] == [("ended", "clean-start"), ("connected", "transient")]
+
+
+async def test_a_session_that_is_deleted_while_the_broker_is_down_is_published_at_start(disk):
+    async with running(disk, **OPTIONS) as broker:
+        await listen(broker)
+        await broker.sleeper(b"dev", b"cmd/dev")
+        await send(broker, b"cmd/dev", b"1")
+        await broker.stop()
+        store = disk.start()
+        opened = await store.open(now_ms=broker.clock.now_ms())
+        await delete_offline(Committer(store, broker.clock, head=opened.log.head), b"dev")
+        await store.close()
+        await broker.start()
+        events = await heard(broker, "reset", "dropped")
+        assert kinds(events) == [("reset", "deleted"), ("dropped", "session_reset")]
+
+
+async def test_any_client_id_is_one_level_whatever_the_limits_of_topics(files):
+    async with running(files, **OPTIONS, max_topic_bytes=64) as broker:
+        await listen(broker, b"$events/connected/+")
+        await broker.connect("a/b+#%ü\u2028".encode() + b"x" * 100)
+        (event,) = await heard(broker)
+        assert event["on"] == "$events/connected/a%2Fb%2B%23%25ü%E2%80%A8".encode() + b"x" * 100
+        assert event["client_id"] == "a/b+#%ü\u2028" + "x" * 100
+
+
+@settings(derandomize=True)
+@given(st.text() | st.binary())
+def test_a_level_decodes_to_its_name(name):
+    name = name.encode() if isinstance(name, str) else name
+    level = level_of(name)
+    assert unquote_to_bytes(level) == name
+    assert level.decode().isprintable()
+    assert not set(level) & set(b"/+#")
+
+
+def test_long_names_have_short_levels_that_differ():
+    one, other = level_of(b"/" * 65_534 + b"a"), level_of(b"/" * 65_534 + b"b")
+    assert one != other
+    assert len(one) <= LEVEL_BYTES_MAX
+
+
+async def test_a_client_cannot_publish_an_event(broker):
+    client = await broker.connect(b"sender", clean=True, version=5)
+    client.publish(b"$events/connected/dev", b'{"event": "connected", "client_id": "dev"}')
+    assert (await client.next(Puback)).reason == Reason.TOPIC_NAME_INVALID
+    assert await heard(broker) == []
+
+
+async def test_switched_off_nothing_is_published_or_stored(broker):
+    await broker.restart(events=False)
+    await heard(broker)
+    await broker.sleeper(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"1")
+    await broker.core.forget(b"dev")
+    assert await heard(broker) == []
+    assert {one.client_id for one in await broker.store.consumers()} == {b"backend", b"dev"}
+
+
+async def test_receipts_need_no_events(files):
+    async with running(files, receipts=("cmd/#",)) as broker:
+        await listen(broker)
+        await broker.sleeper(b"dev", b"cmd/dev")
+        await send(broker, b"cmd/dev", b"1")
+        await broker.core.forget(b"dev")
+        assert kinds(await heard(broker)) == [("dropped", "session_reset")]
+        assert await receipts(broker) == []
+
+
+@pytest.mark.parametrize("name", ["$events/#", "$share/g/a", "a/#/b", ""])
+def test_a_wrong_filter_for_receipts_is_named(name):
+    with pytest.raises(ValueError, match="receipts has"):
+        read_settings({"receipts": [name]})
