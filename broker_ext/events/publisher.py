@@ -7,6 +7,7 @@ waits for the end of the loop's turn, or for the batch to close if that comes fi
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections import deque
 from collections.abc import Callable
@@ -20,12 +21,18 @@ from broker_ext.metrics.events import text_of
 from broker_ext.routing.router import Router
 from storage.api.reports import BRIDGE
 
+log = logging.getLogger("amqtt_durable.receipts")
+
 PREFIX: Final = b"$events/"
 QOS: Final = 2
 """So each subscriber chooses its QoS."""
 LEVEL_BYTES_MAX: Final = 3072
 """The longest client id of the default limit fits, even if each of its bytes is escaped."""
+NEARLY_FULL_BYTES_MAX: Final = 256 << 10
+"""Events that are still published on a nearly full disk. Then one ``gap`` stands for all further
+ones, which would take the space that sessions need to fetch their backlogs."""
 
+_GAP_FOR_ALL: Final = {"client_id": None, "reason": "disk-full", "messages": None}
 _PLAIN: Final = re.compile(rb"[^%/+#\x00-\x1f\x7f-\xff]+").fullmatch
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -63,27 +70,47 @@ class EventPublisher:
         self.committer = router.committer
         self._waiting: deque[tuple[bytes, bytes, bytes]] = deque()
         self._is_publishing = False
+        self._bytes_while_full = 0
         self.on_collect: Callable[[], None] = lambda: None
         """Called when the open batch has all its events, and is being closed."""
 
     def add(
-        self, kind: str, name: bytes, fields: dict[str, object], properties: bytes = b""
+        self,
+        kind: str,
+        name: bytes,
+        fields: dict[str, object],
+        properties: bytes = b"",
+        *,
+        at_ms: int = 0,
     ) -> bool:
-        """Publish an event with the open batch. Returns whether anybody subscribes to it.
+        """Publish an event with the open batch. Returns whether it is published.
 
         name: the last level of the topic, before it is escaped.
-        fields: those of the JSON object, beside ``event``. ``at_ms`` is now, unless it is given.
+        fields: those of the JSON object, beside ``event`` and ``at_ms``.
         properties: the encoded MQTT 5 properties of the event.
+        at_ms: the broker time of the event, 0 = now.
         """
         topic = b"%s%s/%s" % (PREFIX, kind.encode(), level_of(name))
         audience = self.router.audience(topic)
         if audience is None or audience.is_empty:
             return False
+        committer = self.committer
+        at_ms = committer.timeline.date_of(at_ms or committer.clock.now_ms())
+        payload = _encode({"event": kind, "at_ms": at_ms, **fields})
+        if not committer.is_nearly_full:
+            self._bytes_while_full = 0
+        elif self._bytes_while_full > NEARLY_FULL_BYTES_MAX:
+            return False
+        else:
+            self._bytes_while_full += len(topic) + len(payload) + len(properties)
+            if self._bytes_while_full > NEARLY_FULL_BYTES_MAX:
+                log.error("the disk is nearly full: no events or receipts until it has space")
+                topic, properties = PREFIX + b"gap/", b""
+                payload = _encode({"event": "gap", "at_ms": at_ms, **_GAP_FOR_ALL})
         if not self._waiting:
             # first, so that the subscribers' claims are in the same batch as a rule
             asyncio.get_running_loop().call_soon(self.flush)
             self.committer.join(self, lazy=False)
-        payload = _encode({"event": kind, "at_ms": self.committer.clock.now_ms(), **fields})
         self._waiting.append((topic, payload, properties))
         return True
 

@@ -203,14 +203,13 @@ class Reports:
         else:
             kind = "reset" if code else "ended"
         fields: dict[str, object] = {
-            "at_ms": at_ms,
             "client_id": text_of(report.client_id),
             "user": text_of(report.user.strip(b"\0")),
             "code": code or None,
             "reason": reason,
             "messages": report.messages,
         }
-        self._publisher.add(kind, report.client_id, fields)
+        self._publisher.add(kind, report.client_id, fields, at_ms=at_ms)
 
     def _close(self, backlogs: Sequence[DroppedBacklog]) -> None:
         """Set the last offset of dropped backlogs: the router logs nothing more for them."""
