@@ -80,7 +80,7 @@ def test_commands_for_keys() -> None:
 
 
 def test_readme_serves_the_configuration_that_it_prints(folder: Path) -> None:
-    readme = "../../README"
+    readme = str(Path(__file__).parents[3] / "README")  # a wheel does not have it
     (config,) = blocks(readme, "yaml")
     (folder / "broker.yaml").write_text(config)
     (command,) = [text for text in blocks(readme, "sh") if "--config" in text]

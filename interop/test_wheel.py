@@ -1,0 +1,85 @@
+"""Each command and program of the manual has a test, and these tests pass on an installed wheel."""
+
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[1]
+CLI = "tests/broker_ext/cli/test_manual.py"
+ACCESS = "tests/broker_ext/access/test_manual.py"
+RESUME = "interop/test_checked_resume.py"
+FOLLOWERS = "interop/test_followers.py"
+DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
+TUTORIAL = "interop/test_tutorial.py"
+
+RUN_BY = {
+    "README": (5, [TUTORIAL, CLI]),
+    "bridges": (1, ["interop/test_mosquitto.py::test_a_device_moves_and_misses_nothing"]),
+    "cluster": (4, ["tests/broker_ext/cluster/test_manual.py"]),
+    "containers": (2, [TUTORIAL]),
+    "embedding": (3, [ACCESS]),
+    "history": (2, [CLI]),
+    "mosquitto": (2, ["interop/test_import_mosquitto.py::test_a_secured_fleet_moves_unchanged"]),
+    "mqtt5": (1, [CLI]),
+    "operating": (6, [CLI]),
+    "resume": (
+        5,
+        [
+            f"{RESUME}::test_a_device_learns_what_became_of_its_session",
+            f"{RESUME}::test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409",
+            f"{FOLLOWERS}::test_a_device_with_aiomqtt_learns_what_became_of_its_session",
+            f"{FOLLOWERS}::test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409",
+        ],
+    ),
+    "sealing": (2, [CLI]),
+    "security": (3, [ACCESS]),
+    "sinks": (1, [CLI]),
+    "site": (1, [CLI]),
+    "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
+    "tutorial": (11, [TUTORIAL]),
+}
+"""For each page: how many blocks of sh, Python and JavaScript it has, and the tests that run them.
+
+`.ci/run` runs the README's installation, and `smoke.py` a shorter demo than the page `cluster`. No
+test has a Docker engine: the commands for Compose run outside a container. `tests/test_readme.py`
+reads the YAML blocks.
+"""
+
+
+def test_each_block_of_the_manual_has_a_test():
+    """A new block needs a test that runs it as printed. Then count it in RUN_BY."""
+    pages = [ROOT / "README.md", *(ROOT / "broker_ext" / "docs").glob("*.md")]
+    fence = re.compile(r"^ *```(?:sh|bash|console|python|js)$", re.MULTILINE)
+    found = Counter(page.stem for page in pages for _ in fence.findall(page.read_text()))
+    assert found == {page: count for page, (count, _) in RUN_BY.items()}
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600)
+def test_the_manual_runs_from_a_wheel(tmp_path):
+    """The wheel gets an environment of its own, which borrows the dependencies of this one. The
+    tests run in a copy of the checkout that has no source."""
+    environment, copy = tmp_path / "venv", tmp_path / "copy"
+    subprocess.run([sys.executable, "-m", "venv", environment], check=True)
+    python = environment / "bin" / "python"
+    subprocess.run([python, "-m", "pip", "install", "-q", "--no-deps", ROOT], check=True)
+    (packages,) = environment.glob("lib/*/site-packages")
+    borrowed = (path for path in sys.path if Path(path).name == "site-packages")
+    (packages / "dependencies.pth").write_text("\n".join(borrowed))
+    for program in Path(sysconfig.get_path("scripts")).iterdir():
+        if program.name == "nats-server":
+            (environment / "bin" / program.name).symlink_to(program)
+    for folder in ("tests", "interop"):
+        shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    for file in ("README.md", "pyproject.toml"):
+        shutil.copy(ROOT / file, copy)
+    where = [python, "-c", "import broker_ext; print(broker_ext.__file__)"]
+    assert subprocess.check_output(where, cwd=copy, text=True).startswith(str(packages))
+    tests = sorted({test for _, named in RUN_BY.values() for test in named})
+    subprocess.run([python, "-m", "pytest", "-n0", *tests], cwd=copy, check=True)
