@@ -1,7 +1,7 @@
 """Reading the history: the next messages for a set of subscriptions, or the loss of one.
 
-The newest messages are in memory (``storage.commit.recent``). Older ones are read in pieces. Each
-piece is checked against the marks of deleted messages in the same transaction, because pruning
+The newest messages are in memory (``storage.commit.recent``). Older ones are read in ranges. Each
+range is checked against the marks of deleted messages in the same transaction, because pruning
 continues meanwhile. A message that was deleted or is damaged is reported as a loss (410). All
 consumers read through this module.
 """
@@ -23,15 +23,19 @@ from storage.topics.filters import Filters
 
 READ_ENTRIES_MAX: Final = 512
 READ_BYTES_MAX: Final = 256 << 10
-"""One piece, which a lagging consumer has in memory."""
+"""The size of one range, which a lagging consumer has in memory."""
 RANGES_MAX: Final = 512
 """Parts of the committer's memory that a lagging consumer searches. If it is further behind, the
 store finds the messages at less cost."""
 
 
 class MatchedRange(NamedTuple):
-    """entries: those whose topics match, in order. through: every entry up to here was looked at.
-    lost: a matching message that is missing, None = the piece is complete."""
+    """The matching entries of a range of offsets.
+
+    entries: the entries whose topics match, in order.
+    through: the last offset of the range.
+    lost: the error for a matching message that is missing; None if the range is complete.
+    """
 
     entries: list[Entry]
     through: int
@@ -48,11 +52,14 @@ class Reader:
     """Reads for one set of subscriptions, which does not change.
 
     A subscription with QoS 0 alone reads nothing, but its options apply if another one matches,
-    too. client_id: of the consumer, for No Local. router: knows which messages have expired or are
-    superseded; None = those are wanted, too. are_stored: the subscriptions are a consumer's.
+    too.
 
     A denied subscription reads nothing. An entry between ``subscribed_at`` and ``from_offset`` of a
     matching subscription was delivered already (``sessions.denials``), so no other one gets it.
+
+    client_id: the consumer's client id, for No Local.
+    router: knows which messages have expired or are superseded. Without it, those are read too.
+    are_stored: the subscriptions belong to a consumer in the store.
     """
 
     def __init__(
@@ -80,7 +87,7 @@ class Reader:
         self._on_stale = on_stale
         self.newest = router.rules.newest if router is not None else None
         self.accepts = _highest_qos(wanted)
-        """Topic -> the highest QoS of the filters that match it, 0 = none."""
+        """Returns the highest QoS of the filters that match a topic, or 0 if none does."""
         self._filters = [w.filter for w in wanted.values() if w.qos]
         self._are_stored = are_stored
         self._has_downgrade = any(w.downgraded_at is not None for w in wanted.values())
@@ -90,7 +97,7 @@ class Reader:
         )
 
     def granted(self, entry: Entry) -> int:
-        """Return the QoS for the delivery of an entry (P10), -1 = it is not delivered."""
+        """Return the QoS for the delivery of an entry (P10), or -1 if it is not delivered."""
         if self._is_plain and entry.offset > self._newest_from:
             qos = self.accepts(entry.topic)
         else:
@@ -118,7 +125,7 @@ class Reader:
             self._router.metrics.drop(DropReason.FORBIDDEN)
 
     def look(self, entry: Entry) -> tuple[int, Options]:
-        """Return the highest QoS and the options of all matching subscriptions; -1 = none match."""
+        """Return the highest QoS and the options of all matching subscriptions; -1 without any."""
         if entry.offset <= self._newest_from:
             return self._find(entry)
         key = (entry.topic, entry.origin == self._client_id)
@@ -145,7 +152,7 @@ class Reader:
         ]
 
     def near(self, after: int) -> MatchedRange | None:
-        """Return the next piece behind ``after``, committed or not, if it is in memory."""
+        """Return the range that follows ``after``, committed or not, if it is in memory."""
         committer = self._committer
         if not self._filters:
             return MatchedRange([], committer.last)
@@ -162,7 +169,7 @@ class Reader:
         return MatchedRange(entries, committer.last)
 
     async def next(self, after: int) -> MatchedRange:
-        """Read the next piece behind ``after``. Raises StoreUnavailable."""
+        """Read the range that follows ``after``. Raises StoreUnavailable."""
         store = self._committer.store
         try:
             history_range = await store.read(
