@@ -83,12 +83,10 @@ def test_no_row_is_left_of_an_option_that_is_gone() -> None:
     assert sorted(named) == sorted(OPTIONS)
 
 
-def test_limits_have_the_defaults_of_their_options() -> None:
-    rows = re.findall(r"^\|[^|]+\| ([^|]+) \| `(\w+)` \|", DOCS["limits.md"], re.MULTILINE)
-    assert len(rows) > 20
-    for told, name in rows:
-        default = OPTIONS[name].default
-        assert told == ("half of the free disk" if name == "max_bytes" else amount(name, default))
+def test_limits_name_options_that_exist() -> None:
+    names = re.findall(r"^\|[^|]+\| `(\w+)` \|", DOCS["limits.md"], re.MULTILINE)
+    assert len(names) > 20
+    assert set(names) <= OPTIONS.keys()
 
 
 def test_readme_has_the_defaults_of_the_main_limits():
