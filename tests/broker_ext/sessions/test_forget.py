@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker_ext.admin.sessions import forget
-from broker_ext.wire import Disconnect, Properties
+from broker_ext.wire import Disconnect, Properties, Puback
 from broker_ext.wire.properties import Property
 from tests.broker_ext.mqtt import Broker, will
 
@@ -84,7 +84,7 @@ async def test_what_it_had_retained_stays(durable_broker: Broker) -> None:
     broker = durable_broker
     client = await broker.connect(b"dev")
     client.publish(b"a", b"kept", retain=True)
-    await client.quiet()
+    await client.next(Puback)
     await forgotten(broker, client_id="dev")
     assert broker.core.retained.may_have(b"a")
 

@@ -1011,6 +1011,7 @@ async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is
     await publisher.deliver(b"t", *numbered(2), qos=2)
     (sent,) = await first.publishes(1, ack=False)
     await second.payloads(1)
+    await second.quiet()  # its PUBCOMP is not to be a second write that is refused
     await broker.core.committer.drain()
     client_id = broker.core.groups.groups[JOBS].record.client_id
     await broker.core.committer.apply(Acquire(client_id, b"x" * 16, GROUP, broker.clock.now_ms()))
