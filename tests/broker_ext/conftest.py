@@ -47,6 +47,12 @@ IN_CAMPAIGN = {
     "test_wills",
 }
 """These files depend less on retention, so only campaigns run them again."""
+SLOW = {
+    "test_members_that_leave_while_the_history_is_read_lose_nothing",
+    "test_what_a_subscription_of_qos_0_had_is_not_read_for_one_that_is_more",
+    "test_what_waits_for_a_slow_reader_is_a_position",
+}
+"""These take seconds with blocks of two entries, so only campaigns run them again."""
 NOT_COMPACTED = {
     "test_0x83_a_position_whose_messages_are_gone_is_refused",
     "test_a_loss_while_reading_ends_the_connection_with_the_verdict",
@@ -78,7 +84,7 @@ def pytest_generate_tests(metafunc):
         names = ["abrupt"] if name in IN_ONE_TURN else ["abrupt", "plugin"]
         again += [pytest.param(one, marks=pytest.mark.campaign) for one in names]
     if path.is_relative_to(SESSIONS) and name not in NOT_AGAIN:
-        marks = [pytest.mark.campaign] if path.stem in IN_CAMPAIGN else []
+        marks = [pytest.mark.campaign] if path.stem in IN_CAMPAIGN or name in SLOW else []
         again.append(pytest.param("tiny" if name in NOT_COMPACTED else "compacted", marks=marks))
     if again:
         plain = pytest.param("plain", id=pytest.HIDDEN_PARAM)
