@@ -15,6 +15,7 @@ from contextlib import closing
 from functools import partial
 from itertools import count
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -27,6 +28,7 @@ from storage.api.errors import (
     StoreOfOtherVersion,
     StoreUnavailable,
 )
+from storage.disk.space import DiskSpace
 from storage.encryption.keys import add_key
 from storage.maintenance.files import KINDS, database_file, sidecar_file, silent
 from storage.rows.checksum import with_crc
@@ -72,7 +74,9 @@ class Fixture(Deployment):
         self.generation = self.content["log"]["generation"]
 
     async def dump(self):
-        return await inside.dump(self.kind, self.data, self.keys)
+        """On a large disk: a small one would lower the recorded default of `max_bytes`."""
+        with mock.patch.object(DiskSpace, "of", return_value=DiskSpace(1 << 50, 1 << 40)):
+            return await inside.dump(self.kind, self.data, self.keys)
 
     async def must_be_whole(self):
         found, recorded = await self.dump(), self.content

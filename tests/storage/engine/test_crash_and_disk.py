@@ -149,7 +149,7 @@ async def test_a_map_that_was_opened_on_a_full_disk_grows_when_that_has_room(
 ) -> None:
     free = 0
     monkeypatch.setattr("storage.disk.lmdb.MAP_BYTES", 1 << 20)
-    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=free))
     db = Files("lmdb", tmp_path).database()
     await db.open()
     with pytest.raises(StoreFull, match="maximum"):
