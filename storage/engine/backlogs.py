@@ -258,7 +258,7 @@ class _Tally:
 
         is_own: No Local keeps it from the consumer. It still supersedes others.
         """
-        offset, _, kind, origin, expires_ms = entry
+        offset, _, _, kind, origin, expires_ms = entry
         is_owed = not (
             is_own
             or kind == UNKNOWN

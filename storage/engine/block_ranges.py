@@ -7,6 +7,7 @@ ones. So an offset without a block is damage, and never mistaken for a deletion.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -49,6 +50,11 @@ _shared: Final = lru_cache(maxsize=SHARED_BLOCKS_MAX)(Block)
 stale."""
 
 
+def _decode(first: int, raw: bytes, *, is_shared: bool) -> Block:
+    """Raises Damage."""
+    return (_shared if is_shared and len(raw) <= SHARED_BYTES_MAX else Block)(first, raw)
+
+
 def block_range_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> BlockRange:
     """Return the block range with an offset above the floor.
 
@@ -58,7 +64,7 @@ def block_range_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = F
     key, raw = next(txn.scan(Space.HISTORY, stop=stop, reverse=True), (U64.pack(offset), b""))
     first = int.from_bytes(key, "big")
     try:
-        block = (_shared if is_shared and len(raw) <= SHARED_BYTES_MAX else Block)(first, raw)
+        block = _decode(first, raw, is_shared=is_shared)
     except Damage:
         pass  # it ends where the next one begins
     else:
@@ -67,6 +73,21 @@ def block_range_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = F
         first, raw = block.last + 1, b""
     key, _ = next(txn.scan(Space.HISTORY, stop), (U64.pack(ends.head + 1), b""))
     return BlockRange(first, min(int.from_bytes(key, "big") - 1, ends.head), raw, None)
+
+
+def indexed_block_range(
+    txn: ReadTxn, ends: Ends, offset: int, first: int, *, is_shared: bool = False
+) -> BlockRange:
+    """As ``block_range_at``, at half the cost in SQLite, whose scans read one row ahead.
+
+    first: the key of the block, as the index has it.
+    """
+    if (raw := txn.get(Space.HISTORY, U64.pack(first))) is not None:
+        with suppress(Damage):
+            block = _decode(first, raw, is_shared=is_shared)
+            if offset <= block.last:
+                return BlockRange(first, block.last, raw, block)
+    return block_range_at(txn, ends, offset)
 
 
 def block_ranges_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[BlockRange]:

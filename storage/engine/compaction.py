@@ -46,8 +46,10 @@ YOUNG_BLOCKS_MAX: Final = 256
 YOUNG_BYTES_MAX: Final = 4 << 20
 """How far behind the head a block may still be young, and at most a quarter of the history's limit.
 This bounds the unindexed blocks that readers search, and the garbage behind a young block."""
+AGAIN_PART: Final = 6
+"""A filter costs one part in so many of ``topics_max`` in each further block that it matches."""
 WORTH_PART: Final = 4
-WASTE_ENTRIES_MAX: Final = 2048
+WASTE_ENTRIES_MAX: Final = 1024
 """A rewrite is worth its cost if it frees one part in WORTH_PART of a block. Beyond that, one
 operation copies so many entries: 500 sessions that return one by one do not rewrite their blocks
 500 times."""
@@ -77,6 +79,7 @@ class _Pruning:
         self._upto = self._ends.head if op.upto is None else op.upto
         self._topics = self._bytes = self._waste = 0
         self._to_revisit: list[int] = []
+        self._matched: set[FilterState] = set()
         self.removal = Removal(txn, history, op.now_ms)
         self._reports = DeletionReports(txn, history)
         self.expired = self.superseded = 0
@@ -107,7 +110,10 @@ class _Pruning:
         topics = set(block.topics)
         is_passed = self.removal.is_passed(block, topics)
         matches = {} if is_passed else self._filter_states.in_block(block)
-        self._topics += max(len(topics), len(matches))
+        # the index of a filter is written once in an operation, however many blocks add to it
+        again = len(matches.keys() & self._matched)
+        self._topics += max(len(topics), len(matches)) - again + again // AGAIN_PART
+        self._matched.update(matches)
         self._bytes += block.raw_bytes
         return matches
 
@@ -254,10 +260,10 @@ class _Pruning:
             bucket = CompactionTask.REVISIT.next(txn, ends.revisited)
             if bucket is None and (bucket := CompactionTask.REVISIT.next(txn)) is None:
                 return False
-            if self._is_spent:
-                return True
             if self._waste > WASTE_ENTRIES_MAX and not self._is_near_limit:
                 return False
+            if self._is_spent:
+                return True
             offsets = tasks.offsets_to_revisit(txn, bucket)
             CompactionTask.REVISIT.delete(txn, bucket)
             ends.revisited = bucket + 1
@@ -268,7 +274,7 @@ class _Pruning:
                     continue
                 if done and self._is_spent:
                     tasks.revisit(txn, offsets[number:])
-                    return True
+                    break
                 done = self._clean_again(offset)
 
     def _clean_again(self, offset: int) -> int:
@@ -411,4 +417,6 @@ class _Pruning:
             self.removal.drop_damaged(block_range)
         elif block_range.last > self._ends.indexed:
             for filter_state in owners:
-                self.removal.add_to_index(filter_state, [IndexEntry(block_range.last, 0, UNKNOWN)])
+                self.removal.add_to_index(
+                    filter_state, [IndexEntry(block_range.last, kind=UNKNOWN)]
+                )

@@ -37,9 +37,9 @@ from storage.rows.index import (
 )
 from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 
-OPEN_ENTRIES_MAX: Final = 36
+OPEN_ENTRIES_MAX: Final = 33
 """The open row is written for each addition, so it stays within what SQLite keeps in one page."""
-ROW_ENTRIES_MAX: Final = 160
+ROW_ENTRIES_MAX: Final = 144
 """Any other row fills a page at most."""
 
 _RANK: Final = Struct(">BQQ")
@@ -60,13 +60,19 @@ def rounded(amount: int) -> int:
     return amount | (1 << max(amount.bit_length() - 3, 0)) - 1
 
 
+def _ranks(total: IndexSums) -> tuple[int, ...]:
+    """Return the value of each measure; none for a filter without index entries."""
+    if not total.messages:
+        return ()
+    return rounded(total.messages), rounded(total.bytes), rounded(total.qos0), total.first
+
+
 def rank_rows(filter_id: int, total: IndexSums) -> Rows:
     """Return the RANK rows of a filter with these sums."""
-    values = rounded(total.messages), rounded(total.bytes), rounded(total.qos0), total.first
     return {
         (Space.RANK, _RANK.pack(measure, value, filter_id)): b""
-        for measure, value in enumerate(values)
-        if value and total.messages
+        for measure, value in enumerate(_ranks(total))
+        if value
     }
 
 
@@ -86,10 +92,10 @@ def rows(
         yield IndexRow.unpack(filter_id, int.from_bytes(key[8:], "big"), raw)
 
 
-def offsets(txn: ReadTxn, filter_id: int, after: int) -> Iterator[int]:
-    """Yield the indexed offsets of a filter above an offset. Raises IndexDamaged."""
+def places(txn: ReadTxn, filter_id: int, after: int) -> Iterator[tuple[int, int]]:
+    """Yield offset and distance of each index entry above an offset. Raises IndexDamaged."""
     for row in rows(txn, filter_id, after):
-        yield from (offset for offset in row.offsets() if offset > after)
+        yield from (place for place in row.places() if place[0] > after)
 
 
 def last_offset(txn: ReadTxn, filter_id: int) -> int:
@@ -165,7 +171,7 @@ class FilterIndex:
         """Remove the entries with these offsets, if they are there."""
         indexed = sorted(offset for offset in unwanted if self._first <= offset <= self._last)
         if indexed:
-            self._change([IndexEntry(offset, 0) for offset in indexed], _without)
+            self._change([IndexEntry(offset) for offset in indexed], _without)
 
     def release(self, through: int, limit: int) -> list[int]:
         """Remove entries up to an offset, about ``limit`` at most. Returns their offsets."""
@@ -194,7 +200,8 @@ class FilterIndex:
             txn.put(Space.FILTER_INDEX, key_of_row(self._id, OPEN), value)
         else:
             txn.delete(Space.FILTER_INDEX, key_of_row(self._id, OPEN))
-        replace_rows(txn, rank_rows(self._id, before.summary), rank_rows(self._id, total))
+        if _ranks(total) != _ranks(before.summary):
+            replace_rows(txn, rank_rows(self._id, before.summary), rank_rows(self._id, total))
         if self._state.online and not before.summary.messages:
             CompactionTask.RELEASE.add(txn, self._id)
 
@@ -244,7 +251,7 @@ class FilterIndex:
 
     def _count(self, entries: Sequence[IndexEntry], sign: int) -> None:
         self._messages += sign * len(entries)
-        for _, size, kind, _, _ in entries:
+        for _, _, size, kind, _, _ in entries:
             self._bytes += sign * size
             if kind == QOS0:
                 self._qos0 += sign

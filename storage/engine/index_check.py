@@ -94,7 +94,7 @@ class IndexCheck:
 
 def _agree(entry: IndexEntry, indexed: IndexEntry) -> bool:
     """A damaged body has no known expiry, and is reported by itself."""
-    return entry[:4] == indexed[:4] and entry.expires_ms in {0, indexed.expires_ms}
+    return entry[:-1] == indexed[:-1] and entry.expires_ms in {0, indexed.expires_ms}
 
 
 def _total(txn: ReadTxn, filter_id: int) -> IndexSums:

@@ -26,6 +26,7 @@ from storage.engine.block_ranges import (
     UnindexedBlocks,
     block_range_at,
     block_ranges_after,
+    indexed_block_range,
 )
 from storage.engine.filter_state import FilterState, read_filter_state
 from storage.engine.records import highest_loss, subscriptions_by_name
@@ -155,16 +156,18 @@ def _by_index(
     txn: ReadTxn, ends: Ends, after: int, filter_states: Iterable[FilterState]
 ) -> Iterator[tuple[BlockRange, list[int]]]:
     """Raises IndexDamaged."""
-    merged = merge(*[index.offsets(txn, one.id, after) for one in filter_states])
-    wanted = (offset for offset, _ in groupby(takewhile(ends.indexed.__ge__, merged)))
+    merged = merge(*[index.places(txn, one.id, after) for one in filter_states])
+    wanted = (place for place, _ in groupby(takewhile((ends.indexed + 1,).__gt__, merged)))
     block_range = BlockRange(0, 0, b"", None)
-    while offsets := list(islice(wanted, OFFSETS_AT_ONCE)):
-        begin = 0
+    while places := list(islice(wanted, OFFSETS_AT_ONCE)):
+        offsets, begin = [offset for offset, _ in places], 0
         while begin < len(offsets):
-            if offsets[begin] > block_range.last:
+            offset, distance = places[begin]
+            if offset > block_range.last:
                 # a block with much for this subscriber is decoded, and may be for others, too
-                is_dense = bisect_left(offsets, offsets[begin] + PICK_PART) > begin + 1
-                block_range = block_range_at(txn, ends, offsets[begin], is_shared=is_dense)
+                is_dense = bisect_left(offsets, offset + PICK_PART) > begin + 1
+                first = offset - distance
+                block_range = indexed_block_range(txn, ends, offset, first, is_shared=is_dense)
             end = bisect_right(offsets, block_range.last, begin + 1)
             yield block_range, offsets[begin:end]
             begin = end

@@ -144,7 +144,7 @@ class Removal:
             slowest = self.slowest(filter_state)
             offsets = [last] if max(self._ends.indexed, slowest) < last else []
             try:
-                for offset in index.offsets(self._txn, filter_state.id, max(first - 1, slowest)):
+                for offset, _ in index.places(self._txn, filter_state.id, max(first - 1, slowest)):
                     if offset > last:
                         break
                     offsets.append(offset)

@@ -363,9 +363,10 @@ class Block:
             if origin not in origins:
                 origins[origin] = crc32(names[origin]) if origin < len(names) else 0
             kind = (REPLACEABLE if bits & LATEST else 0) if bits & _QOS else QOS0
-            expires_ms = deadlines.get(position, 0)
+            offset, expires_ms = offsets[position], deadlines.get(position, 0)
+            size += _ROW.size
             yield new(
-                IndexEntry, (offsets[position], size + _ROW.size, kind, origins[origin], expires_ms)
+                IndexEntry, (offset, offset - self.first, size, kind, origins[origin], expires_ms)
             )
 
     def is_promised(self, position: int, now_ms: int = 0) -> bool:

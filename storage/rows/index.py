@@ -3,8 +3,8 @@
     key    filter id u64, offset u64: of the last index entry in the row, or OPEN
     value  summary: u64 first offset, u64 last offset, u64 messages, u64 bytes, u64 messages with
                     QoS 0, u64 earliest expires_ms (0 = none expires), u8 all kinds or-ed together
-           index entries, 25 bytes each: u64 offset, u32 bytes, u8 kind, u32 CRC-32 of the origin,
-                    u64 expires_ms
+           index entries, 27 bytes each: u64 offset, u16 distance, u32 bytes, u8 kind, u32 CRC-32 of
+                    the origin, u64 expires_ms
            checksum
 
 Each filter with index entries has one *open* row, which comes last and takes new entries. Its
@@ -33,8 +33,9 @@ UNKNOWN: Final = 4
 """IndexEntry.kind: the entry stands for a damaged block, which may have had matching messages."""
 
 _SUMMARY: Final = Struct(">6QB")
-_ENTRY: Final = Struct(">QIBIQ")
+_ENTRY: Final = Struct(">QHIBIQ")
 _OFFSET: Final = Struct(f">Q{_ENTRY.size - 8}x")
+_PLACE: Final = Struct(f">QH{_ENTRY.size - 10}x")
 _ORIGIN: Final = Struct(">I")
 
 
@@ -43,8 +44,9 @@ class IndexDamaged(Exception):
 
 
 class IndexEntry(NamedTuple):
-    """What a count of backlogs has to know of one message.
+    """Where one message is, and what a count of backlogs has to know of it.
 
+    distance: of the offset from the first one of the block, which is the key of the block.
     bytes: what the message takes in its block.
     kind: QOS0, REPLACEABLE, UNKNOWN, or 0.
     origin: CRC-32 of the publisher's client id, for No Local.
@@ -52,7 +54,8 @@ class IndexEntry(NamedTuple):
     """
 
     offset: int
-    bytes: int
+    distance: int = 0
+    bytes: int = 0
     kind: int = 0
     origin: int = 0
     expires_ms: int = 0
@@ -72,7 +75,7 @@ class IndexSums(NamedTuple):
     @classmethod
     def of(cls, entries: Sequence[IndexEntry]) -> IndexSums:
         """Sum up entries, at least one."""
-        offsets, sizes, kinds, _, deadlines = zip(*entries, strict=True)
+        offsets, _, sizes, kinds, _, deadlines = zip(*entries, strict=True)
         return cls(
             offsets[0],
             offsets[-1],
@@ -114,6 +117,10 @@ class IndexRow(NamedTuple):
     def offsets(self) -> Iterator[int]:
         """Decode the offsets of its index entries."""
         return (offset for (offset,) in _OFFSET.iter_unpack(self.packed))
+
+    def places(self) -> Iterator[tuple[int, int]]:
+        """Decode the offset and the distance of each index entry."""
+        return _PLACE.iter_unpack(self.packed)
 
     def may_be_from(self, origin: int) -> bool:
         """Return whether one of its entries may have this origin."""

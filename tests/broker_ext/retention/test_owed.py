@@ -138,3 +138,21 @@ async def test_the_end_of_a_denial_with_acknowledgements_pending_is_no_loss(back
         assert [one.payload for one in got if isinstance(one, Publish)] == numbers(3)
         assert (await broker.snapshot(b"device")).loss is None
         assert (await broker.store.inner._read(lambda txn: read_ends(txn).lost)) == 0
+
+
+@pytest.mark.parametrize("limit", [{"max_messages": 40}, {"max_age_s": 3600.0}])
+async def test_a_limit_does_not_look_at_sessions_without_a_backlog(backend, limit, monkeypatch):
+    async with running(backend, **limit) as broker:
+        for number in range(20):
+            await broker.sleeper(b"%d" % number, b"f/%d" % number)
+        await broker.sleeper(b"hoarder", b"t")
+        counted, backlogs = set(), broker.store.backlogs
+        broker.store.backlogs = lambda ids, now_ms: counted.update(ids) or backlogs(ids, now_ms)
+        monkeypatch.delattr(type(broker.store), "backlog_owners")
+        reader = await broker.subscriber(b"reader", b"live")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"live", b"moves the floor")
+        await reader.payloads(1)
+        await publisher.deliver(b"t", *numbers(50))
+        await prune(broker)
+        assert len(counted) == len(broker.core.metrics.resets) == ("max_messages" in limit)

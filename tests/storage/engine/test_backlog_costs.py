@@ -1,0 +1,136 @@
+"""A backlog costs what is delivered or found, counted in rows and decoded blocks."""
+
+import pytest
+
+from storage.api import (
+    Acquire,
+    Advance,
+    BacklogOrder,
+    Detach,
+    Prune,
+    RetainedDue,
+    Subscribe,
+    Subscription,
+)
+from storage.engine.filter_state import FilterState
+from storage.rows.blocks import Block
+from storage.rows.kv import Space
+from tests.storage.engine.test_check import flip
+from tests.storage.engine.test_fleet import calls, compact, db, devices  # noqa: F401
+from tests.storage.harness import NOW_MS, A, matching, message
+
+# ruff: noqa: F811 - the fixtures are imported
+
+
+def count_calls(monkeypatch, calls, kind, name):
+    original = getattr(kind, name)
+    monkeypatch.setattr(kind, name, lambda *given: calls.update([name]) or original(*given))
+
+
+async def read(db, *filters):
+    how = {"filters": filters, "subscribed": True, "entries_max": 512, "bytes_max": 1 << 20}
+    return [entry for entry, _ in (await db.store.read(0, matching(*filters), **how)).entries]
+
+
+async def in_turn(db, count, rounds):
+    """Queue a message for each of so many offline devices, again and again."""
+    ids = await devices(db, count, b"f/%d/#", offline=True)
+    sent = []
+    for _ in range(rounds):
+        sent += await db.append(*(message(b"f/%d/x" % n, b"%d" % n) for n in ids))
+    await compact(db)
+    return sent
+
+
+async def test_a_return_decodes_none_of_its_neighbours_messages(db, calls, monkeypatch):
+    sent = await in_turn(db, 100, 40)
+    count_calls(monkeypatch, calls, Block, "_decoded")
+    calls.clear()
+    assert await read(db, b"f/77/#") == sent[76::100]
+    assert not calls["_decoded"]
+    assert calls.total() <= 40 + 3
+
+
+async def test_returns_one_by_one_do_not_rewrite_their_blocks_each_time(db, calls):
+    await in_turn(db, 200, 40)
+    calls.clear()
+    for n in range(1, 6):
+        await db.do(Detach(n, A, NOW_MS, cursor=8000))
+        await compact(db, topics_max=2048)
+    assert calls["put", Space.HISTORY] <= 5 * 8
+    for _ in range(8):  # the runs of some seconds
+        await compact(db, topics_max=2048)
+    assert (await db.store.log()).messages == 195 * 40
+
+
+async def test_a_session_with_many_filters_opens_no_index_while_its_backlog_is_dense(db, calls):
+    filters = [b"f/%d" % n for n in range(200)]
+    await db.subscriber(b"backend", *filters)
+    sent = []
+    for _ in range(4):
+        sent += await db.append(*map(message, filters))
+    await compact(db)
+    calls.clear()
+    assert await read(db, *filters) == sent[:512]
+    assert calls.total() <= 5
+
+
+async def test_a_session_with_many_filters_uses_the_index_where_its_backlog_is_sparse(db, calls):
+    filters = [b"f/%d" % n for n in range(64)]
+    await db.subscriber(b"backend", *filters)
+    await db.subscriber(b"other", b"other")
+    await db.append_each(*[message(b"other")] * 100)
+    sent = await db.append(message(b"f/3"), message(b"f/1"))
+    await compact(db)
+    calls.clear()
+    assert await read(db, *filters) == sent
+    assert calls["scan", Space.HISTORY] + calls["get", Space.HISTORY] <= 6
+
+
+async def test_subscribing_again_does_not_look_at_the_other_subscribers(db, calls, monkeypatch):
+    for n in range(1, 4):
+        await db.write(
+            Acquire(b"%d" % n, A, b"", NOW_MS), Subscribe(n, A, (Subscription(b"all", 1, 0),))
+        )
+    await db.append(message(b"other"))
+    await compact(db)
+    count_calls(monkeypatch, calls, FilterState, "slowest")
+    again = Subscription(b"all", 1, 1, retained=RetainedDue(1, 1))
+    await db.write(Subscribe(2, A, (again,)), Advance(2, A, 1))
+    assert not calls["slowest"]
+
+
+async def test_counting_a_backlog_reads_no_block(db, calls):
+    await in_turn(db, 10, 300)
+    calls.clear()
+    assert (await db.store.backlog(b"7", NOW_MS)).messages == 300
+    assert calls.total() <= 10
+    assert not calls["scan", Space.HISTORY] + calls["get", Space.HISTORY]
+
+
+@pytest.mark.parametrize("order", BacklogOrder)
+async def test_a_search_for_the_first_backlogs_does_not_look_at_the_others(db, calls, order):
+    await in_turn(db, 300, 2)
+    await db.append(*[message(b"f/7/x")] * 50)
+    await compact(db)
+    calls.clear()
+    found = await db.store.first_candidates(order, 5)
+    assert 7 in found or order in {BacklogOrder.AGE, BacklogOrder.EXPIRY}
+    assert len(found) <= 5
+    assert await db.store.candidates_above(10, 1 << 20) == [7]
+    assert calls.total() <= 25
+
+
+async def test_a_damaged_index_loses_nothing_and_is_built_again(db, files):
+    sent = await in_turn(db, 2, 3)
+    await db.store.close()
+    files.alter(flip(Space.FILTER_INDEX, 60))
+    await db.open()
+    assert await db.store.check() == ["the index of filter 1 is damaged"]
+    assert await read(db, b"f/1/#") == sent[::2]
+    assert (await db.store.backlog(b"1")).messages == 3
+    await db.do(Detach(1, A, NOW_MS, cursor=1))
+    while (await db.do(Prune(0, NOW_MS + 1, 100))).more:
+        pass
+    assert await db.store.check() == []
+    assert await db.history() == sent[1:]
