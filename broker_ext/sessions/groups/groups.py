@@ -167,6 +167,8 @@ class Groups:
         self._reloading.spawn(self._reload(group))
 
     async def _reload(self, group: Group) -> None:
+        if group.is_abandoned:
+            return  # several of its writes were refused, and the first has begun this
         was_durable = group.durable
         group.abandon()
         try:

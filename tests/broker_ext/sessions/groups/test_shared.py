@@ -18,7 +18,7 @@ from broker_ext.sessions.groups import Groups
 from broker_ext.wire import Disconnect, Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback
 from broker_ext.wire.properties import Property
 from storage.api import GROUP, RECEIVED, UNRECORDED, Acquire, Acquired, Claim, Snapshot
-from storage.api.errors import RecordDamaged, StoreFull
+from storage.api.errors import Fenced, RecordDamaged, StoreFull
 from tests.broker_ext.mqtt import PATIENCE_S, Broker, Client, running
 from tests.storage.faults import lose_tail, restore
 from tests.storage.harness import Backend
@@ -1028,6 +1028,19 @@ async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is
         await recipients.have(b"3", *numbered(10, 10))
         await is_settled(broker)
     assert broker.core.metrics.fenced == 1
+
+
+async def test_a_group_is_read_again_once_however_many_writes_were_refused(broker: Broker) -> None:
+    (only,) = await members(broker, 1)
+    group = broker.core.groups.groups[JOBS]
+    await broker.core.committer.drain()
+    before = len(broker.store.batches)
+    for _ in range(2):
+        group.fenced(Fenced(group.record.consumer_id))
+    await only.closed()
+    await broker.core.groups._reloading.wait()
+    ops = [op for batch in broker.store.batches[before:] for op in batch.ops]
+    assert sum(isinstance(op, Acquire) for op in ops) == 1
 
 
 async def test_a_group_that_begins_again_still_waits_for_a_member_that_is_offline(
