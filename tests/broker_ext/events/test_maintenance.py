@@ -1,0 +1,39 @@
+"""Reports and dropped backlogs are ordinary rows for the commands that work on whole stores."""
+
+import asyncio
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from broker_ext.cli import app
+from tests.broker_ext.events.backend import OPTIONS, assert_nothing_is_left, heard, listen, send
+from tests.broker_ext.mqtt import running
+from tests.storage.engine.raw import Files
+
+
+async def command(*arguments):
+    result = await asyncio.to_thread(CliRunner().invoke, app, list(map(str, arguments)))
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "lmdb"])
+async def test_what_is_still_to_be_published_survives_a_migration(tmp_path, kind):
+    old, new = tmp_path / "old", tmp_path / "new"
+    async with running(Files(kind, old), **OPTIONS) as broker:
+        await listen(broker)
+        device = await broker.subscriber(b"dev", b"cmd/dev")
+        await send(broker, b"cmd/dev", b"sent")
+        await device.cut()
+        await send(broker, b"cmd/dev", b"queued")
+    await command("forget", "dev", "--data", old)
+    assert '"sessions": 2' in json.dumps(
+        json.loads(await command("check", "--json", "--data", old))
+    )
+    other = "lmdb" if kind == "sqlite" else "sqlite"
+    await command("migrate", "--data", old, "--from", kind, "--to", other, "--to-data", new)
+    async with running(Files(other, new), **OPTIONS) as broker:
+        events = await heard(broker, "reset", "dropped")
+        assert [event.get("id", "reset") for event in events] == ["reset", b"sent", b"queued"]
+        await assert_nothing_is_left(broker)
