@@ -93,6 +93,8 @@ class Bridge:
         link = self.link
         if link is None:
             return self._failure or "not connected yet"
+        if link.receiver.is_stalled:
+            return "the disk is nearly full, so inbound messages wait at the remote broker"
         if self._is_suspect and not link.has_worked:
             return self._failure
         return link.subscriptions.refusal

@@ -10,7 +10,6 @@ from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.errors import BridgeError
 from broker_ext.bridges.handshake import CONNECTED, DISCONNECTED, RemoteLimits
 from broker_ext.bridges.peer import BridgePeer
-from broker_ext.bridges.postponed import PostponedPackets
 from broker_ext.bridges.receiving import BridgeReceiver
 from broker_ext.bridges.sending import BridgeSender
 from broker_ext.bridges.subscribing import RemoteSubscriptions
@@ -68,7 +67,6 @@ class BridgeLink:
         )
         self._options = options
         self._limits = limits
-        self._postponed = PostponedPackets(session.client.parts.settings.commit_bytes_max)
         self._committer = session.client.committer
         self._begun_s = self._committer.clock.monotonic()
         self._subscribed_by_s = self._begun_s + options.ack_timeout
@@ -122,7 +120,7 @@ class BridgeLink:
     def _handle(self, packets: list[Packet]) -> None:
         committer, subscriber = self._committer, self.session.subscriber
         waiting_bytes = committer.waiting_bytes
-        for packet in self._postponed.passing(packets, is_nearly_full=committer.is_nearly_full):
+        for packet in packets:
             self._handle_one(packet)
             if self.connection.ended:
                 return
@@ -150,14 +148,15 @@ class BridgeLink:
                 raise BridgeError(f"a malformed answer (an unexpected {type(packet).__name__})")
 
     def _check_deadlines(self, now_s: float) -> None:
-        if self._postponed and not self._committer.is_nearly_full:
-            self._handle([])
         if self.connection.waits_for_store:
             self._subscribed_by_s = now_s + self._options.ack_timeout
         if not self.subscriptions.is_answered:
             if now_s >= self._subscribed_by_s:
                 raise BridgeError("SUBSCRIBE was not answered within ack_timeout")
             return
+        if self.receiver.is_stalled and not self._committer.is_nearly_full:
+            self.has_worked = True
+            raise BridgeError("the disk has space again, so inbound messages are fetched again")
         self._sender.check_deadline(now_s)
         subscriber, age_s = self.session.subscriber, now_s - self._begun_s
         is_drained = subscriber.cursor.live and not subscriber.window.inflights

@@ -7,6 +7,9 @@ Rule 2. No message is refused: the remote broker would delete it. While the stor
 Rule 3. A stored packet id of a session that the remote broker has lost must not hide a new message.
         Session Present 0 deletes all ids. That CONNACK may be lost, so an id of an earlier
         connection stands for a repetition only in a PUBLISH with DUP [MQTT-3.3.1-1].
+Rule 4. While the disk is nearly full, a message that has to be stored is ignored, and so are all
+        behind it but QoS 0. The remote broker keeps them for the next connection. The socket is
+        still read, because the acknowledgements of outbound messages are what frees space.
 """
 
 from __future__ import annotations
@@ -19,9 +22,13 @@ from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Property, Publi
 
 
 class BridgeReceiver:
-    """Hands the inbound messages of one connection to its session."""
+    """Hands the inbound messages of one connection to its session.
+
+    is_stalled: messages were ignored for lack of disk space (rule 4).
+    """
 
     def __init__(self, session: Session, topics: TopicMap, metrics: BridgeMetrics) -> None:
+        self.is_stalled = False
         self._client = session.client
         self._publisher = session.publisher
         self._topics = topics
@@ -46,7 +53,12 @@ class BridgeReceiver:
             self._release(packet_id)
         topic = self._topics.to_local(packet.topic)
         if topic is None:
-            self._drop(packet)
+            if not (qos and self.is_stalled):  # acknowledgements keep their order [MQTT-4.6.0-2]
+                self._drop(packet)
+            return
+        if client.committer.is_nearly_full and not self.is_stalled:
+            self.is_stalled = self._publisher.needs_space(packet._replace(topic=topic))
+        if qos and self.is_stalled:
             return
         expires_ms, properties = 0, b""
         if packet.properties is not None:

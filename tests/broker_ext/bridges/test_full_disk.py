@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker_ext.wire import Puback, Publish
-from tests.broker_ext.bridges.steps import IN, OUT, connected, gateway, pass_time, publish
+from broker_ext.wire import Puback, Pubcomp, Publish, Pubrel
+from tests.broker_ext.bridges.steps import IN, OUT, bridge, connected, gateway, pass_time, publish
+from tests.broker_ext.sinks.steps import until
 
 
 @pytest.fixture
@@ -31,22 +32,32 @@ async def test_inbound_messages_wait_while_the_backlog_drains(remote, disk, usag
             assert sent.payload == payload
             hub.send(Puback(sent.packet_id))
         assert edge.core.committer.last == 3
+        assert "the disk is nearly full" in bridge(edge).trouble
 
         usage.free = usage.total
         await edge.core._expire()
+        hub.publish(b"in/valve", b"must not overtake", packet_id=3)
+        hub.send(Pubrel(9))
+        assert await hub.next(Pubcomp) == Pubcomp(9), "nothing was acknowledged before it"
         pass_time(edge, 2)
+        hub = await remote.accept(present=True)
+        for number in (1, 2):
+            hub.publish(b"in/valve", b"command %d" % number, packet_id=number, dup=True)
         assert [(await hub.next(Puback)).packet_id for _ in range(2)] == [1, 2]
         assert await (await edge.connect(b"valve")).payloads(2) == [b"command 1", b"command 2"]
 
 
-async def test_a_remote_broker_cannot_fill_the_memory_meanwhile(remote, disk, usage):
-    async with gateway(remote, IN, backend=disk) as edge:
+async def test_a_large_inbound_backlog_does_not_stop_the_drain(remote, disk, usage):
+    async with gateway(remote, OUT, IN, backend=disk) as edge:
         hub = await remote.accept(subscribes=True)
         await connected(edge)
         await edge.sleeper(b"valve", b"in/#")
+        await publish(edge, b"out/a", b"backlog")
+        sent = await hub.next(Publish)
         usage.free = 0
         await edge.core._expire()
         for number in range(1, 13):
             hub.publish(b"in/valve", bytes(100_000), packet_id=number)
-        await remote.dialled()
-        assert edge.core.committer.last == 0
+        hub.send(Puback(sent.packet_id))
+        await until(lambda: bridge(edge).metrics.sent == 1)
+        assert (edge.core.committer.last, bridge(edge).metrics.connects) == (1, 1)
