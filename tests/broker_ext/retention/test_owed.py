@@ -156,3 +156,21 @@ async def test_a_limit_does_not_look_at_sessions_without_a_backlog(backend, limi
         await publisher.deliver(b"t", *numbers(50))
         await prune(broker)
         assert len(counted) == len(broker.core.metrics.resets) == ("max_messages" in limit)
+
+
+async def test_a_group_with_a_stalled_member_skips_only_what_the_limit_needs(backend):
+    async with running(backend, max_messages=400, max_inflight=5) as broker:
+        await broker.sleeper(b"device", b"cmd")
+        worker = await broker.subscriber(b"worker", b"$share/g/jobs")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"cmd", b"open")
+        await publisher.deliver(b"jobs", *numbers(450))
+        await prune(broker)
+        assert not broker.core.metrics.resets
+        skipped = sum(lost.messages for lost in broker.core.losses.recent)
+        assert 50 < skipped < 100
+        got = await worker.payloads(450 - skipped)
+        assert got[:5] == numbers(5)
+        assert got[-300:] == numbers(450)[-300:]
+        device = await broker.connect(b"device")
+        assert await device.payloads(1) == [b"open"]
