@@ -87,7 +87,9 @@ async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant)
     if before:
         last = wanted.from_offset
         wanted = before[0]._replace(qos=grant.qos, from_offset=last, downgraded_at=None)
-        if had and not (grant.qos or is_shared(grant.filter)):
+        cursor = acquired.snapshot.consumer.cursor
+        has_backlog = registry.router.last_logged([grant.filter]) > cursor
+        if had and has_backlog and not (grant.qos or is_shared(grant.filter)):
             wanted = downgraded(wanted, before[0], last)
     # counted before it is saved, as a session does: what is published meanwhile is logged
     registry.router.count(grant.filter, 1)

@@ -256,6 +256,21 @@ async def test_add_subscription_for_a_client_nobody_has_seen(tmp_path: Path) -> 
         assert (packet.payload, packet.qos) == (b"y", 0)
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_add_subscription_with_qos0_keeps_an_offline_backlog(tmp_path, restarts):
+    async with running(tmp_path) as broker:
+        await broker.context.add_subscription("device", "a", 1)
+        await broker.context.broadcast_message("a", b"queued", 1)
+        if not restarts:
+            await broker.context.add_subscription("device", "a", 0)
+    async with running(tmp_path) as broker:
+        if restarts:
+            await broker.context.add_subscription("device", "a", 0)
+        client = await broker.connect(b"device")
+        assert client.connack.session_present
+        assert await client.payloads(1) == [b"queued"]
+
+
 async def test_add_subscription_for_an_offline_session_keeps_its_owner(tmp_path: Path) -> None:
     plugins = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
     async with running(tmp_path, plugins=plugins) as broker:
