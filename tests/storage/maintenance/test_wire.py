@@ -188,6 +188,9 @@ def test_after_a_restore_the_strict_choice_resets_every_session(tmp_path: Path, 
             assert not client.session_present
             assert client.is_quiet()
             client.subscribe("t")
+            publish(process, "t", b"2")
+            assert client.payloads(1) == [b"2"]  # its PUBACK shows that it has read the CONNACK
+            assert client.is_quiet()
         assert present(process, "within")  # the fresh session is of this generation
 
 
