@@ -391,6 +391,7 @@ class Fighter(threading.Thread):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.campaign
 def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -> None:
     """Nothing lost, nothing that was acknowledged comes again, one owner for each id at the end.
 

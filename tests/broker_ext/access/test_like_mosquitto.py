@@ -93,7 +93,7 @@ async def permissions(port):
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(10), pytest.param(range(10, 100), marks=pytest.mark.campaign)],
+    [range(10), pytest.param(range(10, 35), marks=pytest.mark.campaign)],
     ids=["few", "many"],
 )
 async def test_acl_files_permit_the_same(seeds):

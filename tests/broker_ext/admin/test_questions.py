@@ -101,6 +101,7 @@ def asked() -> Iterator[Asked]:
             yield Asked(data, broker.line.split()[-1], token)
 
 
+@pytest.mark.campaign
 def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
     data = asked.data
     # 1
@@ -136,6 +137,7 @@ def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
     assert all(one in top for one in (lost.partition(" ago")[0][:18], "meter", "1 dead letter"))
 
 
+@pytest.mark.campaign
 def test_the_page_answers_the_five_questions(asked: Asked, chromium: WebDriver) -> None:
     page = Page(chromium)
     chromium.get(asked.url)

@@ -9,9 +9,11 @@ import pytest
 from tests.storage.harness import BACKENDS, ENCRYPTED, Database, scratch
 
 EVERY_BACKEND = BACKENDS | ENCRYPTED
+IN_CAMPAIGN = [pytest.param(name, marks=pytest.mark.campaign) for name in ENCRYPTED]
+"""Encryption stands below the engine, and has tests of its own."""
 
 
-@pytest.fixture(params=EVERY_BACKEND)
+@pytest.fixture(params=[*BACKENDS, *IN_CAMPAIGN])
 async def db(request: pytest.FixtureRequest) -> AsyncIterator[Database]:
     """A new, open database of each backend."""
     with scratch() as path:

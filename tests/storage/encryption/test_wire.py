@@ -178,6 +178,7 @@ def test_keys_come_from_the_environment(
     assert json.loads(ok(run("check", *arguments)).out)["unseen"] == 0
 
 
+@pytest.mark.campaign
 def test_keys_are_rotated_under_traffic_and_the_old_one_is_not_needed(
     tmp_path: Path, kind: Kind, keys: Path
 ) -> None:
@@ -210,6 +211,7 @@ def test_keys_are_rotated_under_traffic_and_the_old_one_is_not_needed(
     assert "key 'second' is missing" in refused(data, kind, "--key-file", str(keys)).err
 
 
+@pytest.mark.campaign
 def test_a_rekey_that_was_killed_goes_on(tmp_path: Path, kind: Kind, keys: Path) -> None:
     data = tmp_path / "data"
     with broker(data, kind, "--key-file", str(keys)) as process:
