@@ -116,6 +116,12 @@ class _LmdbTxn:
                         return
                     yield key[size:], value
 
+    def end_read(self) -> None:
+        """End a read. LMDB's transaction keeps its slot in the table of readers until it is freed,
+        and this object may live on in a reference cycle or a traceback."""
+        self._txn.abort()
+        del self._txn
+
     def is_in_order(self) -> bool:
         with self._txn.cursor(self._dbs[Space.CLIENT]) as cursor:  # it shares its tree
             return all(one < other for one, other in pairwise(cursor.iternext(True, False)))
@@ -275,11 +281,11 @@ class LmdbDatabase:
             if self._lost_map_bytes:
                 raise StoreUnavailable(f"{self._file.name}: it is not open")
             try:
-                txn = self._env.begin()
+                txn = _LmdbTxn(self._env.begin(), self._dbs)
                 try:
-                    return work(_LmdbTxn(txn, self._dbs))
+                    return work(txn)
                 finally:
-                    txn.abort()
+                    txn.end_read()
             except lmdb.Error as error:
                 raise _mapped(error) from error
 
