@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+from collections.abc import Callable
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -53,7 +54,7 @@ async def publish(  # noqa: PLR0913 - each is a key of the request
     expiry_s: The Message Expiry Interval; 0 means that the message does not expire.
     user_properties: Pairs of a name and a value.
     """
-    name = _topic(topic, "topic")
+    name = _string(topic, "topic", check_topic)
     content = _decode(payload, encoding, "payload")
     correlation = _decode(correlation_data, encoding, "correlation_data")
     properties = _properties(content_type, response_topic, correlation, user_properties)
@@ -123,7 +124,9 @@ def _properties(
     if content_type:
         pairs.append((Property.CONTENT_TYPE, _string(content_type, "content_type")))
     if response_topic:
-        pairs.append((Property.RESPONSE_TOPIC, _topic(response_topic, "response_topic")))
+        pairs.append(
+            (Property.RESPONSE_TOPIC, _string(response_topic, "response_topic", check_topic))
+        )
     if correlation_data:
         pairs.append((Property.CORRELATION_DATA, _field(correlation_data, "correlation_data")))
     for name, value in user_properties:
@@ -145,19 +148,10 @@ def _field(value: bytes, argument: str) -> bytes:
     return value
 
 
-def _string(text: str, argument: str) -> bytes:
+def _string(text: str, argument: str, check: Callable[[bytes], object] = check_text) -> bytes:
     value = _field(name_of(text), argument)
     try:
-        check_text(value)
-    except MalformedPacket as error:
-        raise OperationRefused(400, f"{argument}: {error.what}") from None
-    return value
-
-
-def _topic(text: str, argument: str) -> bytes:
-    value = _field(name_of(text), argument)
-    try:
-        check_topic(value)
+        check(value)
     except MalformedPacket as error:
         raise OperationRefused(400, f"{argument}: {error.what}") from None
     return value
