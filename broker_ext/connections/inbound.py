@@ -28,7 +28,7 @@ from broker_ext.connections.ends import (
 )
 from broker_ext.connections.inbox import Inbox
 from broker_ext.connections.mqtt5 import valid_payload
-from broker_ext.connections.subscribe import subscribe, subscribe_now, unsubscribe
+from broker_ext.connections.subscribe import completed, subscribe, subscribe_now, unsubscribe
 from broker_ext.connections.undecided import Undecided
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.peer import DISCONNECTED, End
@@ -37,6 +37,7 @@ from broker_ext.wire import (
     PINGRESP,
     Auth,
     Disconnect,
+    LongRequest,
     MalformedPacket,
     Packet,
     Pingreq,
@@ -389,6 +390,8 @@ class Inbound:
         connection = self._connection
         if type(packet) is Publish and connection.mqtt5 is not None:
             packet = connection.mqtt5.received(packet)
+        elif type(packet) is LongRequest:
+            packet = await completed(packet, connection.version)
         connection.hooks.packet_received(packet)
         match packet:
             case Publish():

@@ -6,7 +6,16 @@ import asyncio
 from collections import deque
 from typing import Final
 
-from broker_ext.wire import Disconnect, Packet, Properties, Publish, Pubrel, Subscribe, Unsubscribe
+from broker_ext.wire import (
+    Disconnect,
+    LongRequest,
+    Packet,
+    Properties,
+    Publish,
+    Pubrel,
+    Subscribe,
+    Unsubscribe,
+)
 
 BYTES_MAX: Final = 256 << 10
 """Size of the packets in the inbox. Beyond it the broker does not read from the socket."""
@@ -66,6 +75,8 @@ class Inbox:
 
 def _size(packet: Packet) -> int:
     """Return about how much memory a packet takes."""
+    if type(packet) is LongRequest:
+        return _size(packet.head) + len(packet.rest)
     size = ITEM_BYTES
     if type(packet) is Publish:
         size += len(packet.payload) + len(packet.topic)

@@ -15,6 +15,7 @@ from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
 from broker_ext.wire import (
     NO_REASON_STRING,
+    LongRequest,
     Property,
     Reason,
     ReasonString,
@@ -22,6 +23,7 @@ from broker_ext.wire import (
     Subscribe,
     Unsuback,
     Unsubscribe,
+    read_in_steps,
 )
 from storage.api import NO_LOCAL
 from storage.topics.filters import is_shared, is_wild, pattern_of
@@ -56,6 +58,14 @@ def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -
         _tell_plugins(connection, grant, code)
     _acknowledge(connection, session, packet, codes, NO_REASON_STRING)
     return True
+
+
+async def completed(request: LongRequest, version: int) -> Subscribe | Unsubscribe:
+    """Read the other filters, and give other clients a turn meanwhile. Raises MalformedPacket."""
+    steps = read_in_steps(request, version)
+    while (packet := next(steps)) is None:  # noqa: ASYNC110 - each turn has work
+        await asyncio.sleep(0)
+    return packet
 
 
 async def _paced(items: Iterable[T]) -> AsyncIterator[T]:

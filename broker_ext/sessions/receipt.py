@@ -21,7 +21,17 @@ from typing import Final
 from broker_ext.delivery.window import Window
 from broker_ext.sessions.client import Client
 from broker_ext.sessions.publisher import Publisher
-from broker_ext.wire import Disconnect, Packet, Puback, Pubcomp, Publish, Pubrec, Pubrel, Subscribe
+from broker_ext.wire import (
+    Disconnect,
+    LongRequest,
+    Packet,
+    Puback,
+    Pubcomp,
+    Publish,
+    Pubrec,
+    Pubrel,
+    Subscribe,
+)
 
 PUBLISHER_REPORTS: Final = 3
 PATIENCE_MIN_S: Final = 30
@@ -60,7 +70,7 @@ class Receipt:
         for packet in packets:
             if type(packet) is Publish:
                 self._published(packet)
-            elif type(packet) is Subscribe:
+            elif type(packet.head if type(packet) is LongRequest else packet) is Subscribe:
                 self._has_subscribed = True
             is_read = is_read or (not are_early and self._shows_reading(packet))
         if is_read:

@@ -10,8 +10,9 @@ Rule 3. `encode` takes any packet, for any version. What an older version cannot
         server that forwards between versions.
 """
 
-from collections.abc import Callable, Sized
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeVar
 
 from broker_ext.wire import kinds
 from broker_ext.wire.errors import (
@@ -35,6 +36,7 @@ from broker_ext.wire.packets import (
     Connect,
     ConnectWill,
     Disconnect,
+    LongRequest,
     Packet,
     Pingreq,
     Pingresp,
@@ -52,8 +54,12 @@ from broker_ext.wire.packets import (
 from broker_ext.wire.properties import Properties, Property, encode_properties, read_properties
 from broker_ext.wire.reasons import Reason, valid_reason
 
+_Filter = TypeVar("_Filter", SubscribeFilter, bytes)
+
 FILTERS_MAX: Final = 65_536
-"""Topic filters in one SUBSCRIBE or UNSUBSCRIBE: no other client is served while they are read."""
+"""Topic filters in one SUBSCRIBE or UNSUBSCRIBE: each takes some 300 bytes until the answer."""
+STEP_FILTERS_MAX: Final = 256
+"""Topic filters that are read at once: no other client is served meanwhile."""
 
 PUBACK_HEAD: Final = b"\x40\x02"
 PUBREC_HEAD: Final = b"\x50\x02"
@@ -144,18 +150,18 @@ def _read_reasons(fields: Fields, kind: int, version: int) -> bytes:
     return reasons
 
 
+def _write_reasons(kind: int, reasons: bytes, version: int) -> bytes:
+    for reason in set(reasons):
+        _write_reason(kind, reason, version)
+    return reasons
+
+
 def _read_filter(fields: Fields) -> bytes:
     text = fields.text()  # [MQTT-3.8.3-1], [MQTT-3.10.3-1]
     if not text:
         what = "a topic filter is empty"
         raise MalformedPacket(what, "MQTT-4.7.3-1", Reason.TOPIC_FILTER_INVALID)
     return text
-
-
-def _check_count(filters: Sized) -> None:
-    if len(filters) > FILTERS_MAX:
-        what = f"a packet has more than {FILTERS_MAX} topic filters"
-        raise MalformedPacket(what, "MQTT-4.8.0-1", Reason.QUOTA_EXCEEDED)
 
 
 # ---------------------------------------------------------------------------- CONNECT, CONNACK
@@ -313,10 +319,39 @@ def _acknowledgement(packet: type[Puback | Pubrec | Pubrel | Pubcomp], first: in
 # --------------------------------------------------------- SUBSCRIBE, UNSUBSCRIBE, their answers
 
 
-def _read_subscribe(fields: Fields, version: int) -> Subscribe:
+def read_in_steps(request: LongRequest, version: int) -> Iterator[Subscribe | Unsubscribe | None]:
+    """Yield None for each step, and the whole packet at the end. Raises MalformedPacket."""
+    head, fields = request.head, Fields(request.rest)
+    if isinstance(head, Subscribe):
+        subscriptions = list(head.filters)
+        yield from _extend_in_steps(subscriptions, _subscribe_filters(fields, version))
+        yield head._replace(filters=tuple(subscriptions))
+    else:
+        names = list(head.filters)
+        yield from _extend_in_steps(names, _unsubscribe_filters(fields))
+        yield head._replace(filters=tuple(names))
+
+
+def _extend_in_steps(filters: list[_Filter], more: Iterator[_Filter]) -> Iterator[None]:
+    while some := list(islice(more, STEP_FILTERS_MAX)):
+        filters += some
+        if len(filters) > FILTERS_MAX:
+            what = f"a packet has more than {FILTERS_MAX} topic filters"
+            raise MalformedPacket(what, "MQTT-4.8.0-1", Reason.QUOTA_EXCEEDED)
+        yield None
+
+
+def _read_subscribe(fields: Fields, version: int) -> Subscribe | LongRequest:
     ident = fields.packet_id()
     properties = _read_properties(fields, kinds.SUBSCRIBE, version)
-    filters = []
+    filters = tuple(islice(_subscribe_filters(fields, version), STEP_FILTERS_MAX))
+    if not filters:
+        raise ProtocolError("a SUBSCRIBE without a filter", "MQTT-3.8.3-3")
+    packet = Subscribe(ident, filters, properties)
+    return LongRequest(packet, fields.rest()) if fields else packet
+
+
+def _subscribe_filters(fields: Fields, version: int) -> Iterator[SubscribeFilter]:
     while fields:
         topic_filter = _read_filter(fields)
         options = fields.byte()
@@ -324,11 +359,7 @@ def _read_subscribe(fields: Fields, version: int) -> Subscribe:
             _check_options(topic_filter, options)
         elif options > 2:
             raise MalformedPacket("reserved bits of a requested QoS are set", "MQTT-3.8.3-4")
-        filters.append(SubscribeFilter(topic_filter, options))
-        _check_count(filters)
-    if not filters:
-        raise ProtocolError("a SUBSCRIBE without a filter", "MQTT-3.8.3-3")
-    return Subscribe(ident, tuple(filters), properties)
+        yield SubscribeFilter(topic_filter, options)
 
 
 def _check_options(topic_filter: bytes, options: int) -> None:
@@ -351,6 +382,10 @@ def _write_subscribe(packet: Subscribe, version: int) -> bytes:
     return head + b"".join(binary(name) + byte(options) for name, options in packet.filters)
 
 
+_ONE_FAILURE: Final = bytes(min(reason, 0x80) for reason in range(256))
+"""Reason code -> that of a SUBACK before MQTT 5, which has only one failure."""
+
+
 def _read_suback(fields: Fields, version: int) -> Suback:
     ident = fields.packet_id()
     properties = _read_properties(fields, kinds.SUBACK, version)
@@ -364,20 +399,23 @@ def _write_suback(packet: Suback, version: int) -> bytes:
     if max(reasons, default=0) <= 2:  # all are granted
         return head + reasons
     if version < 5:
-        reasons = bytes(min(reason, 0x80) for reason in reasons)  # the only failure there was
-    return head + b"".join(_write_reason(kinds.SUBACK, reason, version) for reason in reasons)
+        reasons = reasons.translate(_ONE_FAILURE)
+    return head + _write_reasons(kinds.SUBACK, reasons, version)
 
 
-def _read_unsubscribe(fields: Fields, version: int) -> Unsubscribe:
+def _read_unsubscribe(fields: Fields, version: int) -> Unsubscribe | LongRequest:
     ident = fields.packet_id()
     properties = _read_properties(fields, kinds.UNSUBSCRIBE, version)
-    filters = []
-    while fields:
-        filters.append(_read_filter(fields))
-        _check_count(filters)
+    filters = tuple(islice(_unsubscribe_filters(fields), STEP_FILTERS_MAX))
     if not filters:
         raise ProtocolError("an UNSUBSCRIBE without a filter", "MQTT-3.10.3-2")
-    return Unsubscribe(ident, tuple(filters), properties)
+    packet = Unsubscribe(ident, filters, properties)
+    return LongRequest(packet, fields.rest()) if fields else packet
+
+
+def _unsubscribe_filters(fields: Fields) -> Iterator[bytes]:
+    while fields:
+        yield _read_filter(fields)
 
 
 def _write_unsubscribe(packet: Unsubscribe, version: int) -> bytes:
@@ -401,7 +439,7 @@ def _write_unsuback(packet: Unsuback, version: int) -> bytes:
     if version < 5:
         return head
     head += encode_properties(packet.properties, kinds.UNSUBACK)
-    return head + b"".join(_write_reason(kinds.UNSUBACK, reason, 5) for reason in packet.reasons)
+    return head + _write_reasons(kinds.UNSUBACK, packet.reasons, 5)
 
 
 # ------------------------------------------------------------------------------------ the table
@@ -492,6 +530,7 @@ def read_packet(
 def encode(packet: Packet, version: int = 4) -> bytes:
     """Return the bytes of any packet. Raises UnencodablePacket; strings are not checked again.
 
+    packet: of a LongRequest, the whole packet has to be read first.
     version: the protocol version of the connection. A CONNECT carries its own.
     """
     if type(packet) is Publish:

@@ -1,6 +1,7 @@
 """Bytes of one connection -> packets. No socket, no clock, no await.
 
-Rule 1. A packet comes out once it is whole, in order, and never before it was checked.
+Rule 1. A packet comes out once it is whole, in order, and never before it was checked. But of
+        a `LongRequest` only the first filters are checked.
 Rule 2. What a refused packet carried is never read as further packets: an error is the end.
 Rule 3. A packet that will be refused for its fixed header is refused before it is buffered.
 Rule 4. Buffering costs time and memory linear in what was received, however it was cut.

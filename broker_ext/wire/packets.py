@@ -187,6 +187,17 @@ class Unsubscribe(NamedTuple):
     properties: Properties | None = None
 
 
+class LongRequest(NamedTuple):
+    """A SUBSCRIBE or UNSUBSCRIBE with too many filters to read at once. `read_in_steps` reads on.
+
+    head: the packet with its first filters.
+    rest: the other filters as they came. They are not checked yet.
+    """
+
+    head: Subscribe | Unsubscribe
+    rest: bytes
+
+
 class Unsuback(NamedTuple):
     """Answers an UNSUBSCRIBE.
 
@@ -231,6 +242,7 @@ Packet: TypeAlias = (
     | Subscribe
     | Suback
     | Unsubscribe
+    | LongRequest
     | Unsuback
     | Pingreq
     | Pingresp

@@ -4,7 +4,6 @@ The measure is *steps*, as in ``test_costs.py``.
 """
 
 import asyncio
-from pathlib import Path
 
 import pytest
 
@@ -14,12 +13,9 @@ from broker_ext.wire import Properties, Property, Suback
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.test_costs import Steps
 
-WIRE = str(Path(wire.__file__).parent)
-
 
 class Turns(Steps):
-    """Finds the most steps in one turn of the loop. A packet is decoded at once, so that is left
-    out."""
+    """Finds the most steps in one turn of the loop."""
 
     def __enter__(self):
         super().__enter__()
@@ -31,9 +27,6 @@ class Turns(Steps):
         super().__exit__()
         self._next_turn()
         self._handle.cancel()
-
-    def _call(self, frame, *_):
-        return None if frame.f_code.co_filename.startswith(WIRE) else super()._call(frame)
 
     def _next_turn(self):
         self.longest, self.count = max(self.longest, self.count), 0
@@ -140,6 +133,31 @@ async def test_a_turn_does_not_grow_with_the_filters_of_a_packet(broker, clean):
 
     few = await longest_turn(broker, changing(2 * FILTERS_AT_ONCE), clean=clean)
     assert await longest_turn(broker, changing(16 * FILTERS_AT_ONCE), clean=clean) <= 2 * few
+
+
+@pytest.mark.parametrize("version", [4, 5])
+async def test_a_long_request_beyond_the_limit_is_answered_for_each_filter(version):
+    async with running(max_subscriptions=300) as broker:
+        client = await broker.connect(version=version)
+        names = [b"dev/%d" % n for n in range(1000)]
+        client.send(wire.Subscribe(1, tuple(wire.SubscribeFilter(name, 1) for name in names)))
+        client.send(wire.Unsubscribe(2, tuple(reversed(names[1:]))))
+        refusal = b"\x97" if version == 5 else b"\x80"
+        assert (await client.next(Suback)).reasons == b"\1" * 300 + refusal * 700
+        answer = await client.next(wire.Unsuback)
+        assert answer.reasons == (b"\x11" * 700 + b"\0" * 299 if version == 5 else b"")
+        await publish(broker, b"dev/299")
+        await publish(broker, b"dev/0")
+        assert [message.topic for message in await client.publishes(1)] == [b"dev/0"]
+
+
+async def test_a_long_request_with_a_malformed_end_subscribes_to_nothing(broker):
+    client = await broker.connect(b"device", version=5)
+    names = [*(b"dev/%d" % n for n in range(1000)), b"\xff"]
+    client.send(wire.Subscribe(1, tuple(wire.SubscribeFilter(name, 1) for name in names)))
+    assert (await client.next(wire.Disconnect)).reason == wire.Reason.MALFORMED_PACKET
+    await publish(broker, b"dev/0")
+    assert broker.core.committer.head == 0
 
 
 async def test_a_turn_does_not_grow_with_the_previous_messages_of_a_follower(broker):

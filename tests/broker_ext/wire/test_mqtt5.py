@@ -29,7 +29,7 @@ from broker_ext.wire import (
     read_forwarded,
     valid_reason,
 )
-from broker_ext.wire.bodies import FILTERS_MAX
+from broker_ext.wire.bodies import FILTERS_MAX, read_in_steps
 from broker_ext.wire.errors import MalformedPacket
 from broker_ext.wire.fields import Fields
 from broker_ext.wire.kinds import CONNACK, PUBLISH, SUBACK
@@ -211,22 +211,36 @@ def many(number: int) -> Properties:
         (Publish(0, b"t", 0, b"", many(PROPERTIES_MAX)), many(PROPERTIES_MAX + 1)),
         (Subscribe(1, (SubscribeFilter(b"a", 0),), many(PROPERTIES_MAX)), many(PROPERTIES_MAX + 1)),
         (Connect(5, b"a", properties=many(PROPERTIES_MAX)), many(PROPERTIES_MAX + 1)),
-        (Subscribe(1, (SubscribeFilter(b"a", 0),) * FILTERS_MAX), None),
-        (Unsubscribe(1, (b"a",) * FILTERS_MAX), None),
     ],
-    ids=["publish", "subscribe", "connect", "filters", "unsubscribe"],
+    ids=["publish", "subscribe", "connect"],
 )
-def test_0x97_properties_and_filters_of_one_packet_are_counted(
-    most: Any, too_many: Properties | None
-) -> None:
+def test_0x97_properties_of_one_packet_are_counted(most: Any, too_many: Properties) -> None:
     version = 0 if type(most) is Connect else 5
     (found,) = Decoder(version=version).feed(encode(most, 5))
     assert found == most
-    more = {"properties": too_many} if too_many else {"filters": (*most.filters, most.filters[0])}
     reader = Decoder(version=version)
-    assert reader.feed(encode(most._replace(**more), 5)) == []
+    assert reader.feed(encode(most._replace(properties=too_many), 5)) == []
     assert reader.error is not None
     assert reader.error.reason_code == 0x97
+
+
+@pytest.mark.parametrize(
+    "most",
+    [
+        Subscribe(1, (SubscribeFilter(b"a", 0),) * FILTERS_MAX),
+        Unsubscribe(1, (b"a",) * FILTERS_MAX),
+    ],
+    ids=["subscribe", "unsubscribe"],
+)
+def test_0x97_filters_of_one_packet_are_counted(most: Any) -> None:
+    def read(packet: Packet) -> list[Any]:
+        (request,) = Decoder(version=5).feed(encode(packet, 5))
+        return list(read_in_steps(request, 5))
+
+    assert read(most)[-1] == most
+    with pytest.raises(MalformedPacket) as raised:
+        read(most._replace(filters=(*most.filters, most.filters[0])))
+    assert raised.value.reason_code == 0x97
 
 
 @given(strategies.properties(PUBLISH))
