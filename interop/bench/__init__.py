@@ -1,6 +1,7 @@
 """The benchmark: what the broker does beside others, in one run.
 
     python -m interop.bench fleet        a fleet's shapes beside Mosquitto, over TCP and TLS
+    python -m interop.bench memory       what one more connection takes under load
     python -m interop.bench soak         memory and disk over 20 minutes of a fleet
     python -m interop.bench [brokers]    one pipelining publisher on every installed broker
     python -m interop.bench resume       what a resume costs, and pruning beside traffic

@@ -16,7 +16,7 @@ from typing import Any, Final
 from interop.bench import brokers, hooking, queueing, resuming, storing, watching
 from interop.bench.comparing import cluster_goals, compare, goals, is_chosen, overview, tell
 from interop.bench.fleet import compare as fleet
-from interop.bench.fleet import events, soak
+from interop.bench.fleet import events, memory, soak
 from interop.bench.scenarios import FULL, TINY
 
 _QUICK: Final = 1
@@ -35,6 +35,7 @@ def _arguments() -> argparse.Namespace:
         nargs="?",
         choices=(
             "fleet",
+            "memory",
             "events",
             "soak",
             "brokers",
@@ -47,6 +48,7 @@ def _arguments() -> argparse.Namespace:
         ),
         default="brokers",
         help="fleet: many devices with one message in flight each, beside Mosquitto; "
+        "memory: what one more connection takes under load; "
         "events: the CPU of a wake with and without events and receipts; "
         "soak: memory and disk over a long run; "
         "brokers: every broker that is installed (default); cluster: ours alone, and with "
@@ -71,10 +73,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--repeat", type=int, default=_REPEAT, help="medians of so many  [3]")
     parser.add_argument("--quick", action="store_true", help="once; resume with less history")
     parser.add_argument("--tiny", action="store_true", help="only look whether it works")
-    parser.add_argument(
-        "--devices", type=int, help="fleet, soak: how many  [1000, outage 5000; 9000]"
-    )
-    parser.add_argument("--seconds", type=float, help="fleet, soak: length of a run  [3, 1200]")
+    parser.add_argument("--devices", type=int, help="how many  [1000; outage 5000, soak 9000]")
+    parser.add_argument("--seconds", type=float, help="length of a run  [3; memory 8, soak 1200]")
     parser.add_argument("--size", type=int, help="resume: entries of the largest history")
     parser.add_argument(
         "--mosquitto-sqlite",
@@ -130,8 +130,10 @@ def _fleet(arguments: argparse.Namespace) -> tuple[list[str], Any]:
     ]
     if arguments.acl:
         kinds += [brokers.with_acl(kind) for kind in kinds if kind.store]
-    devices, seconds = arguments.devices, arguments.seconds or fleet.SECONDS
-    return fleet.run(kinds, _words(arguments.scenarios), devices, seconds, arguments.repeat)
+    chosen, devices, seconds = _words(arguments.scenarios), arguments.devices, arguments.seconds
+    if arguments.what == "memory":
+        return memory.run(kinds, chosen, devices or fleet.DEVICES, seconds or memory.SECONDS)
+    return fleet.run(kinds, chosen, devices, seconds or fleet.SECONDS, arguments.repeat)
 
 
 def main() -> None:
@@ -143,7 +145,7 @@ def main() -> None:
         f"data in {tempfile.gettempdir()}"
     )
     tell(host)
-    if arguments.what == "fleet":
+    if arguments.what in ("fleet", "memory"):
         texts, figures = _fleet(arguments)
     elif arguments.what == "events":
         devices, seconds = arguments.devices or fleet.DEVICES, arguments.seconds or fleet.SECONDS

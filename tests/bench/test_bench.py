@@ -80,6 +80,12 @@ def test_fleet_behind_an_acl(tmp_path):
     assert figures["fanin tcp"]["durable sqlite acl"][0]["per_s"] > 0
 
 
+def test_memory(tmp_path):
+    text, figures = bench(tmp_path, "memory", "--only", "sqlite", "--scenarios", "p2p")
+    assert min(figures["p2p tcp"]["durable sqlite"].values()) > 0
+    assert "60 and 300 devices" in text
+
+
 def test_soak(tmp_path):
     _, figures = bench(tmp_path, "soak", "--stores", "lmdb")
     last = figures["lmdb"][-1]

@@ -28,7 +28,6 @@ _TITLES: Final = {
     "cpu_us": "CPU a delivery, µs",
     "p50_ms": "median latency, ms",
     "p99_ms": "99th percentile, ms",
-    "client_kb": "memory a connection, kB",
     "start_s": "start of the broker, s",
     "connected_s": "until all are connected, s",
     "drained_s": "until all are drained, s",
@@ -57,7 +56,6 @@ def _saturate(broker: Broker, fleet: Fleet, shape: str, devices: int, seconds: f
 
 def _steady(broker: Broker, fleet: Fleet, devices: int, seconds: float) -> Figures:
     """Each device reports once a second to one backend, whether or not the broker keeps up."""
-    _, empty_bytes = broker.rss()
     fleet.connect("backend", 1, "f/+/up")
     publishers = fleet.connect("device", devices)
     latencies_s: list[float] = []
@@ -74,8 +72,20 @@ def _steady(broker: Broker, fleet: Fleet, devices: int, seconds: float) -> Figur
         "cpu_us": (broker.cpu_s() - cpu_s) * 1e6 / fleet.delivered,
         "p50_ms": percentiles_s[49] * 1e3,
         "p99_ms": percentiles_s[98] * 1e3,
-        "client_kb": (broker.rss()[1] - empty_bytes) / devices / 1e3,
     }
+
+
+def put_under_load(
+    broker: Broker, fleet: Fleet, shape: str, devices: int, seconds: float
+) -> Figures:
+    """Run any shape but "outage". Raises Lost, also if a message arrives twice."""
+    if shape == "steady":
+        figures = _steady(broker, fleet, devices, seconds)
+    else:
+        figures = _saturate(broker, fleet, shape, devices, seconds)
+    if fleet.duplicates:
+        raise Lost(f"{broker.kind.name}, {shape}: {fleet.duplicates} messages arrived twice")
+    return figures
 
 
 def _measure(
@@ -89,13 +99,7 @@ def _measure(
         fresh(replace(kind, tls=transport != "tcp")) as broker,
         closing(Fleet(broker.port, broker.tls, resumes_tls=transport == "resumed")) as fleet,
     ):
-        if shape == "steady":
-            figures = _steady(broker, fleet, devices, seconds)
-        else:
-            figures = _saturate(broker, fleet, shape, devices, seconds)
-    if fleet.duplicates:
-        raise Lost(f"{kind.name}, {shape}: {fleet.duplicates} messages arrived twice")
-    return figures
+        return put_under_load(broker, fleet, shape, devices, seconds)
 
 
 def run(
