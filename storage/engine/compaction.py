@@ -191,14 +191,23 @@ class _Pruning:
         return bool(ends.released)
 
     def _release_filter(self, filter_state: FilterState, limit: int) -> list[int]:
+        if self._is_needed(filter_state, filter_state.first_indexed):
+            return []  # a fleet that waits for its backlogs costs no read
         with self.removal.repairing(filter_state):
-            indexed = FilterIndex(self._txn, filter_state)
-            if indexed.first > filter_state.slowest_offline(self._txn):
-                return []  # this spares a look at all online subscribers
-            released = indexed.release(self.removal.slowest(filter_state), limit)
+            indexed, released = FilterIndex(self._txn, filter_state), []
+            if not self._is_needed(filter_state, indexed.first):
+                released = indexed.release(self.removal.slowest(filter_state), limit)
             indexed.save()
             return released
         return []
+
+    def _is_needed(self, filter_state: FilterState, offset: int) -> bool:
+        """Return whether a subscriber has not passed an offset."""
+        # the offline ones first: this may spare a look at all online subscribers
+        return offset > 0 and (
+            offset > filter_state.slowest_offline(self._txn)
+            or offset > self.removal.slowest(filter_state)
+        )
 
     def _unpin(self) -> bool:
         """Find the entries that are in flight to no online consumer any more."""

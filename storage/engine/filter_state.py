@@ -62,6 +62,7 @@ class FilterState:
     online: its online subscribers.
     offline_position: the lowest position of the others, None = it must be read.
     is_indexed: whether the index has entries of it, None = that must be read.
+    first_indexed: the lowest offset in its index, 0 = that must be read.
     """
 
     id: int
@@ -72,6 +73,7 @@ class FilterState:
     online: dict[ConsumerProgress, Subscription] | None = None
     offline_position: int | None = None
     is_indexed: bool | None = None
+    first_indexed: int = 0
 
     @classmethod
     def unpack(cls, raw: bytes) -> FilterState:

@@ -127,7 +127,7 @@ def forget(txn: WriteTxn, filter_state: FilterState) -> None:
         txn.delete(Space.FILTER_INDEX, key)
     for key in [key for key, _ in txn.scan(Space.RANK) if key.endswith(packed_id)]:
         txn.delete(Space.RANK, key)
-    filter_state.is_indexed = False
+    filter_state.is_indexed, filter_state.first_indexed = False, 0
 
 
 class FilterIndex:
@@ -192,7 +192,7 @@ class FilterIndex:
             self._put_rows(unpack_entries(self._open))
             self._open = b""
         total = IndexSums(self._first, self._last, self._messages, self._bytes, self._qos0)
-        self._state.is_indexed = total.messages > 0
+        self._state.is_indexed, self._state.first_indexed = total.messages > 0, total.first
         if (total, self._open) == (before.summary, before.packed):
             return
         if total.messages:

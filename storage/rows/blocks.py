@@ -30,7 +30,7 @@ import sys
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 from itertools import accumulate
 from struct import Struct, pack, unpack_from
 from struct import error as StructError  # noqa: N812 - it is a class
@@ -61,6 +61,8 @@ _MASK: Final = 0xFFFFFFFF
 
 PICK_PART: Final = 32
 """Entries are read one by one, without decoding the table, if fewer than one in so many are."""
+_JUMP_NAMES_MIN: Final = 16
+"""A jump over names costs as much as a walk over so many."""
 
 
 class Damage(Exception):
@@ -210,7 +212,6 @@ class Block:
 
     first: the first offset that the block covers.
     last: the last offset that it covers.
-    offsets: the offsets of its entries.
     """
 
     def __init__(self, first: int, raw: bytes) -> None:
@@ -229,11 +230,11 @@ class Block:
         self.count: int = count
         self.stored_ms: int = stored_ms
         self.packed_names = raw[_NAMES_AT:table_at]
-        self.offsets: Sequence[int] = range(first, first + count)
+        self._distances: Sequence[int] = range(count)
         self.last: int = first + count - 1
         if flags & _SPARSE:
-            covered, *distances = unpack_from(f">Q{count}H", raw, offsets_at)
-            self.offsets = [first + distance for distance in distances]
+            (covered,) = _U64.unpack_from(raw, offsets_at)
+            self._distances = unpack_from(f">{count}H", raw, offsets_at + _U64.size)
             self.last = first + covered - 1
         self._raw = raw
         self._table_at: int = table_at
@@ -254,6 +255,14 @@ class Block:
             starts = list(accumulate(table[::5], initial=self._bodies_at))
             self._parts = _Decoded(names, table, topics, starts)
         return self._parts
+
+    @cached_property
+    def offsets(self) -> Sequence[int]:
+        """The offset of each entry."""
+        first = self.first
+        if isinstance(self._distances, range):
+            return range(first, first + self.count)
+        return [first + distance for distance in self._distances]
 
     @property
     def topics(self) -> list[bytes]:
@@ -281,8 +290,9 @@ class Block:
 
     def position_of(self, offset: int) -> int | None:
         """Return the position of an entry, None = the block does not have it."""
-        position = bisect_left(self.offsets, offset)
-        return position if position < self.count and self.offsets[position] == offset else None
+        distances, distance = self._distances, offset - self.first
+        position = bisect_left(distances, distance)
+        return position if position < self.count and distances[position] == distance else None
 
     def entry(self, position: int) -> Entry:
         """Decode an entry. Raises Damage with its offset."""
@@ -293,12 +303,13 @@ class Block:
         blocks."""
         if self._parts is not None:
             return self.entry(position)
-        raw, offset = self._raw, self.offsets[position]
+        raw, offset = self._raw, self.first + self._distances[position]
         row_at = self._table_at + position * _ROW.size
         size, crc, bits, topic, origin = _ROW.unpack_from(raw, row_at)
         start = 0
         for column in range(_U32.size):  # add up the sizes before it, byte by byte
-            start = (start << 8) + sum(raw[self._table_at + column : row_at : _ROW.size])
+            digits = raw[self._table_at + column : row_at : _ROW.size]
+            start = (start << 8) + sum(digits.lstrip(b"\0"))
         body = raw[self._bodies_at + start : self._bodies_at + start + size]
         if crc32(body) != crc or len(body) != size:
             raise Damage(offset)
@@ -416,11 +427,34 @@ def _split(packed: bytes) -> list[bytes]:
 
 
 def _name(packed: bytes, number: int) -> bytes:
-    """Return one name. Raises IndexError."""
-    at = 0
-    for _ in range(number):
-        at += packed[at] * 256 + packed[at + 1] + 2
+    """Return one name. Raises IndexError.
+
+    The topics of a fleet mostly have one length, so it jumps over names of equal length. Between
+    two jumps it walks ever further, in case that the lengths are mixed.
+    """
+    at, steps = 0, 2
+    while number > steps + _JUMP_NAMES_MIN:
+        at = _walk(packed, at, steps)
+        size = packed[at] * 256 + packed[at + 1] + 2
+        end = at + (number - steps) * size
+        alike = min(_repeats(packed[at:end:size]), _repeats(packed[at + 1 : end : size]))
+        at += alike * size
+        number -= steps + alike
+        steps *= 4
+    at = _walk(packed, at, number)
     return packed[at + 2 : at + 2 + packed[at] * 256 + packed[at + 1]]
+
+
+def _walk(packed: bytes, at: int, names: int) -> int:
+    """Return where a name begins that is so many behind the one at ``at``. Raises IndexError."""
+    for _ in range(names):
+        at += packed[at] * 256 + packed[at + 1] + 2
+    return at
+
+
+def _repeats(column: bytes) -> int:
+    """Return how many bytes at the beginning are equal."""
+    return len(column) - len(column.lstrip(column[:1]))
 
 
 def _unpack(body: bytes, bits: int, entry: Entry) -> Entry:

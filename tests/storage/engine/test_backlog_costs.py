@@ -63,6 +63,17 @@ async def test_returns_one_by_one_do_not_rewrite_their_blocks_each_time(db, call
     assert (await db.store.log()).messages == 195 * 40
 
 
+async def test_online_devices_that_have_not_moved_cost_compaction_no_read(db, calls):
+    await in_turn(db, 100, 5)
+    await db.write(*(Acquire(b"%d" % n, A, b"", NOW_MS) for n in range(1, 101)))
+    calls.clear()
+    await compact(db)
+    assert calls.total() <= 20
+    await db.do(Advance(7, A, 500))
+    await compact(db)
+    assert (await db.store.log()).messages == 99 * 5
+
+
 async def test_a_session_with_many_filters_opens_no_index_while_its_backlog_is_dense(db, calls):
     filters = [b"f/%d" % n for n in range(200)]
     await db.subscriber(b"backend", *filters)

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from storage.api import BLOCK_BYTES_MAX, BLOCK_ENTRIES_MAX, RETAINED, Entry
+from storage.rows import blocks
 from storage.rows.blocks import (
     Block,
     Damage,
@@ -47,6 +48,31 @@ def test_a_block_gives_back_what_was_put_in() -> None:
     assert (block.first, block.last, block.stored_ms) == (1001, 1006, 1_700_000_000_000)
     assert block.positions().keys() == {entry.topic for entry in ENTRIES}
     assert block.last_promised(range(5)) == {b"a/b": 1002, b"publisher": 1003, b"c": 1004}
+
+
+@pytest.mark.parametrize(
+    "lengths",
+    [[9], [1, 2, 3], [9] * 70 + [10], [9] * 99 + [265], [254] * 50 + [256] * 50, [2] * 40 + [0]],
+    ids=["equal", "mixed", "runs", "same low byte", "long", "empty"],
+)
+@pytest.mark.parametrize("step", [1, 2], ids=["dense", "sparse"])
+def test_each_entry_can_be_picked_whatever_the_lengths_of_the_names(lengths, step):
+    entries = []
+    for n in range(1, BLOCK_ENTRIES_MAX, step):
+        length = lengths[n % len(lengths)]
+        topic = (b"%03d" % n).rjust(length, b"\x09")[-length:] if length else b""
+        entries.append(Entry(n, topic, bytes(n % 300), 1, 0, b"backend%d" % (n // 200)))
+    block = Block(1, encode_sparse(1, entries[-1].offset, entries, 0))
+    assert [block.pick(block.position_of(entry.offset)) for entry in entries] == entries
+    assert block.position_of(0) is block.position_of(BLOCK_ENTRIES_MAX) is None
+
+
+def test_picking_an_entry_does_not_walk_over_topics_of_equal_length(monkeypatch):
+    entries = [Entry(n, b"f/%04d" % n, b"x", 1, 0, b"backend") for n in range(1, 501)]
+    walked, walk = [], blocks._walk
+    monkeypatch.setattr(blocks, "_walk", lambda *given: walked.append(given[2]) or walk(*given))
+    assert Block(1, encode_block(entries, 0, 0).raw).pick(499) == entries[499]
+    assert sum(walked) <= 5
 
 
 def test_a_block_ends_at_its_limits_and_has_one_entry_at_least() -> None:
