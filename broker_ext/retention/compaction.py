@@ -29,6 +29,10 @@ AHEAD_BYTES_MAX: Final = 32 << 20
 """How far publishers may run ahead. Each commit of a long compaction adds STEP_BYTES_MAX."""
 SPARE: Final = 16
 """Within one part in so many of a limit, everything that no consumer needs is deleted at once."""
+RETURNING_MIN: Final = 64
+RETURN_S_MAX: Final = 120.0
+"""While so many sessions catch up, old blocks are not rewritten, for so long at most. The sessions
+free them bit by bit, and afterwards most are deleted whole."""
 
 
 class Admission(Enum):
@@ -69,8 +73,21 @@ class Compaction:
         self._admission = Admission.TO_THE_LIMIT
         self._head = committer.head
         self._ahead_at = 0
+        self._return_ends_s: float | None = None
         ahead_bytes = max(min(bytes_max or math.inf, AHEAD_BYTES_MAX), STEP_BYTES_MIN)
         committer.pace(Pace(wake, STEP_BYTES_MIN, ahead_bytes))
+
+    def note_lagging(self, sessions: int) -> None:
+        """Note how many online sessions catch up now. See RETURNING_MIN."""
+        if sessions < RETURNING_MIN:
+            self._return_ends_s = None
+        elif self._return_ends_s is None:
+            self._return_ends_s = self._committer.clock.monotonic() + RETURN_S_MAX
+
+    @property
+    def _is_fleet_returning(self) -> bool:
+        ends_s = self._return_ends_s
+        return ends_s is not None and self._committer.clock.monotonic() < ends_s
 
     async def run(self, *, indexes_all: bool = False, forces: bool = False) -> LogState:
         """Compact what is committed, and return the state of the history afterwards.
@@ -108,6 +125,7 @@ class Compaction:
     def _prune(self, *, indexes_all: bool, forces: bool) -> Prune:
         now_ms, max_age_s = self._committer.clock.now_ms(), self._settings.max_age_s
         waits_for_young = not (indexes_all or self._committer.full)
+        may_wait = waits_for_young and not (forces or self._committer.is_nearly_full)
         return Prune(
             0,
             now_ms - int(self._settings.retain_for_s * 1000),
@@ -119,6 +137,7 @@ class Compaction:
             young_ms=max(now_ms - YOUNG_MS, 0) if waits_for_young else 0,
             fit_bytes=self.bytes_max - self.bytes_max // SPARE,
             fit_messages=self.messages_max - self.messages_max // SPARE,
+            revisits=not (may_wait and self._is_fleet_returning),
         )
 
     def exceeded(self, state: LogState) -> str:

@@ -83,6 +83,7 @@ class Retention:
             if self._committer.can_delete:
                 if not self._committer.full:
                     await self._consumers.history.checkpoint()
+                self.compaction.note_lagging(len(self._consumers.sessions.lagging()))
                 state = await self.compaction.run()
         finally:
             if state is None:

@@ -326,6 +326,7 @@ class Prune:
         stop there. 0 = none is young.
     fit_bytes: while the history is larger than this, neither time counts; 0 means no such size.
     fit_messages: the same for the number of entries.
+    revisits: False = blocks that have survived are left to a later call, within those two sizes.
 
     Needed entries are deleted from the old end, if one of these says so (0 = it does not):
 
@@ -355,6 +356,7 @@ class Prune:
     young_ms: int = 0
     fit_bytes: int = 0
     fit_messages: int = 0
+    revisits: bool = True
 
 
 class Pruned(NamedTuple):

@@ -265,6 +265,8 @@ class _Pruning:
     def revisit(self) -> bool:
         """Clean blocks again, from where the last operation stopped around to there."""
         txn, ends = self._txn, self._ends
+        if not (self._op.revisits or self._is_near_limit):
+            return False
         while True:
             bucket = CompactionTask.REVISIT.next(txn, ends.revisited)
             if bucket is None and (bucket := CompactionTask.REVISIT.next(txn)) is None:

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from broker_ext.retention import compaction
+from broker_ext.sessions import subscriber
 from broker_ext.wire import Puback
 from storage.api import Retain
 from storage.engine import batch
@@ -86,3 +87,31 @@ async def test_a_retained_message_is_not_acknowledged_while_its_write_fails(back
             assert not (await asyncio.wait([answer], timeout=0.1))[0]
         await answer
         assert [one.payload for one in await broker.store.retained()] == [b"on"]
+
+
+@pytest.mark.parametrize("ending", ["caught up", "too long", "near the limit"])
+async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypatch, ending):
+    monkeypatch.setattr(compaction, "RETURNING_MIN", 1)
+    monkeypatch.setattr(subscriber, "AHEAD_MIN", 1)
+    async with running(backend, max_inflight=2) as broker:
+        await broker.sleeper(b"slow", b"a")
+        await broker.sleeper(b"fast", b"b")
+        for topic in (b"a", b"b") * 10:
+            broker.core.router.publish(topic, b"x", 1)
+        await broker.core.committer.drain()
+        broker.clock.advance(ms=compaction.YOUNG_MS)
+        await prune(broker)
+        slow, fast = await broker.connect(b"slow"), await broker.connect(b"fast")
+        await fast.payloads(10)
+        await fast.quiet()
+        await prune(broker)
+        assert (await broker.store.log()).messages == 20
+        if ending == "caught up":
+            await slow.payloads(10)
+            await slow.quiet()
+        elif ending == "too long":
+            broker.clock.advance(ms=int(compaction.RETURN_S_MAX * 1000))
+        else:
+            broker.core.retention.compaction.messages_max = 20
+        await prune(broker)
+        assert (await broker.store.log()).messages == (0 if ending == "caught up" else 10)
