@@ -292,6 +292,16 @@ class Broker:
             while not until():  # noqa: ASYNC110 - a turn, not a time
                 await asyncio.sleep(0)
 
+    async def settled(self) -> None:
+        """Wait until the wills that are due are published, and every write is committed.
+
+        ``committer.drain`` alone is not enough: a task first reads each will from the store.
+        """
+        async with asyncio.timeout(PATIENCE_S):
+            while publishing := list(self.core.wills._publishing.values()):
+                await asyncio.wait(publishing)
+        await self.core.committer.drain()
+
     def session(self, client_id: bytes) -> Session:
         return self.core.registry.owners[client_id]
 
@@ -320,8 +330,7 @@ class Broker:
 
     async def history(self) -> list[bytes]:
         """Payloads of what is stored, in order; without the deletions of ``EagerCompaction``."""
-        await self.core.wills.settle()
-        await self.core.committer.drain()
+        await self.settled()
         if Variant.compacts:
             return list(self._compaction.history.values())
         payloads, after = [], 0

@@ -361,6 +361,7 @@ async def test_another_user_who_presents_a_client_id_is_refused_and_changes_noth
         await owner.quiet()
     else:
         broker.recover_wills()  # hers is still there
+        await broker.settled()
         listener = await broker.connect(b"l", user=b"alice")
         assert broker.core.metrics.wills == 1
         await listener.quiet()

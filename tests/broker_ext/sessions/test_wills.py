@@ -23,8 +23,7 @@ from tests.storage.model.memory import MemoryStore
 
 async def wills(broker: Broker) -> list[bytes]:
     """Payloads of the wills in the store, once everything is written."""
-    await broker.core.wills.settle()
-    await broker.core.committer.drain()
+    await broker.settled()
     store: Any = broker.store.inner
     if isinstance(store, MemoryStore):
         found = list(store._tables.wills)
@@ -94,6 +93,7 @@ async def test_a_will_is_deleted_by_disconnect(broker: Broker) -> None:
 async def test_a_retained_will_is_retained(broker: Broker) -> None:
     client = await broker.connect(b"c", will=will(b"w", b"gone", 1, retain=True))
     await client.cut()
+    await broker.settled()
     listener = await broker.connect(b"l", clean=True)
     await listener.subscribe(b"w")
     (packet,) = await listener.publishes(1)
@@ -106,7 +106,7 @@ async def test_a_will_and_its_deletion_share_one_commit(broker: Broker) -> None:
     client = await broker.connect(b"c", will=will(b"w"))
     before = len(broker.store.batches)
     await client.cut()
-    await broker.core.committer.drain()
+    await broker.settled()
     (batch,) = [b for b in broker.store.batches[before:] if b.entries]
     assert [type(op).__name__ for op in batch.ops if type(op).__name__ == "DropWill"] == [
         "DropWill"
@@ -498,7 +498,6 @@ async def test_a_will_of_a_time_when_the_store_fails_is_published_when_it_is_ove
     client = await broker.connect(b"c", will=will(b"w"))
     broker.store.fail_submit(StoreUnavailable("I/O error"), times=2)
     await client.cut()
-    await broker.core.committer.drain()
     assert await broker.history() == [b"gone"]
     assert await wills(broker) == []
 
@@ -552,7 +551,7 @@ async def test_nobody_is_shown_a_will_twice_over_many_crashes() -> None:
             await other.connect(b"c", will=will(b"w", b"%d" % n, 2))
             await other.crash_and_restart()
             other.recover_wills()
-            await other.core.committer.drain()
+            await other.settled()
         listener = await other.connect(b"l")
         assert [p.payload for p in await listener.publishes(5)] == [b"%d" % n for n in range(5)]
         await listener.quiet()
@@ -617,8 +616,7 @@ async def test_0x97_wills_with_a_delay_are_bounded_for_each_user(limits: dict[st
         await other.disconnect()
         assert await refused_with(broker, b"third") == 0
         pass_time(broker, 30)
-        await broker.core.wills.settle()
-        await broker.core.committer.drain()
+        await broker.settled()
         assert not broker.core.wills._kept
 
 
