@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import ast
 from collections import defaultdict
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-
-import pytest
 
 import broker_ext
 import broker_ext.client
@@ -37,18 +36,34 @@ OLD_PATHS = {"broker_ext.authentication", "storage.errors", "storage.queues", "s
 
 WITHOUT_ASYNCIO = ("wire", "delivery", "routing.topics", "history.resume")
 
+AMQTT_DOCUMENTED = {"amqtt.broker", "amqtt.contexts", "amqtt.plugins.base", "amqtt.utils"}
+"""What amqtt documents for programs that run a broker."""
+
+CLOCKS = {
+    "time.time",
+    "time.monotonic",
+    "time.time_ns",
+    "time.perf_counter",
+    "time.sleep",
+    "datetime.now",
+}
+
 
 def is_for_types(node: ast.stmt) -> bool:
     return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
 
 
 @cache
+def statements(name: str) -> list[ast.stmt]:
+    return ast.parse(MODULES[name].read_text()).body
+
+
+@cache
 def imports(name: str, *, with_types: bool = True) -> set[str]:
     """What a module imports; modules of ours by their whole names."""
-    tree = ast.parse(MODULES[name].read_text())
-    tree.body = [node for node in tree.body if with_types or not is_for_types(node)]
+    body = [node for node in statements(name) if with_types or not is_for_types(node)]
     names: set[str] = set()
-    for node in ast.walk(tree):
+    for node in ast.walk(ast.Module(body, [])):
         if isinstance(node, ast.Import):
             names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -62,17 +77,22 @@ def under(names: set[str], *packages: str) -> set[str]:
     return {n for n in names if any(n == p or n.startswith(p + ".") for p in packages)}
 
 
-@pytest.mark.parametrize("name", MODULES)
-def test_imports_go_one_way(name: str) -> None:
+def offenders(offences: Callable[[str], set[str]]) -> dict[str, set[str]]:
+    """Each module that breaks a rule, with the names that break it."""
+    return {name: found for name in MODULES if (found := offences(name))}
+
+
+def imports_from_above(name: str) -> set[str]:
     top, *rest = name.split(".")
     if not rest or name in OLD_PATHS:
-        return  # these only say what is to be imported from them
-    line = LINE[top]
-    assert not imports(name) & OLD_PATHS
-    for ours in under(imports(name), top):
-        room = ours.split(".")[1:2]
-        if room:
-            assert line.index(room[0]) <= line.index(rest[0]), ours
+        return set()  # these only say what is to be imported from them
+    allowed = LINE[top][: LINE[top].index(rest[0]) + 1]
+    ours = under(imports(name), top) - {top}
+    return {one for one in ours if one.split(".")[1] not in allowed} | (imports(name) & OLD_PATHS)
+
+
+def test_imports_go_one_way() -> None:
+    assert offenders(imports_from_above) == {}
 
 
 def test_no_loose_files_but_the_broker_and_old_import_paths() -> None:
@@ -93,8 +113,8 @@ def test_the_diagram_has_the_folders_in_their_order() -> None:
 
 def test_a_class_name_stands_once_unless_it_is_public_or_mirrors_a_packet() -> None:
     modules: defaultdict[str, list[str]] = defaultdict(list)
-    for module, source in MODULES.items():
-        for node in ast.parse(source.read_text()).body:
+    for module in MODULES:
+        for node in statements(module):
             if isinstance(node, ast.ClassDef):
                 modules[node.name.lstrip("_")].append(module)
     exported = {
@@ -126,44 +146,39 @@ def test_no_modules_import_each_other_in_a_circle_at_run_time() -> None:
     assert not waiting, "these are in a circle, or import one"
 
 
-@pytest.mark.parametrize("name", MODULES)
-def test_what_a_module_may_know_of_others(name: str) -> None:
+def forbidden_imports(name: str) -> set[str]:
     names = imports(name)
     top, _, rest = name.partition(".")
     if top == "storage":
-        assert not under(names, "broker_ext", "amqtt", "websockets", "paho")
-        return
+        return under(names, "broker_ext", "amqtt", "websockets", "paho")
+    found: set[str] = set()
     if under({rest}, "wire"):
-        assert not under(names, "storage")
+        found |= under(names, "storage")
     if under({rest}, *WITHOUT_ASYNCIO):
-        assert not under(names, "asyncio")
-    if not under({rest}, "plugin"):
-        # what is documented for programs that run a broker
-        assert under(names, "amqtt") <= {
-            "amqtt.broker",
-            "amqtt.contexts",
-            "amqtt.plugins.base",
-            "amqtt.utils",
-        }
-        assert not under(names, "amqtt") or under({rest}, "cli")
+        found |= under(names, "asyncio")
+    if under({rest}, "cli"):
+        found |= under(names, "amqtt") - AMQTT_DOCUMENTED
+    elif not under({rest}, "plugin"):
+        found |= under(names, "amqtt")
+    return found
 
 
-@pytest.mark.parametrize("source", SOURCES, ids=lambda s: str(s.relative_to(ROOT)))
-def test_only_the_clock_reads_a_clock(source: Path) -> None:
+def test_what_a_module_may_know_of_others() -> None:
+    assert offenders(forbidden_imports) == {}
+
+
+def clocks_read(name: str) -> set[str]:
+    source = MODULES[name]
     if source.name == "clock.py" or "cli" in source.relative_to(ROOT).parts:
-        return
-    tree = ast.parse(source.read_text())
-    calls = {ast.unparse(n.func) for n in ast.walk(tree) if isinstance(n, ast.Call)}
-    assert not calls & {
-        "time.time",
-        "time.monotonic",
-        "time.time_ns",
-        "time.perf_counter",
-        "time.sleep",
-        "datetime.now",
-    }
+        return set()
+    nodes = ast.walk(ast.Module(statements(name), []))
+    return {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)} & CLOCKS
 
 
-@pytest.mark.parametrize("source", SOURCES, ids=lambda s: str(s.relative_to(ROOT)))
-def test_no_module_is_called_utils(source: Path) -> None:
-    assert source.stem not in {"utils", "util", "common", "helpers", "misc"}
+def test_only_the_clock_reads_a_clock() -> None:
+    assert offenders(clocks_read) == {}
+
+
+def test_no_module_is_called_utils() -> None:
+    vague = {"utils", "util", "common", "helpers", "misc"}
+    assert [source for source in SOURCES if source.stem in vague] == []
