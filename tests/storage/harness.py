@@ -39,7 +39,9 @@ from storage.api import (
     Will,
 )
 from storage.api.outbox import AuditRecord, Backlog, Message
+from storage.disk.store import DurableStore
 from storage.encryption.keys import Key, Keyring
+from storage.outbox.reads import show
 from tests.storage.faults import restore
 from tests.storage.model.memory import MemoryStore
 
@@ -408,17 +410,22 @@ class Database:
 
     async def messages(self) -> list[Message]:
         """All of the outbox, by id: as many as its figures say, and purged ones leave gaps."""
-        show = self.store.outbox.show
         left = sum(sum(one[1:8]) for one in await self.store.outbox.backlog())
         found: list[Message] = []
         number = 0
         while len(found) < left:
             assert number < 10_000, "the figures count a message that is not there"
-            page = await asyncio.gather(*(show(number + n) for n in range(1, 26)))
+            page = await self._shown(range(number + 1, number + 51))
             found += [one for one in page if one is not None]
-            number += 25
+            number += 50
         assert len(found) == left, "there are messages that the figures do not count"
         return found
+
+    async def _shown(self, ids: range) -> list[Message | None]:
+        """A store on disk is read once for all: a change of threads costs more than a message."""
+        if isinstance(self.store, DurableStore):
+            return await self.store._read(lambda txn: [show(txn, number) for number in ids])
+        return [await self.store.outbox.show(number) for number in ids]
 
 
 def _without_boot(log: LogState) -> tuple[str, str, int, int]:

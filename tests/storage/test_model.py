@@ -12,7 +12,7 @@ for minutes and begins with another seed each time.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, Final
@@ -23,7 +23,6 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import (
     RuleBasedStateMachine,
     initialize,
-    invariant,
     precondition,
     rule,
     run_state_machine_as_test,
@@ -155,6 +154,19 @@ class Machine(RuleBasedStateMachine):
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         return self.loop.run_until_complete(work)
 
+    def in_others(self, work: Callable[[Database], Awaitable[Any]]) -> dict[str, Any]:
+        """The result of each backend. They work at the same time, so their threads' delays do not
+        add up."""
+
+        async def together() -> list[Any]:
+            return await asyncio.gather(*map(work, self.others.values()), return_exceptions=True)
+
+        results = self.run(together())
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        return dict(zip(self.others, results, strict=True))
+
     @initialize(
         history=st.lists(entries, max_size=12),
         wanted=st.lists(st.lists(subscriptions, min_size=1, max_size=3), min_size=1, max_size=3),
@@ -171,7 +183,8 @@ class Machine(RuleBasedStateMachine):
         self.submit()
         for entry in history:
             self.append([entry])
-            self.submit()
+            self.commit()
+        self.compare()
 
     def teardown(self) -> None:
         with self.disk:
@@ -193,9 +206,9 @@ class Machine(RuleBasedStateMachine):
 
     def someone(self, data: st.DataObject, incarnations: Any = None) -> tuple[Snapshot, bytes]:
         """A consumer, and its incarnation or, sometimes, one that is not."""
-        snapshot = self.known[data.draw(st.sampled_from(sorted(self.known)), "client")]
-        is_stale = data.draw(st.integers(0, 5), "stale if 0") == 0
-        stale = data.draw(incarnations or st.sampled_from(INCARNATIONS), "incarnation")
+        snapshot = self.known[data.draw(st.sampled_from(sorted(self.known)), label="client")]
+        is_stale = data.draw(st.integers(0, 5), label="stale if 0") == 0
+        stale = data.draw(incarnations or st.sampled_from(INCARNATIONS), label="incarnation")
         return snapshot, stale if is_stale else snapshot.consumer.incarnation
 
     @rule(messages=st.lists(entries, min_size=1, max_size=4))
@@ -222,8 +235,8 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data(), wanted=st.lists(subscriptions, max_size=4))
     def subscribe(self, data: st.DataObject, wanted: list[Subscription]) -> None:
         snapshot, incarnation = self.someone(data)
-        exact = data.draw(st.booleans(), "exact")
-        cursor = data.draw(st.none() | st.integers(0, self.appended), "cursor")
+        exact = data.draw(st.booleans(), label="exact")
+        cursor = data.draw(st.none() | st.integers(0, self.appended), label="cursor")
         self.add(Subscribe(snapshot.consumer.id, incarnation, tuple(wanted), exact, cursor))
 
     @precondition(lambda self: self.known)
@@ -261,12 +274,12 @@ class Machine(RuleBasedStateMachine):
         """Deliveries of a consumer; those of a group are with somebody, who may be gone."""
         member = 0
         if consumer.client_id == TEAM:
-            member = data.draw(st.sampled_from([0, 1, 2, 9, UNRECORDED]), "member")
+            member = data.draw(st.sampled_from([0, 1, 2, 9, UNRECORDED]), label="member")
         keeps_ids = consumer.client_id != TEAM or member not in {0, UNRECORDED}
         deliveries: list[Delivery] = []
         for offset, state in offsets:
             self.packet_id = self.packet_id % 65_535 + 1
-            qos = data.draw(st.integers(1, 2), "qos")
+            qos = data.draw(st.integers(1, 2), label="qos")
             deliveries.append(Delivery(offset, self.packet_id * keeps_ids, qos, state))
         return Claim(consumer.next_claim, tuple(deliveries), member)
 
@@ -278,7 +291,7 @@ class Machine(RuleBasedStateMachine):
         settled: list[int] = []
         claims: list[Claim] = []
         for claim in snapshot.claims:
-            how = data.draw(st.sampled_from(["keep", "settle", "part", "received"]), "how")
+            how = data.draw(st.sampled_from(["keep", "settle", "part", "received"]), label="how")
             left = claim.deliveries[1:]
             if how == "settle" or (how == "part" and not left):
                 settled.append(claim.number)
@@ -287,8 +300,10 @@ class Machine(RuleBasedStateMachine):
             elif how == "received":
                 received = (d._replace(state=d.state | RECEIVED) for d in claim.deliveries)
                 claims.append(claim._replace(deliveries=tuple(received)))
-        if data.draw(st.integers(0, 7), "not held if 0") == 0:
-            settled.append(data.draw(st.integers(0, snapshot.consumer.next_claim + 2), "number"))
+        if data.draw(st.integers(0, 7), label="not held if 0") == 0:
+            settled.append(
+                data.draw(st.integers(0, snapshot.consumer.next_claim + 2), label="number")
+            )
         unheld = [
             delivery.offset
             for claim in snapshot.claims
@@ -311,8 +326,8 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data(), entry=entries)
     def hold(self, data: st.DataObject, entry: Entry) -> None:
         """A message of its own, or a copy of one that is retained, or was."""
-        if self.retained and data.draw(st.booleans(), "retained"):
-            retained = data.draw(st.sampled_from(self.retained[-4:]), "of")
+        if self.retained and data.draw(st.booleans(), label="retained"):
+            retained = data.draw(st.sampled_from(self.retained[-4:]), label="of")
             entry = retained._replace(flags=0x04, properties=b"\x0b\x01" + retained.properties)
         snapshot, incarnation = self.someone(data)
         consumer = snapshot.consumer
@@ -324,7 +339,9 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data(), due=st.none() | st.just(RetainedDue(4, 9, b"a/b")))
     def send_retained(self, data: st.DataObject, due: RetainedDue | None) -> None:
         snapshot, incarnation = self.someone(data)
-        names = data.draw(st.lists(st.sampled_from(FILTERS), max_size=2, unique=True), "filters")
+        names = data.draw(
+            st.lists(st.sampled_from(FILTERS), max_size=2, unique=True), label="filters"
+        )
         retained = [(name, due) for name in names]
         self.add(Advance(snapshot.consumer.id, incarnation, retained=retained))
 
@@ -355,7 +372,7 @@ class Machine(RuleBasedStateMachine):
         """The cursor, forwards or back."""
         snapshot, incarnation = self.someone(data)
         cursors = st.just(self.appended) | st.integers(0, self.appended)
-        cursor = data.draw(cursors, "cursor")
+        cursor = data.draw(cursors, label="cursor")
         op = Advance(snapshot.consumer.id, incarnation, cursor=cursor, checkpoint=checkpoint)
         self.add(op)
 
@@ -363,7 +380,7 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data())
     def bind(self, data: st.DataObject) -> None:
         snapshot, incarnation = self.someone(data)
-        cursor = data.draw(st.integers(0, self.appended), "cursor")
+        cursor = data.draw(st.integers(0, self.appended), label="cursor")
         self.add(Bind(snapshot.consumer.id, incarnation, cursor))
 
     @precondition(lambda self: self.known)
@@ -386,7 +403,7 @@ class Machine(RuleBasedStateMachine):
                 self.now_ms,
                 expiry_s=expiry_s,
                 qos0_after=qos0_after,
-                cursor=data.draw(st.none() | st.integers(0, self.appended), "cursor"),
+                cursor=data.draw(st.none() | st.integers(0, self.appended), label="cursor"),
             )
         )
 
@@ -394,7 +411,7 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data())
     def discard(self, data: st.DataObject) -> None:
         snapshot, incarnation = self.someone(data)
-        reset_ms = data.draw(st.sampled_from([0, self.now_ms]), "reset_ms")
+        reset_ms = data.draw(st.sampled_from([0, self.now_ms]), label="reset_ms")
         self.add(Discard(snapshot.consumer.id, incarnation, reset_ms, WHY))
 
     @rule(client_id=st.sampled_from(CLIENTS), user=st.sampled_from(USERS))
@@ -438,14 +455,16 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def submit(self) -> None:
+        self.commit()
+        self.compare()
+
+    def commit(self) -> None:
         """Every store applies the batch, and says the same of each operation."""
         batch, self.batch = replace(self.batch, stored_ms=self.now_ms), Batch()
         self.submitted += 1
         expected = [_told(outcome) for outcome in self.run(self.model.commit(batch))]
-        for name, database in self.others.items():
-            told = [_told(outcome) for outcome in self.run(database.commit(batch))]
-            assert told == expected, name
-        self.compare()
+        for name, outcomes in self.in_others(lambda database: database.commit(batch)).items():
+            assert [_told(outcome) for outcome in outcomes] == expected, name
 
     @rule()
     def poison(self) -> None:
@@ -509,10 +528,13 @@ class Machine(RuleBasedStateMachine):
     # ------------------------------------------------------------------------- comparing
 
     def compare(self) -> None:
-        """Everything that can be read without reopening."""
+        """Everything that can be read without reopening. Each step that writes ends with this."""
         expected = self.run(_state(self.model))
-        for name, database in self.others.items():
-            assert self.run(_state(database)) == expected, name
+        assert self.run(self.model.store.check()) == []
+        for name, state in self.in_others(_state).items():
+            assert state == expected, name
+        for name, violations in self.in_others(lambda database: database.store.check()).items():
+            assert violations == [], name
         self.known = {snapshot.consumer.client_id: snapshot for snapshot in expected[1]}
         self.appended = expected[0][0] + len(self.batch.entries)
 
@@ -549,12 +571,6 @@ class Machine(RuleBasedStateMachine):
                 topics, self.run(database.store.newest(topics)), newest, strict=True
             ):  # one with QoS 0 may hide it
                 assert told == right or (told == 0 and last[topic] == 0), name
-
-    @invariant()
-    def is_sound(self) -> None:
-        if hasattr(self.model, "opened"):
-            for name, database in (("memory", self.model), *self.others.items()):
-                assert self.run(database.store.check()) == [], name
 
 
 async def _state(database: Database) -> tuple[tuple[int, ...], list[Snapshot], list[Entry], Any]:
