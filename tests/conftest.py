@@ -1,19 +1,23 @@
-"""What every test shares: the ``--long`` option, parallel workers, files in memory, and no
-task left behind."""
+"""What every test shares: the options ``--long`` and ``--slow-store``, parallel workers, files in
+memory, and no task left behind."""
 
 from __future__ import annotations
 
 import asyncio
 import faulthandler
+import gc
 import inspect
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from storage.disk.store import DurableStore
 
 # a busy machine is no fault of what is tested
 settings.register_profile(
@@ -34,6 +38,13 @@ os.register_at_fork(after_in_child=faulthandler.disable)
 
 WORKERS_MAX = 4
 """There is one more than cores, since many tests wait. A container may show more than it has."""
+
+COLLECT_AFTER = 20_000
+"""New objects that start the garbage collector. With the default of 700 it runs all the time."""
+
+SLOW_S = 0.005
+SLOWED = {"reads": "_read_encrypted", "writes": "_commit"}
+"""``--slow-store``: how long a thread of the store waits, and before which method."""
 
 # where pytest makes its directories: a sync costs nothing in memory, and nothing here loses power
 IN_MEMORY = Path("/dev/shm")  # noqa: S108 - what is made there has a name of its own
@@ -57,6 +68,12 @@ def pytest_configure(config):
     option = config.option
     if not (option.markexpr or option.keyword or option.long or _names_files(config)):
         option.markexpr = "not campaign"
+    gc.set_threshold(COLLECT_AFTER)
+
+
+def pytest_collection_finish():
+    """Modules and collected tests stay to the end: the garbage collector need not search them."""
+    gc.freeze()
 
 
 def _names_files(config):
@@ -69,6 +86,26 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="give the random tests minutes instead of seconds",
     )
+    parser.addoption(
+        "--slow-store",
+        choices=SLOWED,
+        help="delay each read or each write of stores on disk, to find tests that do not wait",
+    )
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _slow_store(pytestconfig: pytest.Config) -> Iterator[None]:
+    """On a busy machine a thread is late now and then. With ``--slow-store`` it always is."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        if name := SLOWED.get(pytestconfig.getoption("--slow-store")):
+            method = getattr(DurableStore, name)
+
+            def late(*arguments):
+                time.sleep(SLOW_S)
+                return method(*arguments)
+
+            monkeypatch.setattr(DurableStore, name, late)
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -78,7 +78,6 @@ def explore(scenario: Scenario, schedules: int, seed: int) -> Explored:
             if found.violation:
                 return found
     finally:
-        gc.unfreeze()
         logging.disable(before)
     return found
 

@@ -286,9 +286,10 @@ async def test_signals_of_another_program_are_left_alone(tmp_path: Path) -> None
 
 
 async def test_the_collector_of_another_program_is_left_alone(tmp_path: Path) -> None:
-    before = gc.get_threshold(), gc.get_freeze_count()
+    thresholds, frozen = gc.get_threshold(), gc.get_freeze_count()
     async with running(tmp_path):
-        assert (gc.get_threshold(), gc.get_freeze_count()) == before
+        assert gc.get_threshold() == thresholds
+        assert gc.get_freeze_count() <= frozen  # the test run froze its own, and some of those die
 
 
 async def test_the_collector_of_a_broker_process_still_finds_rings() -> None:
