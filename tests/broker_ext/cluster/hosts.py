@@ -107,9 +107,9 @@ class Host:
 
         return await until(attempt)
 
-    async def failing(self):
-        """Why the node is not ready, "" = it is."""
-        connector = aiohttp.UnixConnector(str(self.data / "control.sock"))
+    async def failing(self, data=None):
+        """Why the node is not ready, "" = it is. data: the directory of one of its shards."""
+        connector = aiohttp.UnixConnector(str((data or self.data) / "control.sock"))
         try:
             async with (
                 aiohttp.ClientSession(connector=connector) as session,
@@ -144,10 +144,11 @@ class Host:
 
 
 @contextmanager
-def generated(folder, names):
-    """Write the files. Whatever is started on the hosts is killed when the block ends."""
+def generated(folder, names, *options):
+    """Write the files, with further options of `cluster-init`. Whatever is started on the hosts is
+    killed when the block ends."""
     places = ["--config-dir", ".", "--node-dir", "data", "--nats-dir", "jetstream"]
-    result = CliRunner().invoke(app, ["cluster-init", str(folder), *names, *places])
+    result = CliRunner().invoke(app, ["cluster-init", str(folder), *names, *places, *options])
     assert result.exit_code == 0, result
     hosts = [Host(folder / name) for name in names]
     try:

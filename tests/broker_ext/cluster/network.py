@@ -39,7 +39,7 @@ def run(*commands):
 
 def build(folder, hosts, delay_ms, mbit):
     """delay_ms: of each cable, each way. mbit: its bandwidth, 0 = unlimited."""
-    addresses = {host.name: f"10.77.0.{number}" for number, host in enumerate(hosts, start=1)}
+    addresses = {host.name: _address(host) for host in hosts}
     run(
         "mount -t tmpfs tmpfs /run",
         f"mount --bind {_hosts_file(folder, addresses)} /etc/hosts",
@@ -64,6 +64,10 @@ def build(folder, hosts, delay_ms, mbit):
         own = _hosts_file(host.folder, addresses | {name: "127.0.1.1"})  # as on Debian
         script = f'mount --bind {own} /etc/hosts && exec "$@"'
         host.prefix = ("ip", "netns", "exec", name, "sh", "-c", script, "sh")
+
+
+def _address(host):
+    return f"10.77.0.{NAMES.index(host.name) + 1}"
 
 
 def _hosts_file(folder, addresses):
@@ -107,3 +111,17 @@ def unplug(host):
 
 def plug(host):
     run(f"ip link set v-{host.name} master b-{host.name}")
+
+
+def cut(one, other):
+    """Two hosts no longer reach each other. Both still reach the third, and the devices."""
+    _blackholes("add", one, other)
+
+
+def join(one, other):
+    _blackholes("del", one, other)
+
+
+def _blackholes(verb, one, other):
+    for here, there in ((one, other), (other, one)):
+        run(f"ip -n {here.name} route {verb} blackhole {_address(there)}")
