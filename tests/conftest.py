@@ -71,6 +71,24 @@ def pytest_configure(config):
     gc.set_threshold(COLLECT_AFTER)
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    """Have each worker begin with its part of the long tests, or the run would end with one of them
+    and idle cores. A test is long if it asks for more time than the others get."""
+    if not hasattr(config, "workerinput"):
+        return
+    workers = config.workerinput["workercount"]
+    usual_s = float(config.getini("timeout"))
+    long, short = [], []
+    for item in items:
+        timeout = item.get_closest_marker("timeout")
+        (long if timeout and timeout.args[0] > usual_s else short).append(item)
+    share = -(-len(items) // workers)  # each worker starts on a consecutive part of this size
+    for worker in range(workers):
+        short[worker * share : worker * share] = long[worker::workers]
+    items[:] = short
+
+
 def pytest_collection_finish():
     """Modules and collected tests stay to the end: the garbage collector need not search them."""
     gc.freeze()

@@ -129,7 +129,7 @@ async def test_a_client_that_leaves_in_the_middle_is_gone(broker: Broker) -> Non
 
 
 async def test_a_client_that_does_not_answer_has_the_time_of_a_connect() -> None:
-    async with running(connect_timeout_s=0.05) as broker:
+    async with running(connect_timeout_s=0.5) as broker:
         client = await begin(broker)
         await client.next(Auth)
         await refused(client, 0x87)
