@@ -57,26 +57,26 @@ def _run(scenario: Scenario, chooser: Chooser, found: Explored, how: str) -> Non
 
 def explore(scenario: Scenario, schedules: int, seed: int) -> Explored:
     """Half of the schedules systematically (no delay, each single delay, pairs of them), the other
-    half at random from ``seed``. Stops at the first violation."""
+    half at random from ``seed``. Stops at the first violation. The halves take turns, since some
+    violations are found by only one of them."""
     found = Explored()
     before = logging.root.manager.disable
     logging.disable(logging.WARNING)
     gc.collect()
     gc.freeze()
     try:
-        for n in range(schedules - schedules // 2):
-            _run(scenario, Wandering(seed + n), found, f"seed {seed + n}")
-            if found.violation:
-                return found
         walk = systematic(
             lambda chooser: _run(scenario, chooser, found, "systematic"),
             delays_max=DELAYS_MAX,
             schedules_max=schedules // 2,
             seed=seed,
         )
-        for _ in walk:
+        for n in range(schedules - schedules // 2):
+            _run(scenario, Wandering(seed + n), found, f"seed {seed + n}")
+            if not found.violation:
+                next(walk, None)
             if found.violation:
-                return found
+                break
     finally:
         logging.disable(before)
     return found

@@ -53,6 +53,8 @@ if TYPE_CHECKING:
 
 __all__ = ["MUTATIONS", "SCHEDULES_MAX", "TABLE", "Mutation", "Patch", "caught", "source"]
 
+SCHEDULES_FIRST: Final = 100
+"""A short search comes first. It samples the single delays, which a long one tries in order."""
 SCHEDULES_MAX: Final = 3000
 """A mutation that this many schedules do not catch is not caught."""
 TABLE: Final = Path(__file__).with_name("MUTATIONS.md")
@@ -565,7 +567,10 @@ MUTATIONS: Final = tuple(_table())
 def caught(mutation: Mutation, monkeypatch: pytest.MonkeyPatch, seed: int = 1) -> tuple[str, int]:
     """The promise that was seen broken first ("" = none), and the schedules that it took."""
     mutation.patch(monkeypatch)
-    found = explore(SCENARIOS[mutation.scenario], SCHEDULES_MAX, seed)
+    for schedules in (SCHEDULES_FIRST, SCHEDULES_MAX):
+        found = explore(SCENARIOS[mutation.scenario], schedules, seed)
+        if found.violation:
+            break
     lines = found.violation.splitlines()
     return (lines[2].strip() if lines else "", found.schedules)
 
