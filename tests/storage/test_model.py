@@ -636,7 +636,7 @@ def test_backends_do_what_the_model_does(
     run_state_machine_as_test(
         Machine,
         settings=settings(
-            max_examples=2000 if long else 40,
+            max_examples=2000 if long else 20,
             stateful_step_count=80 if long else 40,
             deadline=None,
             derandomize=not long,

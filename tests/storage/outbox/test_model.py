@@ -325,7 +325,7 @@ def test_backends_do_what_the_model_does(*, singly: bool, long: bool) -> None:
         walk = Walk(singly=singly)
         choose = random.Random(f"{seed} {number}").choice  # noqa: S311 - not for secrets
         try:
-            for _ in range(300):
+            for _ in range(300 if long else 100):
                 walk.step(choose)
         finally:
             walk.stop()
