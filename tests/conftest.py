@@ -19,11 +19,8 @@ from hypothesis import HealthCheck, settings
 
 from storage.disk.store import DurableStore
 
-# a busy machine is no fault of what is tested
-settings.register_profile(
-    "project", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
-)
-settings.load_profile("project")
+EXAMPLES, EXAMPLES_LONG = 50, 1000
+"""For each test of Hypothesis that names no number."""
 
 
 # a shell that runs the tests in the background has them ignore SIGINT, and with them each broker
@@ -37,7 +34,7 @@ os.register_at_fork(after_in_child=faulthandler.disable)
 
 
 WORKERS_MAX = 4
-"""There is one more than cores, since many tests wait. A container may show more than it has."""
+"""There are more than cores, since many tests wait. A container may show more than it has."""
 
 COLLECT_AFTER = 20_000
 """New objects that start the garbage collector. With the default of 700 it runs all the time."""
@@ -59,7 +56,8 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
     if getattr(option, "numprocesses", 0) is not None or "PYTEST_XDIST_WORKER" in os.environ:
         return  # chosen by hand, or one of the workers
     if not option.usepdb and not _names_files(config):
-        option.numprocesses = min((os.cpu_count() or 1) + 1, WORKERS_MAX)
+        more = 1 if option.markexpr or option.long else 2  # a campaign starts several processes
+        option.numprocesses = min((os.cpu_count() or 1) + more, WORKERS_MAX)
         option.dist = "worksteal"
 
 
@@ -68,6 +66,15 @@ def pytest_configure(config):
     option = config.option
     if not (option.markexpr or option.keyword or option.long or _names_files(config)):
         option.markexpr = "not campaign"
+    settings.register_profile(
+        "project",
+        max_examples=EXAMPLES_LONG if option.long else EXAMPLES,
+        # a busy machine is no fault of what is tested
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+        print_blob=True,
+    )
+    settings.load_profile("project")
     gc.set_threshold(COLLECT_AFTER)
 
 
