@@ -40,7 +40,7 @@ from storage.commit.committer import Committer
 from storage.log.follower import LogFollower
 from storage.log.replica import ReplicatedStore
 from tests.exploration.cluster import Cluster
-from tests.exploration.explore import explore
+from tests.exploration.explore import Explored, explore, replay
 from tests.exploration.scenarios import SCENARIOS
 from tests.exploration.store import OwnerOp, WatchedMemory
 
@@ -64,11 +64,18 @@ Patch = Callable[["pytest.MonkeyPatch"], None]
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """name: what is taken out. scenario: where its absence shows."""
+    """One fault.
+
+    name: what is taken out.
+    scenario: where its absence shows.
+    schedule: one that has caught it, if the search takes long. When it no longer does, the search
+        runs all the same.
+    """
 
     name: str
     scenario: str
     patch: Patch
+    schedule: str = ""
 
 
 def source(owner: type | ModuleType, method: str, old: str, new: str) -> Patch:
@@ -518,6 +525,7 @@ def _of_groups() -> Iterator[Mutation]:
         "group: its record goes while a durable member joins",
         "members_that_unsubscribe",
         source(Group, "discard_if_settled", " or self.making.locked()", ""),
+        "33=3 38=3 39=3 46=3 70=3 71=3 78=3 84=1",
     )
     yield Mutation(
         "group: its record stays when its last member has left",
@@ -567,10 +575,11 @@ MUTATIONS: Final = tuple(_table())
 def caught(mutation: Mutation, monkeypatch: pytest.MonkeyPatch, seed: int = 1) -> tuple[str, int]:
     """The promise that was seen broken first ("" = none), and the schedules that it took."""
     mutation.patch(monkeypatch)
+    scenario = SCENARIOS[mutation.scenario]
+    found = replay(scenario, mutation.schedule) if mutation.schedule else Explored()
     for schedules in (SCHEDULES_FIRST, SCHEDULES_MAX):
-        found = explore(SCENARIOS[mutation.scenario], schedules, seed)
-        if found.violation:
-            break
+        if not found.violation:
+            found = explore(scenario, schedules, seed)
     lines = found.violation.splitlines()
     return (lines[2].strip() if lines else "", found.schedules)
 
