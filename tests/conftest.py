@@ -7,6 +7,7 @@ import asyncio
 import faulthandler
 import gc
 import inspect
+import logging
 import os
 import shutil
 import signal
@@ -137,6 +138,16 @@ def _slow_store(pytestconfig: pytest.Config) -> Iterator[None]:
 def long(request: pytest.FixtureRequest) -> bool:
     """Whether the random tests may take minutes."""
     return bool(request.config.getoption("--long"))
+
+
+@pytest.fixture(autouse=True)
+def _log_levels() -> Iterator[None]:
+    """A command that runs in this process sets log levels, which later tests would inherit."""
+    levels = {logger: logger.level for logger in map(logging.getLogger, ("", "amqtt_durable"))}
+    yield
+    for logger, level in levels.items():
+        if logger.level != level:
+            logger.setLevel(level)
 
 
 @pytest.fixture(autouse=True)

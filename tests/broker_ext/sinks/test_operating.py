@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import logging
 from typing import Any
 
 import pytest
@@ -153,5 +154,6 @@ async def test_a_purge_deletes_what_is_old_enough_of_one_sink_or_all(
             assert purged["messages"] == 30
             assert (await backlog(broker, "more")).done == 1
             assert (await ask(broker, "outbox_purge", **keep))["messages"] == 2
-            assert [r for r in caplog.records if r.name == "amqtt_durable.store"] == []
+            of_store = [r for r in caplog.records if r.name == "amqtt_durable.store"]
+            assert [r for r in of_store if r.levelno > logging.INFO] == []
             assert sink(broker).metrics.dead == 1
