@@ -22,6 +22,7 @@ from broker_ext.metrics.counters import SAMPLE_S, HourOfSamples, Metrics
 from broker_ext.metrics.events import Events, text_of
 from broker_ext.metrics.nodes import Cluster
 from broker_ext.metrics.problems import Unacknowledged
+from broker_ext.metrics.shards import ShardView
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.limits import Retention
 from broker_ext.routing.retained import RetainedStore
@@ -59,6 +60,7 @@ class Broker:
     """The durable half of a broker. Call ``start`` and ``load`` before the listeners bind.
 
     cluster: the nodes of the broker's cluster. None = the broker is alone.
+    shard: the shard that the broker is. None = there are no shards.
     is_loaded: the broker serves clients, which a standby does not.
     """
 
@@ -66,6 +68,7 @@ class Broker:
         self, store: Store, settings: Settings, clock: Clock, cluster: Cluster | None = None
     ) -> None:
         self.cluster = cluster
+        self.shard: ShardView | None = None
         self.is_loaded = False
         self.store = store
         self.settings = settings

@@ -25,7 +25,18 @@ from typer.core import TyperGroup
 
 from broker_ext import check_storage
 from broker_ext.admin.errors import CannotOperate
-from broker_ext.cli import cluster, mosquitto, outbox, overview, publish, sessions, trace, upgrade
+from broker_ext.cli import (
+    cluster,
+    mosquitto,
+    outbox,
+    overview,
+    publish,
+    sessions,
+    shards,
+    split,
+    trace,
+    upgrade,
+)
 from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, StoreOptions, at_store
 
 __all__ = ["app", "main"]
@@ -384,7 +395,7 @@ def rekey(
     encryption.rekey(store, as_json=as_json, seal_topics=seal_topics)
 
 
-for part in (overview, trace, sessions, publish, cluster, mosquitto, upgrade):
+for part in (overview, trace, sessions, publish, cluster, mosquitto, upgrade, shards, split):
     app.add_typer(part.app)
 app.add_typer(outbox.app, name="outbox")
 

@@ -16,6 +16,7 @@ from broker_ext.config.bridges import BridgeOptions, bridges_settings
 from broker_ext.config.cluster import ClusterSettings, cluster_settings
 from broker_ext.config.events import receipt_filters
 from broker_ext.config.filters import FilterRule, filter_rules
+from broker_ext.config.shards import ShardsSection, shard_settings
 from broker_ext.config.sinks import SinkSettings, sinks_settings
 from broker_ext.config.validation import (
     Bytes,
@@ -131,6 +132,9 @@ class Settings:
     seal_topics: bool = _option(False, "Encrypt topic names and filters, too. Needs keys.")
     cluster: ClusterSettings | None = _option(
         None, "Replication to other nodes, with failover.", read=cluster_settings
+    )
+    shards: ShardsSection | None = _option(
+        None, "Number of processes that share the sessions, to use more cores.", read=shard_settings
     )
 
     # What one client may do

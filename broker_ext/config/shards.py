@@ -1,0 +1,63 @@
+"""The options under ``shards``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final, TypeAlias
+
+from broker_ext.config.validation import (
+    Bytes,
+    ValueFormat,
+    check_number,
+    option_types,
+    read_values,
+)
+
+SHARDS_MAX: Final = 64
+LOG_BYTES_MIN: Final = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class ShardSettings:
+    """The options of a sharded broker. The manual's page ``shards`` explains them.
+
+    count: how many shards there are.
+    port_step: shard N also listens at the port of each listener plus (N + 1) times this. With 0 the
+        shards only share the listeners' own ports.
+    log_max_bytes: the size of the shared log.
+    index: the shard that this process is. None = it is the supervisor, which sets this for each.
+    servers: the URLs of NATS, which the supervisor sets. In a cluster, ``cluster.servers`` count. A
+        URL may contain a password, so the repr leaves them out.
+    """
+
+    count: int
+    port_step: int = 0
+    log_max_bytes: Bytes = 1 << 30
+    index: int | None = None
+    servers: tuple[str, ...] = field(default=(), repr=False)
+
+    def __post_init__(self) -> None:
+        """Raises ValueError."""
+        check_number("count", self.count, 2, SHARDS_MAX)
+        check_number("port_step", self.port_step, 0, 10_000)
+        check_number("log_max_bytes", self.log_max_bytes, LOG_BYTES_MIN, None)
+        if self.index is not None:
+            check_number("index", self.index, 0, self.count - 1)
+
+
+ShardsSection: TypeAlias = Annotated[
+    ShardSettings, ValueFormat((dict, int), "a number or a mapping")
+]
+
+
+def shard_settings(configured: dict[str, Any] | int) -> ShardSettings:
+    """Read the option ``shards``; a number is its ``count``. Raises ValueError."""
+    given = configured if isinstance(configured, dict) else {"count": configured}
+    try:
+        given = read_values(option_types(ShardSettings), given)
+        if "count" not in given:
+            raise ValueError("count is missing")  # noqa: TRY301 - it gets the prefix
+        given["servers"] = tuple(given.get("servers", ()))
+        return ShardSettings(**given)
+    except ValueError as error:
+        raise ValueError(f"shards: {error}") from None
