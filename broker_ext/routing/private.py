@@ -1,0 +1,34 @@
+"""The topics of a group's private copies.
+
+With shards, each message of a group is assigned to one shard. A cursor over the group's own filter
+would also read the messages that were assigned to others. So the shard stores a copy under a prefix
+of that group, and the group follows the prefix. Stored groups depend on these names.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Final
+
+PRIVATE: Final = b"$shard/"
+"""No client may subscribe to a topic that begins with this."""
+_DIGITS: Final = 16
+PREFIX_BYTES: Final = len(PRIVATE) + _DIGITS + 1
+
+
+def private_prefix(name: bytes) -> bytes:
+    """Return the prefix of a group's copies.
+
+    name: the whole subscription, ``$share/GROUP/filter``.
+    """
+    return b"%s%s/" % (PRIVATE, sha256(name).hexdigest()[:_DIGITS].encode())
+
+
+def private_filter(name: bytes) -> bytes:
+    """Return the filter that matches a group's copies."""
+    return private_prefix(name) + b"#"
+
+
+def plain_topic(topic: bytes) -> bytes:
+    """Return a topic as it was published, whether it is that of a copy or not."""
+    return topic[PREFIX_BYTES:] if topic.startswith(PRIVATE) else topic

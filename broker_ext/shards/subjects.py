@@ -1,0 +1,40 @@
+"""The names of the shared log in NATS."""
+
+from __future__ import annotations
+
+from storage.log.servers import QUESTION
+
+
+class SharedSubjects:
+    """The stream of a shared log, and every subject that a shard uses.
+
+    name: tells the brokers of one NATS account apart.
+    """
+
+    def __init__(self, name: str) -> None:
+        stream = self.stream = f"SHARDS-{name}"
+        self._prefix = f"shards.{name}"
+        self.records = f"{self._prefix}.log.*"
+        self.pushed = f"{self._prefix}.pushed"
+        self.heartbeat = f"{self._prefix}.beat"
+        self.info = f"$JS.API.STREAM.INFO.{stream}"
+        self.get = f"$JS.API.STREAM.MSG.GET.{stream}"
+        self.direct = f"$JS.API.DIRECT.GET.{stream}"
+        self.create = f"$JS.API.STREAM.CREATE.{stream}"
+        self.update = f"$JS.API.STREAM.UPDATE.{stream}"
+        self.purge = f"$JS.API.STREAM.PURGE.{stream}"
+        api = [self.info, self.get, self.direct, self.create, self.update, self.purge]
+        self.published = [f"{self._prefix}.>", *api, QUESTION]
+        self.subscribed = [f"{self._prefix}.>", "_INBOX.>"]
+
+    def records_of(self, index: int) -> str:
+        """Return the subject of one shard's records."""
+        return f"{self._prefix}.log.{index}"
+
+    def questions_to(self, index: int) -> str:
+        """Return the subject at which a shard is asked for its retained messages."""
+        return f"{self._prefix}.question.{index}"
+
+    def answers_to(self, index: int) -> str:
+        """Return the subject at which a shard gets the answers to such questions."""
+        return f"{self._prefix}.answer.{index}"
