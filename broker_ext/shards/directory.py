@@ -3,6 +3,12 @@
 shards.json          the id of this broker's shards, and their number
 shard-0/, shard-1/   an ordinary data directory each, with a ``shard.json`` that names it
 nats/                the shared log, if the broker runs its own nats-server
+
+Rule 1. Every check comes before the first write, so a refusal changes nothing.
+Rule 2. The manifest is written last. Labels without it, and without stores, are those of a first
+        start that did not finish.
+Rule 3. A shard's directory may be missing only in a cluster, where a replica fetches a snapshot. An
+        empty one is a new disk, and gets its label again.
 """
 
 from __future__ import annotations
@@ -13,13 +19,19 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from broker_ext.config.shards import ShardSettings
 from storage.api.errors import StoreUnusable
+from storage.disk.ownership import open_own
+from storage.disk.store import FILES
 from storage.system.files import make_directory, write_file
 
 MANIFEST: Final = "shards.json"
 LABEL: Final = "shard.json"
 NATS: Final = "nats"
 FORMAT: Final = 1
+
+_NO_CONTENT: Final = frozenset({"lost+found", "lock", f"{LABEL}.new"})
+"""What a directory may have and still count as empty."""
 
 
 class Manifest(msgspec.Struct, frozen=True):
@@ -41,7 +53,13 @@ class Label(msgspec.Struct, frozen=True):
     count: int
 
 
-T = TypeVar("T", Manifest, Label)
+class _Versioned(msgspec.Struct, frozen=True):
+    """What a manifest of any format has."""
+
+    format: int = FORMAT
+
+
+T = TypeVar("T", Manifest, Label, _Versioned)
 
 
 def shard_directory(data: Path, index: int) -> Path:
@@ -51,6 +69,13 @@ def shard_directory(data: Path, index: int) -> Path:
 
 def read_manifest(data: Path) -> Manifest | None:
     """Return the manifest, None = the directory has no shards. Raises StoreUnusable."""
+    found = _read(data / MANIFEST, _Versioned)
+    if found is not None and found.format > FORMAT:
+        raise _refusal(
+            data,
+            f"{MANIFEST} has format {found.format}, and this release reads up to format {FORMAT}:"
+            " upgrade amqtt-durable",
+        )
     return _read(data / MANIFEST, Manifest)
 
 
@@ -68,16 +93,138 @@ def _read(file: Path, kind: type[T]) -> T | None:
         raise StoreUnusable(str(file), f"it cannot be read: {error}") from error
 
 
+def check_directory(data: Path, shards: ShardSettings | None) -> None:
+    """Refuse a directory whose store is not for the broker with these options.
+
+    Raises StoreUnusable.
+    """
+    if shards is not None and shards.index is None:
+        raise _refusal(data, "only `amqtt-durable serve` starts the processes of `shards`")
+    if (manifest := read_manifest(data)) is not None:
+        raise _refusal(
+            data, f"it has {manifest.count} shards: serve it with `--shards {manifest.count}`"
+        )
+    label = read_label(data)
+    if label is None:
+        return
+    if shards is None:
+        raise _refusal(data, _only_a_shard(label))
+    assert shards.index is not None
+    around = read_manifest(data.absolute().parent)
+    _compare(data, label, Label(around.id if around else label.id, shards.index, shards.count))
+
+
+def check_layout(data: Path, count: int, *, is_replica: bool = False) -> Manifest | None:
+    """Refuse a data directory that is not for so many shards. Raises StoreUnusable.
+
+    is_replica: the shards are nodes of a cluster.
+    Returns the manifest, None = the directory is new.
+    """
+    manifest = read_manifest(data)
+    if manifest is None:
+        _check_new(data)
+        return None
+    if manifest.count != count:
+        raise _refusal(
+            data,
+            f"it has {manifest.count} shards, not {count}: serve it with `--shards"
+            f" {manifest.count}`, or make more of them with `amqtt-durable split`",
+        )
+    for index in range(count):
+        directory = shard_directory(data, index)
+        if (label := read_label(directory)) is not None:
+            _compare(directory, label, Label(manifest.id, index, count))
+        elif directory.is_dir():
+            if not _is_empty(directory):
+                raise _refusal(directory, f"it is not empty, and no {LABEL} says whose it is")
+        elif not is_replica:
+            raise _refusal(
+                directory,
+                f"the directory of shard {index} is missing: put it back, or create an empty one"
+                " if its sessions are lost",
+            )
+    return manifest
+
+
+def _check_new(data: Path) -> None:
+    if (label := read_label(data)) is not None:
+        raise _refusal(data, _only_a_shard(label))
+    if _has_store(data):
+        raise _refusal(
+            data, "its store has no shards: serve it without, or run `amqtt-durable split` first"
+        )
+    for directory in sorted(data.glob("shard-*")):
+        if _has_store(directory):
+            raise _refusal(data, f"{directory.name} has a store, but {MANIFEST} is missing")
+
+
+def _compare(directory: Path, found: Label, wanted: Label) -> None:
+    if found.id != wanted.id:
+        raise _refusal(
+            directory, f"it is a shard of another broker: its id is {found.id}, not {wanted.id}"
+        )
+    if found != wanted:
+        raise _refusal(
+            directory,
+            f"it is the directory of shard {found.index} of {found.count}, not of shard"
+            f" {wanted.index} of {wanted.count}",
+        )
+
+
+def _only_a_shard(label: Label) -> str:
+    return (
+        f"it is the directory of shard {label.index} of {label.count}: serve the directory above"
+        f" it with `--shards {label.count}`"
+    )
+
+
+def _has_store(directory: Path) -> bool:
+    try:
+        return any((directory / name).exists() for name in FILES.values())
+    except OSError as error:
+        raise StoreUnusable(str(directory), f"it cannot be read: {error.strerror}") from error
+
+
+def _is_empty(directory: Path) -> bool:
+    try:
+        return all(entry.name in _NO_CONTENT for entry in directory.iterdir())
+    except OSError as error:
+        raise StoreUnusable(str(directory), f"it cannot be read: {error.strerror}") from error
+
+
+def _refusal(directory: Path, reason: str) -> StoreUnusable:
+    return StoreUnusable(str(directory), f"{reason}; nothing was changed")
+
+
+def prepare_layout(data: Path, count: int, *, is_replica: bool = False) -> Manifest:
+    """Check a data directory whose lock is held, and label the directories that are new.
+
+    Raises StoreUnusable, OSError.
+    """
+    manifest = check_layout(data, count, is_replica=is_replica)
+    if manifest is None:
+        return write_layout(data, count)
+    for index in range(count):
+        if read_label(shard_directory(data, index)) is None:
+            write_label(data, manifest, index)
+    return manifest
+
+
 def write_layout(data: Path, count: int) -> Manifest:
     """Label the directories of new shards. The manifest is written last. Raises OSError."""
     manifest = Manifest(os.urandom(8).hex(), count)
     for index in range(count):
-        directory = shard_directory(data, index)
-        make_directory(directory)
-        _write(directory / LABEL, Label(manifest.id, index, count))
+        write_label(data, manifest, index)
     _write(data / MANIFEST, manifest)
     return manifest
 
 
+def write_label(data: Path, manifest: Manifest, index: int) -> None:
+    """Label the directory of one shard, and create it if it is missing. Raises OSError."""
+    directory = shard_directory(data, index)
+    make_directory(directory)
+    _write(directory / LABEL, Label(manifest.id, index, manifest.count))
+
+
 def _write(file: Path, content: Manifest | Label) -> None:
-    write_file(file, f"{msgspec.json.encode(content).decode()}\n")
+    write_file(file, f"{msgspec.json.encode(content).decode()}\n", create=open_own)
