@@ -6,10 +6,10 @@ import asyncio
 import socket
 from collections.abc import Callable
 
-from broker_ext.cluster.host import HostListeners
+from broker_ext.cluster.host import HostListeners, ServedClient
 from broker_ext.cluster.tunnel import Origin, Tunnel
-from broker_ext.connections.connection import Connection
 from broker_ext.listeners.acceptor import has_capacity
+from broker_ext.listeners.passed import PassedClient
 from broker_ext.sessions.peer import NODE_LOST
 from storage.system.tasks import Tasks
 
@@ -21,15 +21,21 @@ async def serve_tunnel(
     other client. If the standby is lost, the wills of its clients wait as after a crash."""
     handshakes = Tasks()
 
-    async def take(origin: Origin, client: socket.socket, made: list[Connection]) -> None:
+    async def take(
+        origin: Origin | PassedClient, client: socket.socket, made: list[ServedClient]
+    ) -> None:
         try:
-            await listeners.take(origin.listener, client, (origin.host, origin.port), made.append)
+            if isinstance(origin, PassedClient):  # its socket pair tells it of a lost standby
+                await listeners.take_passed(client, origin, b"")
+            else:
+                came_from = origin.host, origin.port
+                await listeners.take(origin.listener, client, came_from, made.append)
         except (OSError, asyncio.CancelledError):  # refused, or client or standby have left
             client.close()
 
-    def accept(origin: Origin) -> tuple[socket.socket, Callable[[], None]]:
+    def accept(origin: Origin | PassedClient) -> tuple[socket.socket, Callable[[], None]]:
         ours, client = socket.socketpair()
-        made: list[Connection] = []
+        made: list[ServedClient] = []
         if has_capacity(client):
             client.setblocking(False)
             handshakes.spawn(take(origin, client, made))

@@ -3,6 +3,7 @@
 Rule 1. Forwarded clients are disconnected as soon as another owner is heard.
 Rule 2. Missing heartbeats alone end nothing: the tunnel has pings of its own.
 Rule 3. Without a tunnel a new client waits as long as a failover takes, and is then closed.
+Rule 4. A standby of a shard also forwards the clients that the other shards of its host pass to it.
 """
 
 from __future__ import annotations
@@ -11,13 +12,17 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from broker_ext.cluster.host import ClientSource, HostShard
 from broker_ext.cluster.peers import Purpose, dial
-from broker_ext.cluster.tunnel import Origin, Tunnel
+from broker_ext.cluster.tunnel import READ_BYTES, Origin, Tunnel
 from broker_ext.config.validation import BindAddress
 from broker_ext.listeners.acceptor import Acceptor, bind
+from broker_ext.listeners.passed import PassedClient
+from broker_ext.wire import Connack, Reason, encode, return_code
 from storage.log.heartbeats import Heartbeat
 from storage.system.tasks import Tasks
 
@@ -34,13 +39,19 @@ class Forwarder:
     """Keeps a tunnel to the owner, and forwards the clients of this node through it.
 
     owner: returns the owner's last heartbeat, or None if no owner is heard.
+    shard: the sockets of this node, if it is a shard.
     trouble: why clients cannot be forwarded; "" means that they can.
     """
 
-    def __init__(self, owner: Callable[[], Heartbeat | None]) -> None:
+    def __init__(
+        self, owner: Callable[[], Heartbeat | None], shard: HostShard | None = None
+    ) -> None:
         self.trouble = NO_OWNER
         self._owner = owner
-        self._acceptors: list[Acceptor] = []
+        self._shard = shard
+        self._acceptors: list[ClientSource] = []
+        if shard is not None:
+            self._acceptors.append(shard.listen(self._forward_passed))
         self._tunnel: Tunnel | None = None
         self._is_up = asyncio.Event()
         self._following, self._forwarding = Tasks(), Tasks()
@@ -48,17 +59,37 @@ class Forwarder:
 
     async def listen(self, listener: str, host: str | None, port: int) -> None:
         """Forward the clients that connect to this address. Raises OSError."""
-        sockets = await bind(host, port)
+        sockets = await (bind if self._shard is None else self._shard.bind)(host, port)
         self._acceptors.append(Acceptor(sockets, partial(self._forward, listener)))
 
     async def _forward(self, listener: str, client: socket.socket) -> None:
         """Pass one client to the tunnel. Raises OSError."""
+        tunnel = await self._open_tunnel()
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        tunnel.forward(client, Origin(listener, *client.getpeername()[:2]))
+
+    async def _forward_passed(
+        self, sock: socket.socket, client: PassedClient, first: bytes
+    ) -> None:
+        """Pass a client of another shard to the tunnel, or refuse it. Raises OSError."""
+        try:
+            tunnel = await self._open_tunnel()
+            if sock.family != socket.AF_UNIX:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            tunnel.forward_passed(sock, client, first)
+        except OSError:
+            with suppress(BlockingIOError):
+                sock.recv(READ_BYTES)  # closing with unread bytes would reset the connection
+            sock.send(_unavailable(client.version))
+            raise
+
+    async def _open_tunnel(self) -> Tunnel:
+        """Wait for the tunnel (rule 3). Raises OSError."""
         async with asyncio.timeout(FAILOVER_WAIT_S):
             await self._is_up.wait()
         if self._tunnel is None or not self._tunnel.is_open:
             raise ConnectionError(self.trouble)
-        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._tunnel.forward(client, Origin(listener, *client.getpeername()[:2]))
+        return self._tunnel
 
     async def _follow(self) -> None:
         mark = b""
@@ -110,3 +141,9 @@ class Forwarder:
         await self._forwarding.cancel()
         for acceptor in self._acceptors:
             await acceptor.wait_closed()
+
+
+def _unavailable(version: int) -> bytes:
+    """Return the CONNACK that says Server unavailable."""
+    reason = Reason.SERVER_UNAVAILABLE
+    return encode(Connack(False, reason if version == 5 else return_code(reason)), version)

@@ -7,7 +7,8 @@ import socket
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from broker_ext.connections.connection import Connection
+from broker_ext.listeners.passed import PassedClient, PassedHandler
+from broker_ext.sessions.peer import End
 
 
 class HostLifecycle(Protocol):
@@ -28,6 +29,14 @@ class HostLifecycle(Protocol):
         ...
 
 
+class ServedClient(Protocol):
+    """The connection of a forwarded client, or its relay to another shard."""
+
+    def finish(self, end: End) -> None:
+        """Disconnect the client."""
+        ...
+
+
 class HostListeners(Protocol):
     """The listeners of the broker.
 
@@ -41,7 +50,30 @@ class HostListeners(Protocol):
         name: str,
         client: socket.socket,
         came_from: tuple[str, int],
-        on_connection: Callable[[Connection], None],
+        on_connection: Callable[[ServedClient], None],
     ) -> None:
         """Serve a forwarded client as one of the listener with this name. Raises OSError."""
+        ...
+
+    async def take_passed(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+        """Serve a client that another shard has accepted. Raises OSError."""
+        ...
+
+
+class ClientSource(Protocol):
+    """Accepts clients until it is closed."""
+
+    def close(self) -> None: ...
+    async def wait_closed(self) -> None: ...
+
+
+class HostShard(Protocol):
+    """The sockets of a node that is one of the shards of its host."""
+
+    async def bind(self, host: str | None, port: int) -> list[socket.socket]:
+        """Bind the ports of a listener. Raises OSError."""
+        ...
+
+    def listen(self, handler: PassedHandler) -> ClientSource:
+        """Take the clients that other shards pass on. Raises OSError."""
         ...

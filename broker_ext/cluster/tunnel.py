@@ -4,6 +4,9 @@ A client's bytes travel as they are, PROXY header and TLS included, so the owner
 own certificate. One connection spares a TLS handshake and its buffers for each client, and lets the
 owner tell a client that left from a standby that did.
 
+A client that another shard has passed to the standby travels as plain MQTT instead, with what that
+shard has found out. Only shards send PASSED and LOST, so the cluster protocol keeps its version.
+
     frame    u8 kind, u32 stream, u16 length, body
 
 Rule 1. A socket is not read while WINDOW_BYTES of it are not yet written at the other end. So a
@@ -24,6 +27,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from broker_ext.listeners.passed import PassedClient, is_closed_whole
 from storage.system.tasks import Tasks
 
 READ_BYTES: Final = 32 << 10
@@ -35,6 +39,7 @@ LINGER_S: Final = 30.0
 """Time that a socket has to take its last bytes and close, after the other end has."""
 
 _HEAD: Final = Struct(">BIH")
+_BODY_BYTES_MAX: Final = 0xFFFF
 
 
 class _Frame(IntEnum):
@@ -43,6 +48,10 @@ class _Frame(IntEnum):
     CREDIT = 3
     END = 4
     PING = 5
+    PASSED = 6
+    """Like OPEN, for a client that another shard has accepted."""
+    LOST = 7
+    """Like END, if the shard that relays the client is lost."""
 
 
 class Origin(NamedTuple):
@@ -53,7 +62,7 @@ class Origin(NamedTuple):
     port: int
 
 
-Accept: TypeAlias = Callable[[Origin], tuple[socket.socket, Callable[[], None]]]
+Accept: TypeAlias = Callable[[Origin | PassedClient], tuple[socket.socket, Callable[[], None]]]
 """Returns the socket for a new client, and what to call if the tunnel ends before the client does.
 Raises OSError."""
 
@@ -66,11 +75,15 @@ class _StreamState(Enum):
 
 
 class _Stream:
-    """One socket at one end of a tunnel."""
+    """One socket at one end of a tunnel.
+
+    is_relayed: the socket leads to a process that relays the client (``listeners.passed``).
+    """
 
     def __init__(
         self, tunnel: Tunnel, number: int, sock: socket.socket, lost: Callable[[], None]
     ) -> None:
+        self.is_relayed = False
         self._tunnel = tunnel
         self._number = number
         self._socket = sock
@@ -102,9 +115,13 @@ class _Stream:
             data = b""
         if self._state is _StreamState.OPEN:
             self._credit -= len(data)
-            self._tunnel.send(_Frame.DATA if data else _Frame.END, self._number, data)
+            self._tunnel.send(_Frame.DATA if data else self._last_frame(), self._number, data)
         if not data:
             self._close()
+
+    def _last_frame(self) -> _Frame:
+        is_lost = self.is_relayed and is_closed_whole(self._socket.fileno())
+        return _Frame.LOST if is_lost else _Frame.END
 
     def write(self, data: bytes) -> None:
         is_waiting = bool(self._unwritten)
@@ -145,7 +162,7 @@ class _Stream:
                 self._socket.shutdown(socket.SHUT_WR)
 
     def lose(self) -> None:
-        """Close the socket, since the tunnel has ended."""
+        """Close the socket, since the tunnel or the relay behind it has ended."""
         if self._state is _StreamState.OPEN:
             self._lost()
         self._close()
@@ -184,10 +201,29 @@ class Tunnel:
 
     def forward(self, client: socket.socket, origin: Origin) -> None:
         """Take over the socket of a client, at the standby's end."""
+        self._open(_Frame.OPEN, msgspec.msgpack.encode(origin), client)
+
+    def forward_passed(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+        """Take over a socket from another shard, at the standby's end. Raises OSError.
+
+        first: the bytes that were read from the socket.
+        """
+        described = msgspec.msgpack.encode(client)
+        if len(described) > _BODY_BYTES_MAX:
+            raise ConnectionError("the client's certificate is too large")
+        number = self._open(_Frame.PASSED, described, sock)
+        stream = self.streams[number]
+        stream.is_relayed = sock.family == socket.AF_UNIX
+        stream.resume(-len(first))
+        for at in range(0, len(first), READ_BYTES):
+            self.send(_Frame.DATA, number, first[at : at + READ_BYTES])
+
+    def _open(self, kind: _Frame, body: bytes, sock: socket.socket) -> int:
         while (number := next(self._numbers) & 0xFFFF_FFFF) in self.streams:
             pass
-        self.send(_Frame.OPEN, number, msgspec.msgpack.encode(origin))
-        self.streams[number] = _Stream(self, number, client, lambda: None)
+        self.send(kind, number, body)
+        self.streams[number] = _Stream(self, number, sock, lambda: None)
+        return number
 
     def send(self, kind: _Frame, number: int = 0, body: bytes = b"") -> None:
         """Queue a frame. Those of one turn of the event loop are written together."""
@@ -228,8 +264,12 @@ class Tunnel:
         self._silent = 0
         stream = self.streams.get(number)
         if stream is None:
-            if kind == _Frame.OPEN and self._accept is not None:
-                origin = msgspec.msgpack.decode(body, type=Origin)
+            if kind in (_Frame.OPEN, _Frame.PASSED) and self._accept is not None:
+                origin: Origin | PassedClient
+                if kind == _Frame.OPEN:
+                    origin = msgspec.msgpack.decode(body, type=Origin)
+                else:
+                    origin = msgspec.msgpack.decode(body, type=PassedClient)
                 try:
                     self.streams[number] = _Stream(self, number, *self._accept(origin))
                 except OSError:
@@ -240,6 +280,8 @@ class Tunnel:
             stream.resume(int.from_bytes(body, "big"))
         elif kind == _Frame.END:
             stream.end()
+        elif kind == _Frame.LOST:
+            stream.lose()
 
     async def _write(self) -> None:
         with suppress(OSError):  # reading finds the end, too

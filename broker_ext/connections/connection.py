@@ -208,6 +208,11 @@ class Connection(asyncio.Protocol):
         if self.handshake is not None:
             self.handshake.data_buffered()
 
+    def count_unauthenticated(self, size: int) -> None:
+        """Count bytes that the transport holds for the client, until it has its session."""
+        if self.session is None:
+            self.connection_set.unauthenticated.received(self, size)
+
     def stop_reading(self) -> asyncio.Task[None] | None:
         """Read nothing more, because the broker stops.
 
@@ -526,6 +531,10 @@ class Connection(asyncio.Protocol):
         else:
             self.finish(LOST)
         return False
+
+    def stop_writing(self) -> None:
+        """Note that the socket is gone, although its last bytes may still come."""
+        self.channel.lost()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.channel.lost()

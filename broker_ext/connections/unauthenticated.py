@@ -10,13 +10,18 @@ nothing else limits how many there are.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from broker_ext.connections.connection import Connection
+from typing import Final, Protocol
 
 BYTES_MAX: Final = 64 << 20
 """200,000 ordinary CONNECTs at once, or 500 as large as ``max_connect_bytes`` allows."""
+
+
+class Unauthenticated(Protocol):
+    """A connection, or a client that is on its way to another shard."""
+
+    def give_way(self) -> None:
+        """End, because the memory is needed."""
+        ...
 
 
 class UnauthenticatedConnections:
@@ -25,10 +30,10 @@ class UnauthenticatedConnections:
     __slots__ = ("_bytes", "_received")
 
     def __init__(self) -> None:
-        self._received: dict[Connection, int] = {}  # the oldest is the first
+        self._received: dict[Unauthenticated, int] = {}  # the oldest is the first
         self._bytes = 0
 
-    def received(self, connection: Connection, size: int) -> None:
+    def received(self, connection: Unauthenticated, size: int) -> None:
         """Count bytes of a client. This may end any connection, also that of this client."""
         received = self._received
         received[connection] = received.get(connection, 0) + size
@@ -38,6 +43,6 @@ class UnauthenticatedConnections:
             self.forget(oldest)
             oldest.give_way()
 
-    def forget(self, connection: Connection) -> None:
+    def forget(self, connection: Unauthenticated) -> None:
         """Stop counting a client that is accepted, or has left."""
         self._bytes -= self._received.pop(connection, 0)

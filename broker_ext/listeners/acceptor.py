@@ -31,16 +31,17 @@ SocketHandler: TypeAlias = Callable[[socket.socket], Coroutine[Any, Any, None]]
 """Takes over the socket of a client. If the handler raises OSError, the socket is closed."""
 
 
-async def bind(host: str | None, port: int) -> list[socket.socket]:
+async def bind(host: str | None, port: int, *, is_shared: bool = False) -> list[socket.socket]:
     """Bind a port at every address of a host.
 
     host: a name or an address, None = all interfaces.
     port: the TCP port, 0 = a free one.
+    is_shared: other processes bind the port too, and the system spreads the clients among them.
     Raises OSError.
     """
     loop = asyncio.get_running_loop()
     server = await loop.create_server(
-        asyncio.Protocol, host, port, reuse_address=True, start_serving=False
+        asyncio.Protocol, host, port, reuse_address=True, reuse_port=is_shared, start_serving=False
     )
     try:
         return [one.dup() for one in server.sockets]

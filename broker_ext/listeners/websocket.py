@@ -15,7 +15,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import MAX_LINE_LENGTH, Request
@@ -23,7 +23,7 @@ from websockets.protocol import CONNECTING, OPEN, SEND_EOF
 from websockets.server import ServerProtocol
 from websockets.typing import Subprotocol
 
-from broker_ext.connections.connection import Connection
+from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.transport import Transport, left_in_socket
 
 log = logging.getLogger("amqtt_durable.connection")
@@ -37,6 +37,22 @@ SPARE_BYTES: Final = 1 << 20
 PING_S: Final = 20.0
 
 _NO_BODY: Final = re.compile(rb"content-length:[ \t]*0+[ \t]*\r\n", re.IGNORECASE)
+
+
+class MqttProtocol(Protocol):
+    """Gets the payload of a WebSocket: a ``Connection``, or what takes a client to its shard."""
+
+    connection_set: ConnectionSet
+    peername: str
+    congested: bool
+
+    def data_received(self, data: bytes) -> None: ...
+    def count_unauthenticated(self, size: int) -> None: ...
+    def pause_writing(self) -> None: ...
+    def resume_writing(self) -> None: ...
+    def eof_received(self) -> bool: ...
+    def stop_writing(self) -> None: ...
+    def connection_lost(self, exc: Exception | None) -> None: ...
 
 
 class _UpgradeRequest:
@@ -74,15 +90,16 @@ class WebSocket(asyncio.Protocol):
     make: makes the connection, given this WebSocket as its transport.
     """
 
-    __slots__ = ("_connection", "_ping", "_protocol", "_request", "_socket")
+    __slots__ = ("_connection", "_is_lost", "_ping", "_protocol", "_request", "_socket")
 
-    def __init__(self, socket: Transport, make: Callable[[Transport], Connection]) -> None:
+    def __init__(self, socket: Transport, make: Callable[[Transport], MqttProtocol]) -> None:
         self._socket = socket
         self._request = _UpgradeRequest()
+        self._is_lost = False
         connection = make(self)
-        self._connection: Connection | None = connection
+        self._connection: MqttProtocol | None = connection
         """The connection is None after the socket has closed."""
-        max_size = connection.registry.settings.max_packet_bytes + SPARE_BYTES
+        max_size = connection.connection_set.registry.settings.max_packet_bytes + SPARE_BYTES
         self._protocol = ServerProtocol(
             subprotocols=SUBPROTOCOLS, max_size=max_size, logger=frames_log
         )
@@ -91,18 +108,19 @@ class WebSocket(asyncio.Protocol):
     # --------------------------------------------------------------------------- from the socket
 
     def data_received(self, data: bytes) -> None:
-        connection = self._connection
+        responses = self._receive(data)
+        connection = self._connection  # the data may have led to ``set_protocol``
         assert connection is not None
-        responses = self._receive(connection, data)
         if responses and not connection.congested:  # else pongs would pile up without a limit
             self._socket.write(b"".join(responses))
         if SEND_EOF in responses:
             connection.eof_received()
             self._socket.close()
 
-    def _receive(self, connection: Connection, data: bytes) -> list[bytes]:
+    def _receive(self, data: bytes) -> list[bytes]:
         """Pass the payload of frames to the connection. Returns WebSocket's own responses."""
-        protocol = self._protocol
+        protocol, connection = self._protocol, self._connection
+        assert connection is not None
         protocol.receive_data(data if self._request.is_complete else self._request.filter(data))
         events = protocol.events_received()
         payloads: list[bytes] = []
@@ -119,8 +137,7 @@ class WebSocket(asyncio.Protocol):
                 payloads.append(bytes(event.data))
         responses = protocol.data_to_send()
         payload = b"".join(payloads)
-        if connection.session is None:  # the connection counts the payload
-            connection.connection_set.unauthenticated.received(connection, len(data) - len(payload))
+        connection.count_unauthenticated(len(data) - len(payload))  # it counts the payload itself
         if payload or not events:  # a part of a large frame counts for the keep alive
             connection.data_received(payload)
         return responses
@@ -137,11 +154,12 @@ class WebSocket(asyncio.Protocol):
         return self._connection is not None and self._connection.eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        connection, self._connection = self._connection, None
-        assert connection is not None
-        connection.channel.lost()
+        assert self._connection is not None
+        self._is_lost = True
+        self._connection.stop_writing()
         for data in left_in_socket(self._socket, exc):
-            self._receive(connection, data)
+            self._receive(data)
+        connection, self._connection = self._connection, None
         self._ping.cancel()
         if self._protocol.state is CONNECTING:
             why = type(self._protocol.handshake_exc or EOFError()).__name__
@@ -156,7 +174,8 @@ class WebSocket(asyncio.Protocol):
         self._ping = self._connection.connection_set.loop.call_later(PING_S, self._send_ping)
 
     def _flush(self) -> None:
-        self._socket.write(b"".join(self._protocol.data_to_send()))
+        if not self._is_lost:
+            self._socket.write(b"".join(self._protocol.data_to_send()))
 
     # ----------------------------------------------------------------------- from the connection
 
@@ -183,6 +202,9 @@ class WebSocket(asyncio.Protocol):
 
     def abort(self) -> None:
         self._socket.abort()
+
+    def set_protocol(self, protocol: MqttProtocol) -> None:
+        self._connection = protocol
 
     def pause_reading(self) -> None:
         self._socket.pause_reading()

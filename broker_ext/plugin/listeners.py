@@ -1,5 +1,6 @@
 """Binds amqtt's listeners, and takes each client from its socket to its ``Connection``: PROXY
-header, TLS handshake, the user in its certificate, ``max_connections``."""
+header, TLS handshake, the user in its certificate, ``max_connections``. With shards, a client of
+another shard leaves this way before it has a connection (``broker_ext.shards.arrival``)."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from amqtt.adapters import ReaderAdapter, WriterAdapter
 from amqtt.broker import Server
@@ -18,22 +19,28 @@ from amqtt.errors import BrokerError
 
 from broker_ext.access.tls import Tls, handshake_problem, user_of
 from broker_ext.broker import Broker
+from broker_ext.cluster.host import ServedClient
 from broker_ext.config.cluster import host_and_port
 from broker_ext.connections.channel import WRITE_HIGH_BYTES
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.transport import Transport
 from broker_ext.listeners.acceptor import Acceptor, bind
 from broker_ext.listeners.pacing import Pacer
+from broker_ext.listeners.passed import PassedClient, PassedTls
 from broker_ext.listeners.proxy import Proxies, read_header
 from broker_ext.listeners.tls import accept_tls
 from broker_ext.listeners.websocket import WebSocket
 from broker_ext.plugin.access import AccessControl
+from broker_ext.plugin.amqtt_config import ports
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
 from broker_ext.plugin.hooks import AmqttHooks
 from broker_ext.plugin.topic_checks import run_now
 from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
+from broker_ext.shards.arrival import Arrival, Arrivals, Newcomer, ShardAcceptor, Whereabouts
+from broker_ext.shards.relay import RelayedClient
+from broker_ext.shards.sockets import ShardSockets
 from broker_ext.wire import Reason
 
 log = logging.getLogger("amqtt_durable.seam")
@@ -87,6 +94,10 @@ class Listeners:
         self._websockets: set[str] = set()
         self._handshakes = Pacer()
         self._ports: dict[str, int] = {}
+        self._arrivals: Arrivals | None = None
+        if (sockets := ShardSockets.of(broker.settings)) is not None:
+            refuse = partial(self.take_passed, refuse_with=Reason.SERVER_UNAVAILABLE)
+            self._arrivals = Arrivals(sockets, broker.connection_set, refuse)
         self.reference = ""
         """The Server Reference, HOST or HOST:PORT, for MQTT 5 clients that a standby forwards."""
         self._create_context = amqtt_broker._create_ssl_context
@@ -97,6 +108,8 @@ class Listeners:
     def release(self) -> None:
         """Give amqtt back its way to read certificates, which the next start needs."""
         self._amqtt_broker._create_ssl_context = self._create_context
+        if self._arrivals is not None:
+            self._arrivals.close()
 
     async def _listen(
         self, name: str, kind: ListenerType, address: str | None, port: int, _context: None
@@ -105,21 +118,27 @@ class Listeners:
         self._ports[name] = port
         if kind == ListenerType.WS:
             self._websockets.add(name)
-        return Acceptor(await bind(address, port), partial(self.take, name))
+        arrivals = self._arrivals
+        if arrivals is None:
+            return Acceptor(await bind(address, port), partial(self.take, name))
+        sockets = await arrivals.sockets.bind(address, port)
+        if self._ports.keys() >= ports(self._amqtt_broker).keys():
+            arrivals.open(self.take_passed)  # no sooner, since a client may be of any listener
+        return ShardAcceptor(sockets, partial(self.take, name), arrivals)
 
     async def take(
         self,
         name: str,
         client: socket.socket,
         came_from: tuple[str, int] | None = None,
-        on_connection: Callable[[Connection], None] | None = None,
+        on_connection: Callable[[ServedClient], None] | None = None,
     ) -> None:
         """Take a client from its accepted socket to its connection.
 
         name: the listener that the client connected to.
         client: the accepted socket.
         came_from: the client's address, if a standby forwards the client.
-        on_connection: is called with the new connection.
+        on_connection: is called with the new connection, or with the relay to another shard.
         Raises OSError.
         """
         if name not in self._amqtt_broker._servers:
@@ -129,10 +148,16 @@ class Listeners:
         if name in self._proxies:
             await self._read_proxy_header(client, view)
         tls = self._access.tls.get(name)
+        is_plain = tls is None and name not in self._websockets
+        found = Whereabouts.AT_HOME
+        if self._arrivals is not None:
+            found = await self._arrivals.look_at(client, partial(_passed, view), is_plain=is_plain)
+        if found is Whereabouts.HANDED_OVER:
+            return
 
         def admit(socket_transport: Any, transport: Transport) -> Connection:
             connection = self._admit(view, transport, socket_transport)
-            if came_from is not None and self.reference:
+            if came_from is not None and self.reference and self._arrivals is None:
                 connection.elsewhere = self._own_address(name).encode()
             if on_connection is not None:
                 on_connection(connection)
@@ -141,10 +166,16 @@ class Listeners:
         def on_transport(transport: Any) -> None:
             socket_transport = transport if tls is None else transport.socket
             transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
+            make: Callable[[Transport], Connection | Arrival]
+            make = here = partial(admit, socket_transport)
+            if self._arrivals is not None and found is Whereabouts.UNKNOWN:
+                describe = partial(_passed, view)
+                newcomer = Newcomer(_peername(view), describe, here, on_connection, is_plain)
+                make = partial(Arrival, self._arrivals, newcomer)
             if name in self._websockets:
-                transport.set_protocol(WebSocket(transport, partial(admit, socket_transport)))
+                transport.set_protocol(WebSocket(transport, make))
             else:
-                transport.set_protocol(admit(socket_transport, transport))
+                transport.set_protocol(make(transport))
 
         if tls is None:
             await self._amqtt_broker._loop.connect_accepted_socket(
@@ -152,6 +183,41 @@ class Listeners:
             )
         else:
             await self._tls_handshake(client, view, tls, on_transport)
+
+    async def take_passed(
+        self,
+        sock: socket.socket,
+        client: PassedClient,
+        first: bytes,
+        refuse_with: Reason | None = None,
+    ) -> None:
+        """Take a client that a shard has accepted to its connection.
+
+        sock: the client's own socket, or a socket pair that leads to its relay.
+        client: what the accepting shard has found out.
+        first: the bytes that were read from the socket.
+        refuse_with: the answer to its CONNECT, None = it is served.
+        Raises OSError.
+        """
+        view = self._passed_view(client)
+        made: list[Connection] = []
+
+        def on_transport(transport: Any) -> None:
+            transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
+            connection = self._admit(view, transport, transport, refuse_with)
+            made.append(connection)
+            if sock.family == socket.AF_UNIX:
+                transport.set_protocol(RelayedClient(connection, sock.fileno()))
+            else:
+                transport.set_protocol(connection)
+            if first:
+                connection.data_received(first)
+
+        transport, _ = await self._amqtt_broker._loop.connect_accepted_socket(
+            partial(_AwaitingConnection, on_transport), sock
+        )
+        if made and made[0].channel.paused:
+            transport.pause_reading()  # uvloop ignores a pause before its first read
 
     async def _external_connected(
         self, reader: ReaderAdapter, writer: WriterAdapter, listener_name: str
@@ -171,6 +237,20 @@ class Listeners:
         view.listener = name
         view.remote_address, view.remote_port = peer
         view.allow_anonymous = self._access.options[name].admits_anonymous
+        return view
+
+    def _passed_view(self, client: PassedClient) -> SessionView:
+        """Raises OSError."""
+        if client.listener not in self._amqtt_broker._servers:
+            raise ConnectionError("this shard has no such listener")
+        view = self._view(client.listener, (client.host, client.port))
+        view.identity = client.identity
+        if client.tls is not None:
+            view.ssl_object = peer = cast("ssl.SSLObject", client.tls)
+            tls = self._access.tls.get(client.listener)
+            if tls is not None and tls.revokes(peer):  # the other shard has not reloaded yet
+                self._handshake_failed(view, "client certificate refused: certificate revoked")
+                raise ConnectionError("its certificate is revoked")
         return view
 
     async def _read_proxy_header(self, client: socket.socket, view: SessionView) -> None:
@@ -252,16 +332,22 @@ class Listeners:
     # -------------------------------------------------------------------------- its connection
 
     def _admit(
-        self, view: SessionView, transport: Transport, socket_transport: Any = None
+        self,
+        view: SessionView,
+        transport: Transport,
+        socket_transport: Any = None,
+        refuse_with: Reason | None = None,
     ) -> Connection:
         """Make the connection of a client.
 
         view: the client as amqtt's plugins see it.
         transport: what the connection writes to.
         socket_transport: the event loop's transport of the socket, None = the listener is external.
+        refuse_with: the answer to its CONNECT. Such a client takes no place at the listener.
         """
         server: Server = self._amqtt_broker._servers[view.listener]
-        has_slot = server.semaphore is None or not server.semaphore.locked()
+        is_full = server.semaphore is not None and server.semaphore.locked()
+        has_slot = refuse_with is None and not is_full
 
         def on_left() -> None:
             nonlocal has_slot
@@ -277,6 +363,8 @@ class Listeners:
         hooks.attach(connection)
         if has_slot:
             run_now(server.acquire_connection())
+        elif refuse_with is not None:
+            connection.refuse_with = refuse_with
         else:
             connection.refuse_with = Reason.SERVER_BUSY
             log.warning(
@@ -295,6 +383,13 @@ class Listeners:
 
 def _peername(view: SessionView) -> str:
     return f"{view.remote_address}:{view.remote_port}"
+
+
+def _passed(view: SessionView, version: int) -> PassedClient:
+    """Describe a client to its home shard."""
+    tls = None if view.ssl_object is None else PassedTls.of(view.ssl_object)
+    host, port = str(view.remote_address), view.remote_port or 0
+    return PassedClient(view.listener, host, port, version, view.identity, tls)
 
 
 def _user_name(name: str, field: str) -> str:

@@ -1,0 +1,87 @@
+"""A client that another shard has accepted, and has passed on behind PROXY, TLS and WebSocket.
+
+Rule. A process that carries a client's bytes through a socket pair closes only its own direction
+      when the client hangs up, and then waits for the other end. So a pair that is closed whole
+      means that the process is lost, and not the client.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import ssl
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeAlias
+
+import msgspec
+
+
+class PassedTls(msgspec.Struct, array_like=True, frozen=True):
+    """Stands in for the ``ssl.SSLObject`` of a client whose TLS ends in another process.
+
+    der: the client's verified certificate. None = it has shown none.
+    fields: what ``getpeercert()`` returns, in MessagePack, which takes a tenth of the memory.
+    suite: what ``cipher()`` returns.
+    protocol: what ``version()`` returns.
+    """
+
+    der: bytes | None
+    fields: bytes
+    suite: tuple[str, str, int] | None
+    protocol: str | None
+
+    @classmethod
+    def of(cls, peer: ssl.SSLObject) -> PassedTls:
+        """Describe a connection whose handshake is done."""
+        try:
+            fields = msgspec.msgpack.encode(peer.getpeercert())
+        except (ValueError, ssl.SSLError):  # OpenSSL accepts names that Python cannot decode
+            fields = msgspec.msgpack.encode({})
+        return cls(peer.getpeercert(binary_form=True), fields, peer.cipher(), peer.version())
+
+    def getpeercert(self, binary_form: bool = False) -> dict[str, object] | bytes | None:
+        if binary_form:
+            return self.der
+        fields = msgspec.msgpack.decode(self.fields)
+        return fields and {name: _with_tuples(value) for name, value in fields.items()}
+
+    def cipher(self) -> tuple[str, str, int] | None:
+        return self.suite
+
+    def version(self) -> str | None:
+        return self.protocol
+
+
+def _with_tuples(value: object) -> object:
+    return tuple(map(_with_tuples, value)) if isinstance(value, list) else value
+
+
+class PassedClient(msgspec.Struct, array_like=True, frozen=True):
+    """What the accepting shard has found out about a client.
+
+    listener: the name of the listener that the client connected to.
+    host: the client's address, from the PROXY header if there is one.
+    port: the client's port, likewise.
+    version: the MQTT version of its CONNECT: 3, 4 or 5.
+    identity: the user in its certificate or PROXY header.
+    tls: None = the listener has no TLS.
+    """
+
+    listener: str
+    host: str
+    port: int
+    version: int
+    identity: str | None = None
+    tls: PassedTls | None = None
+
+
+PassedHandler: TypeAlias = Callable[[socket.socket, PassedClient, bytes], Coroutine[Any, Any, None]]
+"""Takes over a socket that carries plain MQTT, with the bytes that were already read from it. If
+the handler raises OSError, the socket is closed."""
+
+
+def is_closed_whole(descriptor: int) -> bool:
+    """Whether the other end of a socket pair is closed in both directions."""
+    poll = select.poll()
+    poll.register(descriptor, select.POLLHUP)
+    return bool(poll.poll(0))

@@ -1,0 +1,309 @@
+"""Hands sockets to another shard of this host, over a lasting connection to its Unix socket.
+
+    frame    u32 size of the client, u32 size of its bytes, PassedClient in MessagePack, the bytes
+
+The socket goes with the first byte of its frame (SCM_RIGHTS). Nothing comes back, and a client that
+was handed over does not depend on this connection.
+
+Rule 1. A client is refused at once if nothing listens at its home.
+Rule 2. Shards that start together are not ready together. For START_S, clients wait for a home that
+        has not been reached yet.
+Rule 3. Clients wait for a home that is busy, but only so many and so long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import resource
+import socket
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from struct import Struct
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker_ext.listeners.acceptor import AT_ONCE, BACKLOG, Acceptor, has_capacity
+from broker_ext.listeners.passed import PassedClient, PassedHandler
+from storage.system.tasks import Tasks
+from storage.system.unix_sockets import address
+
+START_S: Final = 5.0
+RETRY_S: Final = 0.05
+WAITING_BYTES_MAX: Final = 8 << 20
+"""Of the clients that wait for one home. Their number is limited to BACKLOG, and to an eighth of
+the file descriptors."""
+READ_BYTES: Final = 16 << 10
+DESCRIPTORS_MAX: Final = 16
+"""In one read. Linux returns one."""
+
+_SIZES: Final = Struct(">II")
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(PassedClient).decode
+
+log = logging.getLogger("amqtt_durable.connection")
+
+
+class _Handover(NamedTuple):
+    sock: socket.socket
+    client: PassedClient
+    first: bytes
+    frame: bytes
+    due_s: float
+
+
+class HomeLink:
+    """The way to one other shard.
+
+    path: that shard's socket.
+    wait_s: how long a client may wait for the shard.
+    refuse: takes over a client that cannot be handed over, with the arguments of ``hand_over``.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        wait_s: float,
+        refuse: Callable[[socket.socket, PassedClient, bytes], None],
+    ) -> None:
+        self._path = path
+        self._wait_s = wait_s
+        self._refuse = refuse
+        self._loop = asyncio.get_running_loop()
+        self._socket: socket.socket | None = None
+        self._waiting: deque[_Handover] = deque()
+        self._waiting_bytes = 0
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._waiting_max = BACKLOG if limit == resource.RLIM_INFINITY else min(BACKLOG, limit // 8)
+        self._sent = 0
+        """Bytes of the first frame that the socket has taken."""
+        self._patient_until_s = self._loop.time() + START_S
+        self._retry: asyncio.TimerHandle | None = None
+        self._is_down = False
+
+    def hand_over(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+        """Take over a socket.
+
+        first: the bytes that were read from the socket.
+        """
+        if len(self._waiting) >= self._waiting_max or self._waiting_bytes >= WAITING_BYTES_MAX:
+            self._refuse(sock, client, first)
+            return
+        described = _encode(client)
+        frame = _SIZES.pack(len(described), len(first)) + described + first
+        due_s = self._loop.time() + self._wait_s
+        self._waiting.append(_Handover(sock, client, first, frame, due_s))
+        self._waiting_bytes += len(frame) + len(first)
+        if len(self._waiting) == 1:
+            self._flush()
+
+    def _flush(self) -> None:
+        try:
+            try:
+                self._send_all()
+            except (BrokenPipeError, ConnectionResetError):  # the shard may have restarted
+                self._disconnect()
+                self._send_all()
+        except BlockingIOError:
+            if self._socket is not None:
+                self._loop.add_writer(self._socket, self._writable)
+        except OSError as error:
+            if error.errno != errno.ETOOMANYREFS:  # else too many sockets are on their way
+                self._unreachable(error)
+        if self._waiting and self._retry is None:
+            self._retry = self._loop.call_later(RETRY_S, self._try_again)
+
+    def _send_all(self) -> None:
+        """Raises OSError."""
+        while self._waiting:
+            link = self._socket or self._connect()
+            head = self._waiting[0]
+            if self._sent:
+                self._sent += link.send(head.frame[self._sent :])
+            else:
+                self._sent = socket.send_fds(link, [head.frame], [head.sock.fileno()])
+            if self._sent == len(head.frame):
+                self._pop().sock.close()
+
+    def _connect(self) -> socket.socket:
+        """Raises OSError."""
+        link = socket.socket(socket.AF_UNIX)
+        link.setblocking(False)
+        try:
+            with address(self._path) as where:
+                link.connect(where)
+        except OSError:
+            link.close()
+            raise
+        if self._is_down:
+            log.info("%s takes its clients again", self._path.parent.name)
+        self._socket, self._is_down, self._patient_until_s = link, False, 0.0
+        return link
+
+    def _writable(self) -> None:
+        assert self._socket is not None
+        self._loop.remove_writer(self._socket)
+        self._flush()
+
+    def _try_again(self) -> None:
+        self._retry = None
+        while self._waiting and self._waiting[0].due_s <= self._loop.time():
+            if self._sent:  # no other frame can follow a part of this one
+                self._disconnect()
+            self._refuse_first()
+        self._flush()
+
+    def _unreachable(self, error: OSError) -> None:
+        self._disconnect()
+        if self._loop.time() < self._patient_until_s:
+            return
+        if not self._is_down:
+            self._is_down = True
+            log.warning(
+                "the clients of %s are refused, because it cannot be reached: %s",
+                self._path.parent.name,
+                error.strerror or error,
+            )
+        while self._waiting:
+            self._refuse_first()
+
+    def _refuse_first(self) -> None:
+        head = self._pop()
+        self._refuse(head.sock, head.client, head.first)
+
+    def _pop(self) -> _Handover:
+        head = self._waiting.popleft()
+        self._waiting_bytes -= len(head.frame) + len(head.first)
+        self._sent = 0
+        return head
+
+    def _disconnect(self) -> None:
+        if self._socket is not None:
+            self._loop.remove_writer(self._socket)
+            self._socket.close()
+        self._socket, self._sent = None, 0
+
+    def close(self) -> None:
+        """Disconnect the clients that still wait."""
+        self._disconnect()
+        if self._retry is not None:
+            self._retry.cancel()
+        while self._waiting:
+            self._pop().sock.close()
+
+
+class HandoverListener:
+    """Takes the sockets that other shards hand over. The constructor raises OSError.
+
+    path: where to listen. Only this user may connect, because a caller says who a client is.
+    handler: is called with each client.
+    """
+
+    def __init__(self, path: Path, handler: PassedHandler) -> None:
+        self._path = path
+        self._handler = handler
+        self._tasks = Tasks()
+        listening = socket.socket(socket.AF_UNIX)
+        try:
+            path.unlink(missing_ok=True)
+            with address(path) as where:
+                listening.bind(where)
+            path.chmod(0o600)  # nobody can connect before `listen`
+        except OSError as error:
+            listening.close()
+            raise OSError(error.errno, f"{path}: {error.strerror or error}") from None
+        self._acceptor = Acceptor([listening], self._serve)
+
+    async def _serve(self, link: socket.socket) -> None:
+        """Read the frames of one shard. Raises OSError when they end."""
+        loop = asyncio.get_running_loop()
+        readable = asyncio.Event()
+        frames = _Frames(link)
+        loop.add_reader(link, readable.set)
+        try:
+            while await readable.wait():
+                readable.clear()
+                frames.read(self._take)
+        except msgspec.DecodeError as error:
+            log.warning("%s was sent something that is no client", self._path)
+            raise ConnectionError from error
+        finally:
+            loop.remove_reader(link)
+            frames.close()
+
+    def _take(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+        if has_capacity(sock):
+            self._tasks.spawn(handle_passed(self._handler, sock, client, first))
+        else:
+            sock.close()
+
+    def close(self) -> None:
+        """Stop listening, and end the handlers that still run. Idempotent."""
+        if self._acceptor.is_serving():
+            self._path.unlink(missing_ok=True)
+        self._acceptor.close()
+        self._tasks.cancel_nowait()
+
+    async def wait_closed(self) -> None:
+        await self._acceptor.wait_closed()
+        await self._tasks.wait()
+
+
+async def handle_passed(
+    handler: PassedHandler, sock: socket.socket, client: PassedClient, first: bytes
+) -> None:
+    """Call a handler, and close the socket if the handler does not take it."""
+    try:
+        await handler(sock, client, first)
+    except (OSError, asyncio.CancelledError):  # the client left, or the shard stops
+        sock.close()
+
+
+class _Frames:
+    """The receiving end of a ``HomeLink``."""
+
+    def __init__(self, link: socket.socket) -> None:
+        self._link = link
+        self._data = bytearray()
+        self._sockets: deque[socket.socket] = deque()
+
+    def read(self, take: Callable[[socket.socket, PassedClient, bytes], None]) -> None:
+        """Pass on the clients that have arrived. Raises OSError, msgspec.DecodeError."""
+        for _ in range(AT_ONCE):
+            try:
+                data, descriptors, flags, _ = socket.recv_fds(
+                    self._link, READ_BYTES, DESCRIPTORS_MAX
+                )
+            except BlockingIOError:
+                return
+            for descriptor in descriptors:
+                sock = socket.socket(fileno=descriptor)
+                sock.set_inheritable(False)
+                sock.setblocking(False)
+                self._sockets.append(sock)
+            if not data or flags & socket.MSG_CTRUNC:
+                # without one of its sockets, a frame would be paired with that of another client
+                raise ConnectionError("the shard has left, or no file descriptor is free")
+            self._data += data
+            self._split(take)
+
+    def _split(self, take: Callable[[socket.socket, PassedClient, bytes], None]) -> None:
+        data = self._data
+        while len(data) >= _SIZES.size:
+            client_bytes, first_bytes = _SIZES.unpack_from(data)
+            middle = _SIZES.size + client_bytes
+            end = middle + first_bytes
+            if not self._sockets:
+                raise ConnectionError("a frame has no socket")
+            if len(data) < end:
+                return
+            client, first = _decode(data[_SIZES.size : middle]), bytes(data[middle:end])
+            del data[:end]
+            take(self._sockets.popleft(), client, first)
+
+    def close(self) -> None:
+        for sock in self._sockets:
+            sock.close()

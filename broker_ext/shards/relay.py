@@ -1,0 +1,259 @@
+"""Carries the plain MQTT of a TLS or WebSocket client to its home shard, through a socket pair.
+
+Rule 1. Neither side is read while the other does not take what was read, so memory is bounded.
+Rule 2. All that the client has sent reaches its home, also after it has hung up.
+Rule 3. The home has the timeouts. A relay ends LINGER_S after its home has closed, at the latest.
+Rule 4. Only a relay that is lost closes the pair before the home does (``listeners.passed``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+
+from broker_ext.connections.channel import LINGER_S
+from broker_ext.connections.connection import Connection
+from broker_ext.connections.connection_set import ConnectionSet
+from broker_ext.connections.transport import READ_BYTES, Transport, left_in_socket
+from broker_ext.listeners.passed import is_closed_whole
+from broker_ext.sessions.peer import NODE_LOST, End
+from broker_ext.wire import packet_kinds
+from broker_ext.wire.kinds import CONNACK
+
+
+class Relay(asyncio.Protocol):
+    """The protocol of a client's transport, at the shard that has accepted it.
+
+    client: the TLS or WebSocket transport.
+    home: this end of the socket pair.
+    on_ended: is called with the relay when both sides are closed.
+    """
+
+    __slots__ = (
+        "_answers",
+        "_client",
+        "_has_hung_up",
+        "_home",
+        "_is_writable",
+        "_on_ended",
+        "_timer",
+        "_unsent",
+        "congested",
+        "connection_set",
+        "peername",
+    )
+
+    def __init__(
+        self,
+        connection_set: ConnectionSet,
+        client: Transport,
+        peername: str,
+        home: socket.socket,
+        on_ended: Callable[[Relay], None],
+    ) -> None:
+        self.connection_set = connection_set
+        self.peername = peername
+        self.congested = False
+        self._client: Transport | None = client
+        """None when the client's socket is gone."""
+        self._home: socket.socket | None = home
+        """None when the pair is closed."""
+        self._on_ended = on_ended
+        self._has_hung_up = False
+        self._is_writable = True
+        self._unsent = bytearray()
+        self._answers: bytes | None = b""
+        """What the home has sent before its CONNACK. None = the CONNACK has come."""
+        self._timer: asyncio.TimerHandle | None = None
+        connection_set.loop.add_reader(home, self._read_home)
+
+    # --------------------------------------------------------------------------- from the client
+
+    def data_received(self, data: bytes) -> None:
+        if self._answers is not None:
+            self.count_unauthenticated(len(data))
+        if self._home is None or self._has_hung_up or not data:
+            return
+        is_waiting = bool(self._unsent)
+        self._unsent += data
+        if not is_waiting and not self._flush(self._home):
+            self.connection_set.loop.add_writer(self._home, self._home_writable, self._home)
+            if self._client is not None:
+                self._client.pause_reading()
+
+    def count_unauthenticated(self, size: int) -> None:
+        """Count bytes of the client, until its home has answered its CONNECT."""
+        if self._answers is not None:
+            self.connection_set.unauthenticated.received(self, size)
+
+    def _flush(self, home: socket.socket) -> bool:
+        """Write to the home, and return whether everything is written."""
+        try:
+            del self._unsent[: home.send(self._unsent)]
+        except BlockingIOError:
+            return False
+        except OSError:  # reading finds the end, behind the home's last answers
+            self._unsent.clear()
+        return not self._unsent
+
+    def _home_writable(self, home: socket.socket) -> None:
+        if self._flush(home):
+            self.connection_set.loop.remove_writer(home)
+            if self._has_hung_up:
+                self._tell_hang_up()
+            elif self._client is not None:
+                self._client.resume_reading()
+
+    def eof_received(self) -> bool:
+        self._hang_up()
+        self._set_timer(self._abort_client)  # it may never read what is still to be sent
+        return False
+
+    def stop_writing(self) -> None:
+        """Note that the client's socket is gone, although its last bytes may still come."""
+        self._is_writable = False
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._client = None
+        self._hang_up()
+        self._end_if_closed()
+
+    def _hang_up(self) -> None:
+        self._has_hung_up, self._is_writable = True, False
+        self.resume_writing()  # the answers are discarded, so that the home reads on
+        if not self._unsent:
+            self._tell_hang_up()
+
+    def _tell_hang_up(self) -> None:
+        if self._home is not None:
+            with suppress(OSError):
+                self._home.shutdown(socket.SHUT_WR)
+
+    # ----------------------------------------------------------------------------- from the home
+
+    def _read_home(self) -> None:
+        assert self._home is not None
+        try:
+            data = self._home.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data:
+            self._close_home()
+            self._close_client()
+            return
+        if self._answers is not None:
+            self._answers += data
+            if CONNACK in packet_kinds(self._answers):
+                self._answers = None
+                self.connection_set.unauthenticated.forget(self)
+        if self._is_writable and self._client is not None:
+            self._client.write(data)
+
+    def pause_writing(self) -> None:
+        self.congested = True
+        if self._home is not None and not self._has_hung_up:
+            self.connection_set.loop.remove_reader(self._home)
+            self._set_timer(self._check_home)
+
+    def resume_writing(self) -> None:
+        was_congested, self.congested = self.congested, False
+        if was_congested and self._home is not None:
+            self.connection_set.loop.add_reader(self._home, self._read_home)
+
+    def _check_home(self) -> None:
+        """Find the end of a pair that is not read, because the client does not read."""
+        if self._home is None or not self.congested:
+            return
+        if is_closed_whole(self._home.fileno()):
+            self.give_way()
+        else:
+            self._set_timer(self._check_home)
+
+    # ----------------------------------------------------------------------------------- the end
+
+    def finish(self, end: End) -> None:  # noqa: ARG002 - only the home can tell a client why
+        """Disconnect the client. Its home takes this relay for lost, and holds the will back."""
+        self.give_way()
+
+    def give_way(self) -> None:
+        """End at once."""
+        self._close_home()
+        self._abort_client()
+
+    def _close_home(self) -> None:
+        home, self._home = self._home, None
+        if home is not None:
+            self.connection_set.loop.remove_reader(home)
+            self.connection_set.loop.remove_writer(home)
+            home.close()
+            self._unsent.clear()
+            self._end_if_closed()
+
+    def _close_client(self) -> None:
+        """End our side only, as ``Channel.close`` does, so that the client reads its answers."""
+        if self._client is None or not self._is_writable:
+            return
+        self._set_timer(self._abort_client)
+        try:
+            self._client.write_eof()
+        except OSError:  # the client has reset it just now
+            self._abort_client()
+        else:
+            self._client.resume_reading()
+
+    def _abort_client(self) -> None:
+        if self._client is not None:
+            self._client.abort()
+
+    def _set_timer(self, call: Callable[[], None]) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self.connection_set.loop.call_later(LINGER_S, call)
+
+    def _end_if_closed(self) -> None:
+        if self._home is None and self._client is None:
+            if self._timer is not None:
+                self._timer.cancel()
+            self.connection_set.unauthenticated.forget(self)
+            self._on_ended(self)
+
+
+class RelayedClient(asyncio.Protocol):
+    """The protocol of the pair's other end, at the home. It tells a lost relay from a lost client.
+
+    connection: the client's connection.
+    descriptor: that of the socket.
+    """
+
+    __slots__ = ("_connection", "_descriptor")
+
+    def __init__(self, connection: Connection, descriptor: int) -> None:
+        self._connection = connection
+        self._descriptor = descriptor
+
+    def data_received(self, data: bytes) -> None:
+        self._connection.data_received(data)
+
+    def pause_writing(self) -> None:
+        self._connection.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._connection.resume_writing()
+
+    def eof_received(self) -> bool:
+        if is_closed_whole(self._descriptor):
+            self._connection.finish(NODE_LOST)
+        return self._connection.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        connection = self._connection
+        if exc is not None:
+            connection.stop_writing()
+            for data in left_in_socket(connection.transport, exc):
+                connection.data_received(data)
+            connection.finish(NODE_LOST)
+        connection.connection_lost(None)

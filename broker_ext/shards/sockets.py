@@ -1,0 +1,68 @@
+"""Where one shard listens, as an owner or as a standby."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from pathlib import Path
+from typing import Final
+
+from broker_ext.config.settings import Settings
+from broker_ext.listeners.acceptor import bind
+from broker_ext.listeners.passed import PassedHandler
+from broker_ext.shards.directory import shard_directory
+from broker_ext.shards.handover import HandoverListener
+
+SOCKET_NAME: Final = "clients.sock"
+PORT_MAX: Final = 65_535
+
+
+class ShardSockets:
+    """Implements ``broker_ext.cluster.host.HostShard``.
+
+    data: the data directory of this shard. Those of the others are beside it.
+    index: this shard.
+    count: how many shards there are.
+    port_step: see ``ShardSettings``.
+    """
+
+    def __init__(self, data: Path, index: int, count: int, port_step: int) -> None:
+        self.index = index
+        self.count = count
+        self._data = data
+        self._port_step = port_step
+
+    @classmethod
+    def of(cls, settings: Settings) -> ShardSockets | None:
+        """Return the sockets of a broker, None = it is no shard."""
+        shards = settings.shards
+        if shards is None or shards.index is None:
+            return None
+        data = Path(settings.data).expanduser().absolute()
+        return cls(data, shards.index, shards.count, shards.port_step)
+
+    async def bind(self, host: str | None, port: int) -> list[socket.socket]:
+        """Bind a listener's port together with the other shards, and this shard's own port.
+
+        Raises OSError.
+        """
+        own_port = port + (self.index + 1) * self._port_step
+        if own_port > PORT_MAX:
+            raise OSError(errno.EINVAL, f"port_step gives shard {self.index} the port {own_port}")
+        sockets = await bind(host, port, is_shared=True)
+        if port and self._port_step:
+            try:
+                sockets += await bind(host, own_port)
+            except OSError:
+                for one in sockets:
+                    one.close()
+                raise
+        return sockets
+
+    def listen(self, handler: PassedHandler) -> HandoverListener:
+        """Take the clients that other shards pass on. Raises OSError."""
+        return HandoverListener(self._data / SOCKET_NAME, handler)
+
+    def path_of(self, index: int) -> Path:
+        """Return the socket at which another shard takes its clients."""
+        return shard_directory(self._data.parent, index) / SOCKET_NAME
