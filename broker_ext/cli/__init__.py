@@ -129,6 +129,10 @@ def serve(  # noqa: PLR0913 - each is an option
             show_default=False,
         ),
     ] = None,
+    shards: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Share the sessions among N processes, to use more cores."),
+    ] = None,
     cluster: Annotated[
         str | None,
         typer.Option(
@@ -183,8 +187,15 @@ def serve(  # noqa: PLR0913 - each is an option
         seal_topics=seal_topics,
         admin=admin,
         cluster={"servers": cluster, "name": name, "address": address},
+        shards=shards,
     )
-    (running.check if check_config else running.run)(wanted)
+    if not configuration.needs_supervisor(wanted):
+        (running.check if check_config else running.run)(wanted)
+        return
+    from broker_ext.cli.supervisor import Supervisor  # noqa: PLC0415 - only with shards
+
+    supervisor = Supervisor(wanted, log_level, logs_json=log_format == "json")
+    (supervisor.check if check_config else supervisor.run)()
 
 
 @app.command()

@@ -98,6 +98,7 @@ def serving_config(
     seal_topics: bool = False,
     admin: str | None = None,
     cluster: Mapping[str, str | None] = {},
+    shards: int | None = None,
 ) -> dict[str, Any]:
     """Merge a file's configuration and the options into the configuration of amqtt's Broker.
 
@@ -136,8 +137,17 @@ def serving_config(
     ours.setdefault("admin", True)
     if any(cluster.values()):
         ours["cluster"] = (ours.get("cluster") or {}) | {k: v for k, v in cluster.items() if v}
+    if shards is not None:
+        given = ours.get("shards")
+        ours["shards"] = {**(given if isinstance(given, dict) else {}), "count": shards}
     plugins[name] = ours
     return {**loaded, **times, "listeners": listeners, "plugins": plugins}
+
+
+def needs_supervisor(config: Mapping[str, Any]) -> bool:
+    """Whether a serving_config is that of all shards, and not of one broker process."""
+    shards = config["plugins"][our_plugin(config["plugins"])].get("shards")
+    return shards.get("index") is None if isinstance(shards, dict) else shards is not None
 
 
 def our_plugin(plugins: Mapping[str, Any]) -> str:

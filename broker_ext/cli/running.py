@@ -7,9 +7,10 @@ import contextlib
 import json
 import logging
 import os
+import select
 import signal
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TextIO
 
 import typer
@@ -32,10 +33,13 @@ class LogWriter(logging.StreamHandler[TextIO]):
     """Writes the log lines of one turn of the event loop together, and other lines at once.
 
     Each write lets another thread run, which costs the loop 0.1 ms for each client that connects.
+
+    is_shared: other processes write to the same stream.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_shared: bool = False) -> None:
         super().__init__()
+        self._is_shared = is_shared
         self._lines: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -58,17 +62,30 @@ class LogWriter(logging.StreamHandler[TextIO]):
             lines, self._lines = self._lines, []
             if lines and self.stream is not None:
                 with contextlib.suppress(OSError, ValueError):  # nobody reads the log any more
-                    self.stream.write("".join(lines))
-                    super().flush()
+                    for text in _atomic_writes(lines) if self._is_shared else ["".join(lines)]:
+                        self.stream.write(text)
+                        super().flush()
         finally:
             self.release()
+
+
+def _atomic_writes(lines: list[str]) -> Iterator[str]:
+    """Join lines into texts that a pipe does not mix with those of another process."""
+    text = ""
+    for line in lines:
+        if text and len(f"{text}{line}".encode(errors="replace")) > select.PIPE_BUF:
+            yield text
+            text = ""
+        text += line
+    yield text
 
 
 class _TextLines(logging.Formatter):
     """Formats the time only once a second: every connect and disconnect is a line."""
 
-    def __init__(self) -> None:
-        super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
+    def __init__(self, shard: int | None = None) -> None:
+        self._shard = "" if shard is None else f" [shard {shard}]"
+        super().__init__(f"%(asctime)s %(levelname)s %(name)s{self._shard}: %(message)s")
         self._second = (0, "")
 
     def format(self, record: logging.LogRecord) -> str:
@@ -78,12 +95,16 @@ class _TextLines(logging.Formatter):
         if second != int(record.created):
             time = self.formatTime(record, self.default_time_format)
             self._second = int(record.created), time
-        message = record.getMessage()
-        return f"{time},{int(record.msecs):03} {record.levelname} {record.name}: {message}"
+        source, message = f"{record.name}{self._shard}", record.getMessage()
+        return f"{time},{int(record.msecs):03} {record.levelname} {source}: {message}"
 
 
 class _JsonLines(logging.Formatter):
     """A log record as one JSON object; that of an event has the event's fields, too."""
+
+    def __init__(self, shard: int | None = None) -> None:
+        super().__init__()
+        self._shard = shard
 
     def format(self, record: logging.LogRecord) -> str:
         entry = {
@@ -92,6 +113,8 @@ class _JsonLines(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
         }
+        if self._shard is not None:
+            entry["shard"] = self._shard
         event: Event | None = getattr(record, "event", None)
         if event is not None:
             entry["event"] = event._asdict()
@@ -100,15 +123,16 @@ class _JsonLines(logging.Formatter):
         return json.dumps(entry)
 
 
-def set_up_logging(level: str | None, *, as_json: bool = False) -> None:
+def set_up_logging(level: str | None, *, as_json: bool = False, shard: int | None = None) -> None:
     """Log to stderr.
 
     level: The level of every logger. With None, ours log at info and all others at warning.
+    shard: The shard that this process is, which every line then names.
     """
     # no line names them, and each client that connects is a line
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
-    writer = LogWriter()
-    writer.setFormatter(_JsonLines() if as_json else _TextLines())
+    writer = LogWriter(is_shared=shard is not None)
+    writer.setFormatter(_JsonLines(shard) if as_json else _TextLines(shard))
     logging.basicConfig(handlers=[writer])
     if level is None:
         logging.getLogger().setLevel(logging.WARNING)
@@ -121,12 +145,15 @@ def set_up_logging(level: str | None, *, as_json: bool = False) -> None:
 def run(config: dict[str, Any]) -> None:
     """Run a broker with this serving_config until a signal. Raises CannotServe."""
     claim_process()
-    _raise_open_files_limit()
+    raise_open_files_limit()
     uvloop.run(_serve(config))
 
 
-def check(config: dict[str, Any]) -> None:
-    """Make the broker, read all its files, and say what it would do. Raises CannotServe."""
+def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None) -> None:
+    """Make the broker, read all its files, and say what it would do. Raises CannotServe.
+
+    described: the configuration of all shards, if ``config`` is that of one.
+    """
 
     async def make() -> None:
         broker = _make(config)
@@ -138,10 +165,10 @@ def check(config: dict[str, Any]) -> None:
             await broker.plugins_manager.close()
 
     asyncio.run(make())
-    typer.echo(f"the configuration is sound: {_summary(config)}")
+    typer.echo(f"the configuration is sound: {_summary(described or config)}")
 
 
-def _raise_open_files_limit() -> None:
+def raise_open_files_limit() -> None:
     """Take as many open files as we may: each client is one, and 1,024 is a common soft limit."""
     import resource  # noqa: PLC0415 - POSIX only, as is `serve`; the rest imports anywhere
 
@@ -154,8 +181,8 @@ def _raise_open_files_limit() -> None:
             logger.info("open files stay limited to %s: %s", soft, exc)
 
 
-async def _serve(config: dict[str, Any]) -> None:
-    """Run until the first signal, then shut down; a second signal ends the process at once."""
+def stop_on_signals() -> asyncio.Event:
+    """Return an event that SIGTERM or SIGINT sets; a second signal ends the process at once."""
     stop = asyncio.Event()
 
     def on_signal() -> None:
@@ -163,32 +190,44 @@ async def _serve(config: dict[str, Any]) -> None:
             os._exit(1)  # as safe as a crash, and that is safe (P1)
         stop.set()
 
-    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal)
+        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    return stop
+
+
+async def _serve(config: dict[str, Any]) -> None:
+    """Run until a signal, then shut down."""
+    stop = stop_on_signals()
+    loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGHUP, lambda: None)  # until the plugin takes it over
     alive = asyncio.ensure_future(stay_alive())
-    starting = asyncio.ensure_future(_start(config))
     if config["plugins"][our_plugin(config["plugins"])].get("cluster"):
         notify("READY=1", "STATUS=follows the node that owns the sessions")
-        stopping = asyncio.ensure_future(stop.wait())
-        await asyncio.wait([starting, stopping], return_when=asyncio.FIRST_COMPLETED)
-        if not starting.done():
-            starting.cancel()
-            await asyncio.wait([starting])
-            return
-    broker = await starting
+        broker = await start_unless(stop, config)
+    else:
+        broker = await _start(config)
+    if broker is None:
+        return
     plugin = DurableSessionPlugin.of(broker)
     calm_collector()
-    summary = _summary(
-        config, plugin.admin_listener.url if plugin.admin_listener is not None else ""
-    )
-    typer.echo(summary)
-    notify("READY=1", f"STATUS={summary}")
+    announce(config, plugin.admin_listener.url if plugin.admin_listener is not None else "")
     await stop.wait()
     notify("STOPPING=1")
     await broker.shutdown()
     alive.cancel()
+
+
+async def start_unless(stop: asyncio.Event, config: dict[str, Any]) -> Broker | None:
+    """Start a broker that may wait for others; None = it was stopped first. Raises CannotServe."""
+    starting = asyncio.ensure_future(_start(config))
+    stopping = asyncio.ensure_future(stop.wait())
+    await asyncio.wait([starting, stopping], return_when=asyncio.FIRST_COMPLETED)
+    stopping.cancel()
+    if starting.done():
+        return starting.result()
+    starting.cancel()
+    await asyncio.wait([starting])
+    return None
 
 
 def _make(config: dict[str, Any]) -> Broker:
@@ -239,15 +278,24 @@ def _without_startup_errors() -> Iterator[None]:
             handler.removeFilter(is_other_record)
 
 
-def _summary(config: Mapping[str, Any], page: str = "") -> str:
-    """Describe the listeners, the data directory, the store and its durability in one line.
+def announce(config: Mapping[str, Any], page: str) -> None:
+    """Tell the user and systemd that the broker serves.
 
     page: The URL of the dashboard, or "" if there is none.
     """
+    summary = _summary(config, page)
+    typer.echo(summary)
+    notify("READY=1", f"STATUS={summary}")
+
+
+def _summary(config: Mapping[str, Any], page: str = "") -> str:
+    """Describe the listeners, the data directory, the store and its durability in one line."""
     plugins = config["plugins"]
     ours = read_settings(plugins[our_plugin(plugins)])
     where = ", ".join(f"{bind} ({kind})" for kind, bind in bound(config["listeners"]))
     means = f"node {ours.cluster.name}" if ours.cluster else f"durability {ours.durability}"
+    if ours.shards is not None:
+        means += f"; {ours.shards.count} shards"
     return (
         f"listening on {where or 'no socket'}; data {ours.data}; store {ours.store}; "
         f"{means}{page and f'; page {page}'}"
@@ -266,8 +314,13 @@ def notify(*assignments: str) -> None:
         to.sendto("\n".join(assignments).encode(), path)
 
 
-async def stay_alive() -> None:
+def watchdog_s() -> float:
+    """Return the interval of systemd's watchdog, 0 = there is none."""
+    return int(os.environ.get("WATCHDOG_USEC", "0")) / 1_000_000
+
+
+async def stay_alive(tell: Callable[[str], None] = notify) -> None:
     """Notify systemd's watchdog twice per interval, for as long as the event loop runs."""
-    while interval_us := int(os.environ.get("WATCHDOG_USEC", "0")):
-        notify("WATCHDOG=1")
-        await asyncio.sleep(interval_us / 2_000_000)
+    while interval_s := watchdog_s():
+        tell("WATCHDOG=1")
+        await asyncio.sleep(interval_s / 2)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from broker_ext.config.validation import Bytes, Seconds, check_number, option_types, read_values
+
+LOG_NAME_CHARS_MAX: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +51,16 @@ class ClusterSettings:
 
 def check_log_name(name: str) -> None:
     """Raise ValueError unless the name can be part of a stream's name and of a subject."""
-    if not re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name):
-        raise ValueError("log_name must have 1 to 32 letters, digits, - or _")
+    if not re.fullmatch(r"[A-Za-z0-9_-]+", name) or len(name) > LOG_NAME_CHARS_MAX:
+        raise ValueError(f"log_name must have 1 to {LOG_NAME_CHARS_MAX} letters, digits, - or _")
+
+
+def shard_log_name(name: str, index: int) -> str:
+    """Return the name of the log that replicates one shard. Raises ValueError."""
+    found = f"{name}-{index}"
+    if len(found) > LOG_NAME_CHARS_MAX:
+        raise ValueError(f"log_name is too long: with shards, {found} must be a log_name, too")
+    return found
 
 
 def _is_url(server: str) -> bool:

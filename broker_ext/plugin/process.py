@@ -32,6 +32,7 @@ COLLECTOR_THRESHOLDS: Final = (100_000, 1, 100)
 Steady traffic frees as many as it makes, and a few hundred clients that return make fewer."""
 
 _claimed: Final = threading.Event()
+_restart_code: int | None = None
 
 
 def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None:
@@ -101,8 +102,13 @@ def calm_collector() -> None:
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
 
 
-def claim_process() -> None:
-    """Declare that this process is nothing but a broker, as `serve` does."""
+def claim_process(*, restart_code: int | None = None) -> None:
+    """Declare that this process is nothing but a broker, as `serve` does.
+
+    restart_code: the exit code at which a supervisor starts the process again; None = it has none.
+    """
+    global _restart_code  # noqa: PLW0603 - it is a fact about the process
+    _restart_code = restart_code
     _claimed.set()
 
 
@@ -162,9 +168,11 @@ def _handle(amqtt_broker: Any, number: int, call: Callable[[], None]) -> None:
 
 
 def restart_process() -> NoReturn:
-    """Run this program again from its beginning, in the same process. The system closes all sockets
-    and files."""
+    """Run this program again from its beginning, in the same process unless a supervisor does it.
+    The system closes all sockets and files."""
     logging.shutdown()
+    if _restart_code is not None:
+        os._exit(_restart_code)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - it is this program
 
 

@@ -1,0 +1,44 @@
+"""The configuration of one shard, made from that of `serve --shards`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from broker_ext.cli.configuration import our_plugin
+from broker_ext.config.cluster import ClusterSettings, host_and_port, shard_log_name
+from broker_ext.config.settings import read_settings
+from broker_ext.shards.directory import shard_directory
+
+
+def shard_config(
+    config: Mapping[str, Any], index: int, servers: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Return the serving_config of a shard. Raises ValueError.
+
+    servers: the URLs of the supervisor's own NATS; none in a cluster.
+    """
+    name = our_plugin(config["plugins"])
+    ours = dict(config["plugins"][name])
+    settings = read_settings(ours)
+    assert settings.shards is not None
+    section = ours["shards"] if isinstance(ours["shards"], dict) else {}
+    ours["shards"] = section | {"count": settings.shards.count, "index": index}
+    if servers:
+        ours["shards"]["servers"] = list(servers)
+    ours["data"] = str(shard_directory(Path(settings.data).expanduser(), index))
+    ours["admin"] = False
+    if settings.cluster is not None:
+        ours["cluster"] = ours["cluster"] | _node_of_shard(settings.cluster, index)
+    read_settings(ours)
+    return {**config, "plugins": {**config["plugins"], name: ours}}
+
+
+def _node_of_shard(cluster: ClusterSettings, index: int) -> dict[str, str]:
+    """Return the options that differ between the nodes of one host: the log, and the peer port."""
+    host, port = host_and_port(cluster.address)
+    options = {"log_name": shard_log_name(cluster.log_name, index)}
+    if port:
+        options["address"] = f"{host}:{port + index}"
+    return options

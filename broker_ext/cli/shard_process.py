@@ -1,0 +1,106 @@
+"""The process of one shard, and what the supervisor and it tell each other.
+
+Its stdin is a socket. The supervisor sends an ``Assignment`` through it, so that no secret of the
+configuration is in a file or a command line. The shard answers with lines: SERVES once it listens,
+FAILS and a reason before it exits, and systemd's heartbeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+import uvloop
+
+from broker_ext.cli import running
+from broker_ext.cli.configuration import CannotServe
+from broker_ext.plugin.process import calm_collector, claim_process
+from broker_ext.shards.children import RESTART, Launch, Report
+
+SERVES: Final = "serves"
+FAILS: Final = "fails: "
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """What a shard is to do.
+
+    config: the configuration of amqtt's Broker.
+    log_level: as the option of `serve`.
+    logs_json: one JSON object for each line of the log.
+    """
+
+    index: int
+    config: dict[str, Any] = field(repr=False)
+    log_level: str | None
+    logs_json: bool
+
+
+def launch(assignment: Assignment) -> Launch:
+    """Return how the process of a shard is started. It imports from where this process does."""
+    environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    environment["PYTHONPATH"] = os.pathsep.join(path or os.curdir for path in sys.path)
+    return Launch(
+        (sys.executable, "-P", "-m", __name__, f"shard-{assignment.index}"),  # the name is for `ps`
+        environment,
+        "stdin",
+        _read,
+        given=pickle.dumps(assignment),
+        silence_s_max=running.watchdog_s() or None,
+    )
+
+
+def _read(line: str) -> tuple[Report, str]:
+    if line.startswith(FAILS):
+        return Report.FAILS, line.removeprefix(FAILS)
+    return Report.SERVES if line == SERVES else Report.NOTHING, ""
+
+
+def main() -> None:
+    """Be a shard, until SIGTERM."""
+    channel = socket.socket(fileno=os.dup(0))
+    with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - not a file
+        os.dup2(nothing.fileno(), 0)
+    with channel.makefile("rb") as received:
+        assignment: Assignment = pickle.load(received)  # noqa: S301 - from the parent process
+    running.set_up_logging(
+        assignment.log_level, as_json=assignment.logs_json, shard=assignment.index
+    )
+    claim_process(restart_code=RESTART)
+    try:
+        uvloop.run(_serve(assignment.config, partial(_tell, channel)))
+    except CannotServe as error:
+        _tell(channel, f"{FAILS}{error}")
+        sys.exit(1)
+
+
+def _tell(channel: socket.socket, line: str) -> None:
+    with suppress(OSError):  # a supervisor that does not read must not stop the clients
+        channel.send(f"{line}\n".encode(errors="replace"), socket.MSG_DONTWAIT)
+
+
+async def _serve(config: dict[str, Any], tell: Callable[[str], None]) -> None:
+    """Run the broker. A second SIGTERM changes nothing: systemd may signal all processes."""
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    alive = asyncio.ensure_future(running.stay_alive(tell))
+    broker = await running.start_unless(stop, config)
+    if broker is not None:
+        calm_collector()
+        tell(SERVES)
+        await stop.wait()
+        await broker.shutdown()
+    alive.cancel()
+
+
+if __name__ == "__main__":
+    main()

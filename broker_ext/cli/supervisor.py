@@ -1,0 +1,210 @@
+"""`serve --shards`: the process that runs the shards, and their nats-server on one machine.
+
+A start goes: check the directory, lock it, wait for the children of a killed predecessor, claim the
+ports, label new directories, start NATS, start the shards. A stop ends the shards before NATS,
+which is even started again for them if the terminal's SIGINT has reached it first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, closing
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from broker_ext.cli import running, shard_process
+from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
+from broker_ext.cli.shard_configuration import shard_config
+from broker_ext.config.settings import read_settings
+from broker_ext.shards.children import Child, ChildFailed
+from broker_ext.shards.directory import NATS, check_layout, prepare_layout, shard_directory
+from broker_ext.shards.reservation import addresses_of, reserve
+from storage.api.errors import StoreError, StoreLocked
+from storage.disk.lock import DirectoryLock
+from storage.system.files import make_directory
+from storage.system.tasks import abandon
+
+T = TypeVar("T")
+
+DYING_S: Final = 10.0
+"""How long a start waits for the locks of a killed supervisor's children: an fsync ends first."""
+CLOSING_S: Final = 0.5
+"""How long it waits for their ports, which a dying process may release after its lock."""
+LOOK_S: Final = 0.05
+EXTRA: Final = "pip install 'amqtt-durable[cluster]'"
+
+
+class Supervisor:
+    """One run of a sharded broker. The constructor changes nothing, and raises CannotServe.
+
+    config: a serving_config with the option ``shards``.
+    log_level: as the option of `serve`.
+    logs_json: one JSON object for each line of the log.
+    """
+
+    def __init__(
+        self, config: dict[str, Any], log_level: str | None = None, *, logs_json: bool = False
+    ) -> None:
+        self._config = config
+        self._log_level = log_level
+        self._logs_json = logs_json
+        self._nats: Child | None = None
+        self._shards: list[Child] = []
+        self._keeping: list[asyncio.Future[None]] = []
+        try:
+            self._settings = read_settings(config["plugins"][our_plugin(config["plugins"])])
+            shards = self._settings.shards
+            assert shards is not None
+            self._count = shards.count
+            self._data = Path(self._settings.data).expanduser()
+            self._is_replica = self._settings.cluster is not None
+            self._program = _required_programs(needs_server=not self._is_replica)
+            if shards.servers:
+                raise CannotServe("shards: `serve` sets servers; other NATS servers need `cluster`")
+            self._addresses = addresses_of((bind for _, bind in bound(config["listeners"])), shards)
+            shard_config(config, shards.count - 1)  # it has the longest name and the highest port
+            check_layout(self._data, shards.count, is_replica=self._is_replica)
+        except (StoreError, ValueError) as error:
+            raise _cannot_start(error) from error
+
+    def check(self) -> None:
+        """Read all files as shard 0 would, and say what would be served. Raises CannotServe."""
+        config = shard_config(self._config, 0, () if self._is_replica else ["nats://127.0.0.1"])
+        name = our_plugin(config["plugins"])
+        config["plugins"][name]["admin"] = self._config["plugins"][name]["admin"]
+        running.check(config, described=self._config)
+
+    def run(self) -> None:
+        """Run the shards until a signal. Raises CannotServe."""
+        running.raise_open_files_limit()  # the children inherit it
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
+        with ExitStack() as held:
+            try:
+                self._claim(held)
+                servers = [] if self._is_replica else [self._prepare_nats(held)]
+            except (StoreError, OSError) as error:
+                raise _cannot_start(error) from error
+            self._shards = [self._shard(index, servers) for index in range(self._count)]
+            asyncio.run(self._supervise())
+
+    def _claim(self, held: ExitStack) -> None:
+        """Take the data directory and the ports. Raises StoreError, OSError."""
+        make_directory(self._data)
+        lock = DirectoryLock(self._data)
+        lock.acquire()
+        held.callback(lock.release)
+        for index in range(self._count):
+            if (directory := shard_directory(self._data, index)).is_dir():
+                theirs = DirectoryLock(directory)
+                _patiently(theirs.acquire, StoreLocked, DYING_S)
+                theirs.release()
+        held.enter_context(_patiently(lambda: reserve(self._addresses), OSError, CLOSING_S))
+        prepare_layout(self._data, self._count, is_replica=self._is_replica)
+
+    def _prepare_nats(self, held: ExitStack) -> str:
+        """Return the URL of the server. Raises StoreError, OSError."""
+        from broker_ext.shards.local_nats import LocalNats  # noqa: PLC0415 - needs the extra
+
+        server = _patiently(lambda: LocalNats(self._data / NATS), StoreLocked, DYING_S)
+        held.enter_context(closing(server))
+        must_sync = self._settings.durability == "fsync"
+        self._nats = Child("nats-server", server.launch(self._program, must_sync=must_sync))
+        return server.url
+
+    def _shard(self, index: int, servers: Sequence[str]) -> Child:
+        config = shard_config(self._config, index, servers)
+        assignment = shard_process.Assignment(index, config, self._log_level, self._logs_json)
+        return Child(f"shard {index}", shard_process.launch(assignment))
+
+    async def _supervise(self) -> None:
+        stop = running.stop_on_signals()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._reload)
+        alive = asyncio.ensure_future(running.stay_alive())
+        try:
+            await self._serve(stop)
+        except ChildFailed as error:
+            raise CannotServe(str(error)) from error
+        finally:
+            running.notify("STOPPING=1")
+            have_stopped = await self._stop()
+            alive.cancel()
+        if not have_stopped:
+            raise CannotServe("a shard did not stop, and was killed")
+
+    async def _serve(self, stop: asyncio.Event) -> None:
+        """Start the children, and return at a signal. Raises ChildFailed."""
+        if self._is_replica:  # as a node without shards: it may wait for the other hosts for ever
+            running.notify("READY=1", "STATUS=the shards join their clusters")
+        for children in ([self._nats] if self._nats else [], self._shards):
+            self._keeping += [asyncio.ensure_future(child.keep()) for child in children]
+            await self._wait(_until_served(children), stop)
+            if stop.is_set():
+                return
+        running.announce(self._config, "")
+        await self._wait(stop.wait(), stop)
+
+    async def _wait(self, awaited: Awaitable[object], stop: asyncio.Event) -> None:
+        """Wait for something, or for a signal. Raises ChildFailed."""
+        waits = [asyncio.ensure_future(awaited), asyncio.ensure_future(stop.wait())]
+        try:
+            done, _ = await asyncio.wait(
+                [*waits, *self._keeping], return_when=asyncio.FIRST_COMPLETED
+            )
+            for task in done:
+                task.result()
+        finally:
+            abandon(*waits)
+
+    def _reload(self) -> None:
+        for shard in self._shards:
+            shard.signal(signal.SIGHUP)
+
+    async def _stop(self) -> bool:
+        """End all children. Returns False if a shard had to be killed."""
+        have_stopped = await asyncio.gather(*(shard.stop() for shard in self._shards))
+        if self._nats is not None:
+            await self._nats.stop()
+        await asyncio.gather(*self._keeping, return_exceptions=True)  # `_wait` raised the first
+        return all(have_stopped)
+
+
+async def _until_served(children: Sequence[Child]) -> None:
+    for child in children:
+        await child.has_served.wait()
+
+
+def _required_programs(*, needs_server: bool) -> str:
+    """Return the path of nats-server, "" if it is not needed. Raises CannotServe."""
+    if sys.platform != "linux":
+        raise CannotServe("shards need Linux, which ends them with their supervisor")
+    if find_spec("nats") is None or find_spec("lz4") is None:
+        raise CannotServe(f"shards need the extra `cluster`: {EXTRA}")
+    if not needs_server:
+        return ""
+    from broker_ext.shards.local_nats import find_nats_server  # noqa: PLC0415 - needs the extra
+
+    program = find_nats_server()
+    if program is None:
+        raise CannotServe(f"shards need the program nats-server: {EXTRA}")
+    return program
+
+
+def _patiently(attempt: Callable[[], T], failure: type[Exception], patience_s: float) -> T:
+    """Repeat an attempt while it raises ``failure``, and let the last one raise."""
+    end_s = time.monotonic() + patience_s
+    while True:
+        try:
+            return attempt()
+        except failure:
+            if time.monotonic() > end_s:
+                raise
+        time.sleep(LOOK_S)
+
+
+def _cannot_start(error: Exception) -> CannotServe:
+    return CannotServe(f"the broker cannot start: {root_cause(error)}")

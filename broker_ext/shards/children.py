@@ -1,0 +1,218 @@
+"""A child process of the supervisor, which is started again whenever it ends.
+
+Rule 1. No child outlives the supervisor: Linux kills it when the thread that started it ends. So
+        only the main thread starts children.
+Rule 2. A child that fails before it has served once has refused to start, and is not started again.
+        One that is killed has not failed.
+Rule 3. A child stays in the process group, so the terminal's signals reach it. It starts with
+        SIGINT and SIGHUP ignored, and handles what it wants to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import logging
+import os
+import signal
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final, Literal
+
+PAUSE_S_MIN: Final = 0.1
+PAUSE_S_MAX: Final = 5.0
+STEADY_S: Final = 10.0
+"""A child that has run for so long is started again after the shortest pause."""
+STOP_S: Final = 30.0
+"""How long a child may take to stop, before it is killed."""
+LAST_WORDS_S: Final = 1.0
+"""How long the channel of a child that has ended is read: its own children may hold it open."""
+RESTART: Final = os.EX_TEMPFAIL
+"""The exit code of a child that wants to be started again."""
+
+_PR_SET_PDEATHSIG: Final = 1
+
+log = logging.getLogger("amqtt_durable.supervisor")
+
+
+class ChildFailed(Exception):
+    """A child has refused to start. The text names the child, and says why."""
+
+
+class Report(Enum):
+    """What a line of a child means."""
+
+    NOTHING = auto()
+    SERVES = auto()
+    FAILS = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """How a child is started and understood.
+
+    command: the program and its arguments, which every user of the machine can read.
+    environment: all its variables.
+    channel: the child's stream that is a socket to the supervisor.
+    read: interprets a line from the channel. With FAILS, the text is the reason.
+    given: what is sent through the channel at each start.
+    inherited: further file descriptors that the child gets.
+    silence_s_max: a child that has spoken and then is silent for longer is killed. None = no limit.
+    """
+
+    command: Sequence[str]
+    environment: Mapping[str, str] = field(repr=False)
+    channel: Literal["stdin", "stderr"]
+    read: Callable[[str], tuple[Report, str]]
+    given: bytes = field(default=b"", repr=False)
+    inherited: Sequence[int] = ()
+    silence_s_max: float | None = None
+
+
+class Child:
+    """Keeps one program running, from ``keep`` to ``stop``.
+
+    name: for the log.
+    has_served: is set when the child first serves, and stays set.
+    """
+
+    def __init__(self, name: str, launch: Launch) -> None:
+        self.name = name
+        self.has_served = asyncio.Event()
+        self._launch = launch
+        self._process: asyncio.subprocess.Process | None = None
+        self._stopping = asyncio.Event()
+        self._reason = ""
+
+    async def keep(self) -> None:
+        """Run the program again and again, until it has ended after ``stop``.
+
+        Raises ChildFailed (rule 2).
+        """
+        loop = asyncio.get_running_loop()
+        pause_s = PAUSE_S_MIN
+        while not self._stopping.is_set():
+            begun_s = loop.time()
+            code = await self._run()
+            if self._stopping.is_set():
+                return
+            reason = self._reason or _ending(code)
+            if code > 0 and code != RESTART and not self.has_served.is_set():
+                raise ChildFailed(f"{self.name}: {reason}")
+            if loop.time() - begun_s > STEADY_S:
+                pause_s = PAUSE_S_MIN
+            level = logging.INFO if code == RESTART else logging.ERROR
+            log.log(level, "%s starts again in %.1f s: %s", self.name, pause_s, reason)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), pause_s)
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+
+    async def _run(self) -> int:
+        """Run the program once, and return its exit code; a signal is negative."""
+        self._reason = ""
+        try:
+            process, channel = await self._spawn()
+        except OSError as error:
+            self._reason = f"it cannot be started: {error.strerror or error}"
+            return 1
+        self._process = process
+        if self._stopping.is_set():  # it came while the process was made
+            self.signal(signal.SIGTERM)
+        listening = asyncio.ensure_future(self._listen(channel, process.pid))
+        try:
+            code = await process.wait()
+            await asyncio.wait([listening], timeout=LAST_WORDS_S)
+        finally:
+            listening.cancel()
+        return code
+
+    async def _spawn(self) -> tuple[asyncio.subprocess.Process, socket.socket]:
+        launch = self._launch
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                process = await asyncio.create_subprocess_exec(
+                    *launch.command,
+                    env=launch.environment,
+                    stdin=theirs if launch.channel == "stdin" else asyncio.subprocess.DEVNULL,
+                    stderr=theirs if launch.channel == "stderr" else None,
+                    pass_fds=launch.inherited,
+                    preexec_fn=_tether(),
+                )
+            except BaseException:
+                ours.close()
+                raise
+        return process, ours
+
+    async def _listen(self, channel: socket.socket, pid: int) -> None:
+        reader, writer = await asyncio.open_connection(sock=channel)
+        writer.write(self._launch.given)
+        silence_s_max = None
+        try:
+            while line := await _next_line(reader, silence_s_max):
+                silence_s_max = self._launch.silence_s_max
+                report, text = self._launch.read(line.decode(errors="replace").rstrip())
+                if report is Report.FAILS:
+                    self._reason = text
+                elif report is Report.SERVES:
+                    log.info("%s runs as process %d", self.name, pid)
+                    self.has_served.set()
+        except TimeoutError:
+            self._reason = f"it was silent for {silence_s_max:g} s, and was killed"
+            self.signal(signal.SIGKILL)
+        except OSError:
+            pass  # the child has ended, and its exit code says how
+        finally:
+            writer.close()
+
+    def signal(self, number: int) -> None:
+        """Send a signal to the child, if it runs."""
+        if self._process is not None and self._process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self._process.pid, number)  # `send_signal` may reap it behind asyncio
+
+    async def stop(self) -> bool:
+        """End the child for good. Returns False if it had to be killed."""
+        self._stopping.set()
+        if self._process is None:
+            return True
+        self.signal(signal.SIGTERM)
+        try:
+            await asyncio.wait_for(self._process.wait(), STOP_S)
+        except TimeoutError:
+            log.error("%s has not stopped in %.0f s, and is killed", self.name, STOP_S)  # noqa: TRY400
+            self.signal(signal.SIGKILL)
+            await self._process.wait()
+            return False
+        return True
+
+
+async def _next_line(reader: asyncio.StreamReader, timeout_s: float | None) -> bytes:
+    """Return b"" at the end. A line that is too long for the reader counts as an empty one."""
+    try:
+        return await asyncio.wait_for(reader.readline(), timeout_s)
+    except ValueError:
+        return b"\n"
+
+
+def _ending(code: int) -> str:
+    if code == RESTART:
+        return "it has asked for that"
+    return f"it was ended by signal {-code}" if code < 0 else f"it has exited with {code}"
+
+
+def _tether() -> Callable[[], None]:
+    """Return what a child does between fork and exec (rules 1 and 3). It takes no lock."""
+    prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
+
+    def tether() -> None:
+        prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        if os.getppid() != parent:  # it has died before that
+            os._exit(1)
+        for number in (signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, signal.SIG_IGN)
+
+    return tether

@@ -1,0 +1,72 @@
+"""The supervisor's claim on the ports of its shards.
+
+Shards bind with SO_REUSEPORT, so they would silently share a port, and its clients, with the shards
+of another broker. The supervisor therefore tries each port without that option. Until its shards
+listen, an abstract Unix socket with the port's name keeps other supervisors away.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from typing import Final
+
+from broker_ext.config.shards import ShardSettings
+from broker_ext.config.validation import BindAddress
+
+PORT_MAX: Final = 65_535
+
+
+def addresses_of(listeners: Iterable[BindAddress], shards: ShardSettings) -> list[BindAddress]:
+    """List the addresses of the listeners, and those that ``port_step`` adds. Raises ValueError."""
+    steps = range(shards.count + 1 if shards.port_step else 1)
+    found = [
+        BindAddress(host, port + step * shards.port_step)
+        for host, port in listeners
+        for step in steps
+    ]
+    for address in found:
+        if address.port > PORT_MAX:
+            raise ValueError(f"shards: port_step leads to {address}, and no port is that high")
+        if found.count(address) > 1:
+            raise ValueError(f"shards: two listeners would have {address}; see also port_step")
+    return found
+
+
+def reserve(addresses: Iterable[BindAddress]) -> ExitStack:
+    """Claim addresses until the result is closed. Raises OSError, whose file is the address."""
+    with ExitStack() as claims:
+        for address in addresses:
+            try:
+                for family, where in _resolved(address):
+                    claim = claims.enter_context(socket.socket(socket.AF_UNIX))
+                    claim.bind(f"\0amqtt-durable {where[0]} {where[1]}")
+                    _try(family, where, is_optional=not address.host)
+            except OSError as error:
+                raise OSError(error.errno, error.strerror, f"cannot listen on {address}") from None
+        return claims.pop_all()
+
+
+def _resolved(address: BindAddress) -> Iterator[tuple[int, tuple[object, ...]]]:
+    found = socket.getaddrinfo(
+        address.host or None, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )
+    yield from {(family, where) for family, _, _, _, where in found}
+
+
+def _try(family: int, where: tuple[object, ...], *, is_optional: bool) -> None:
+    """Raise OSError if something listens at an address, or nothing can.
+
+    is_optional: the machine need not have this family of addresses.
+    """
+    try:
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            probe.bind(where)
+    except OSError as error:
+        if not (is_optional and error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)):
+            raise

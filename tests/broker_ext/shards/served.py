@@ -1,0 +1,136 @@
+"""A real `amqtt-durable serve --shards N` for tests. A start takes seconds, so share one.
+
+with served(tmp_path / "data", 3) as broker:
+    connect(broker.port, client_id_on(1, 3))
+    broker.kill(1)
+    broker.wait_until_back(1)
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from itertools import count as numbers
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, TypeVar
+
+from broker_ext.shards.home import home_of
+from tests.broker_ext.cli.processes import COMMAND
+from tests.programs import HOST, free_port
+
+T = TypeVar("T")
+
+PATIENCE_S: Final = 90.0
+NATS: Final = "nats-server"
+"""In place of a shard's number."""
+
+
+def client_id_on(index: int, count: int, prefix: str = "device") -> str:
+    """A client id whose home is a shard."""
+    names = (f"{prefix}-{number}" for number in numbers())
+    return next(name for name in names if home_of(name.encode(), count) == index)
+
+
+class Served:
+    """A supervisor and its children.
+
+    arguments: those of `serve`. environment: further variables.
+    """
+
+    def __init__(
+        self, data: Path, count: int, *arguments: str, environment: Mapping[str, str] = {}
+    ) -> None:
+        self.data = data
+        self.count = count
+        self._output = TemporaryDirectory()
+        self._out, self._err = Path(self._output.name, "out"), Path(self._output.name, "err")
+        self._killed: dict[int | str, int] = {}
+        if "--admin" not in arguments:
+            arguments = (*arguments, "--admin", "off")
+        if "--bind" not in arguments and "--config" not in arguments:
+            arguments = (*arguments, "--bind", f"{HOST}:{free_port()}")
+        with self._out.open("ab") as out, self._err.open("ab") as err:
+            self.process = subprocess.Popen(
+                [*COMMAND, "serve", "--data", str(data), "--shards", str(count), *arguments],
+                stdout=out,
+                stderr=err,
+                env={**os.environ, **environment},
+                start_new_session=True,  # so that a test can signal the group
+            )
+
+    @property
+    def log(self) -> str:
+        """What all processes have logged so far."""
+        return self._err.read_text()
+
+    @property
+    def line(self) -> str:
+        """The line "listening on ...", or "" before it is printed."""
+        return self._out.read_text().partition("\n")[0]
+
+    @property
+    def port(self) -> int:
+        """The port of the first listener."""
+        return int(self.line.split(" ")[2].rpartition(":")[2])
+
+    @property
+    def page(self) -> str:
+        """The URL of the dashboard."""
+        return self.line.partition("; page ")[2]
+
+    def pid(self, child: int | str) -> int:
+        """The process of a shard or of NATS that has served last; 0 = none has."""
+        name = child if child == NATS else f"shard {child}"
+        found = re.findall(rf"{name} runs as process (\d+)", self.log)
+        return int(found[-1]) if found else 0
+
+    def kill(self, child: int | str) -> None:
+        """SIGKILL a shard or NATS. The supervisor starts it again."""
+        pid = self._killed[child] = self.wait_for(lambda: self.pid(child))
+        os.kill(pid, signal.SIGKILL)
+
+    def wait_until_back(self, child: int | str) -> None:
+        """Wait until the successor of a killed child serves."""
+        self.wait_for(lambda: self.pid(child) != self._killed[child])
+
+    def wait_for(self, condition: Callable[[], T]) -> T:
+        """Wait until something is true. Fails with the log, at once if the supervisor has ended."""
+        end_s = time.monotonic() + PATIENCE_S
+        while not (found := condition()):
+            assert self.process.poll() is None, self.log
+            assert time.monotonic() < end_s, self.log
+            time.sleep(0.05)
+        return found
+
+    def stop(self) -> int:
+        """SIGTERM the supervisor, and return its exit code."""
+        self.process.terminate()
+        return self.process.wait(PATIENCE_S)
+
+    def close(self) -> None:
+        """SIGKILL the supervisor, which ends its children."""
+        self.process.kill()
+        self.process.wait()
+        self._output.cleanup()
+
+
+@contextmanager
+def served(
+    data: Path, count: int, *arguments: str, environment: Mapping[str, str] = {}
+) -> Iterator[Served]:
+    """Run the broker until the block ends; all shards serve when the block begins.
+
+    Without --bind or --config it takes a free port, and without --admin it has no dashboard.
+    """
+    broker = Served(data, count, *arguments, environment=environment)
+    try:
+        broker.wait_for(lambda: broker.line)
+        yield broker
+    finally:
+        broker.close()
