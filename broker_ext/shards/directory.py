@@ -54,9 +54,13 @@ class Label(msgspec.Struct, frozen=True):
 
 
 class _Versioned(msgspec.Struct, frozen=True):
-    """What a manifest of any format has."""
+    """What is read of a manifest first.
+
+    unfinished: the command that is building the directory, or was killed while it did.
+    """
 
     format: int = FORMAT
+    unfinished: str = ""
 
 
 T = TypeVar("T", Manifest, Label, _Versioned)
@@ -70,6 +74,8 @@ def shard_directory(data: Path, index: int) -> Path:
 def read_manifest(data: Path) -> Manifest | None:
     """Return the manifest, None = the directory has no shards. Raises StoreUnusable."""
     found = _read(data / MANIFEST, _Versioned)
+    if found is not None and found.unfinished:
+        raise _refusal(data, f"`amqtt-durable {found.unfinished}` has not finished: run it again")
     if found is not None and found.format > FORMAT:
         raise _refusal(
             data,
