@@ -4,6 +4,8 @@
 Keys are public: add, but never rename or remove. A time is milliseconds since the epoch, 0 if it
 does not apply. The ``next`` of a page is the ``after`` of the following request, and empty on the
 last page.
+
+With shards, a result that is made of several shards' is a ``Partial``.
 """
 
 from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
@@ -27,6 +29,15 @@ class Failed(TypedDict):
     """The body of every response other than 200."""
 
     error: Problem
+
+
+class Partial(TypedDict, total=False):
+    """A result that all shards contribute to.
+
+    missing_shards: The shards that did not answer. The key is absent if the result is complete.
+    """
+
+    missing_shards: list[int]
 
 
 # ------------------------------------------------------------------------------- the broker
@@ -54,7 +65,7 @@ class HistoryExtent(TypedDict):
     bytes_max: int
 
 
-class History(HistoryExtent):
+class History(HistoryExtent, Partial):
     """The history and its limits. A limit of 0 means no limit.
 
     bytes_per_s: The growth of the history over the last hour.
@@ -70,7 +81,7 @@ class History(HistoryExtent):
     writing: bool
 
 
-class Statistics(TypedDict):
+class Statistics(Partial):
     """The counters since the start, and the current state.
 
     waiting_bytes: The size of the writes that are not committed yet.
@@ -85,7 +96,7 @@ class Statistics(TypedDict):
     waiting_bytes: int
 
 
-class LastHour(TypedDict):
+class LastHour(Partial):
     """The last hour, with one value per 10 seconds, oldest first.
 
     at_ms: The end of each interval.
@@ -107,6 +118,7 @@ class EventRow(TypedDict):
     version: The MQTT protocol level of the connection.
     about: The details, which depend on the kind.
     text: The event as a sentence. Its wording may change.
+    shard: The shard on which it happened, if there are shards.
     """
 
     number: int
@@ -118,9 +130,10 @@ class EventRow(TypedDict):
     version: int
     about: dict[str, Any]
     text: str
+    shard: NotRequired[int]
 
 
-class EventPage(TypedDict):
+class EventPage(Partial):
     """Events, oldest first."""
 
     events: list[EventRow]
@@ -146,7 +159,7 @@ class GroupRow(TypedDict):
     under_way: int
 
 
-class GroupPage(TypedDict):
+class GroupPage(Partial):
     """Shared subscriptions, by name."""
 
     groups: list[GroupRow]
@@ -183,11 +196,14 @@ class Published(TypedDict):
     """A message was published.
 
     offset: The offset of the message in the history, or 0 if no persistent subscriber needs it.
-    has_subscribers: Whether any subscription matches the topic.
+    has_subscribers: Whether any subscription matches the topic. With shards it is always true,
+        because a shard does not know the subscriptions of the others.
+    shard: The shard that took the message. The offset is of its history.
     """
 
     offset: int
     has_subscribers: bool
+    shard: NotRequired[int]
 
 
 # --------------------------------------------------------------------------------- sessions
@@ -210,7 +226,7 @@ class ProblemRow(TypedDict):
     text: str
 
 
-class ProblemReport(TypedDict):
+class ProblemReport(Partial):
     """The problems of clients.
 
     counts: The number of clients with each kind of problem, including those beyond the limit.
@@ -222,7 +238,7 @@ class ProblemReport(TypedDict):
     more: bool
 
 
-class SessionCounts(TypedDict):
+class SessionCounts(Partial):
     """The number of sessions.
 
     online: The number of connected clients.
@@ -314,6 +330,7 @@ class SessionRow(RecordKeys):
     holds: The bytes that those messages take in the history, which max_held_bytes limits.
     loses_ms: When the session will lose messages, if that is within a day.
     near_limit: The option whose limit the session is about to exceed.
+    shard: The shard that has the session, if there are shards.
     """
 
     client_id: str
@@ -337,9 +354,10 @@ class SessionRow(RecordKeys):
     under_way: NotRequired[list[InFlight]]
     losses: NotRequired[list[LossRow]]
     events: NotRequired[list[EventRow]]
+    shard: NotRequired[int]
 
 
-class SessionPage(TypedDict):
+class SessionPage(Partial):
     """Sessions, the most urgent first."""
 
     sessions: list[SessionRow]
@@ -364,12 +382,13 @@ class NearLimit(TypedDict):
     others: int
 
 
-class LossReport(TypedDict):
+class LossReport(Partial):
     """Who lost messages, and who is about to.
 
     last: The subscribers that lost messages within the last day.
     next: The subscribers that will lose messages within a day.
     largest: The client with the largest backlog.
+    largest_bytes: The size of that backlog.
     counted_ms: When backlogs were counted for next, near_limit and largest.
     recent: The last 20 losses, newest first.
     dropped: The number of messages dropped since the start, by reason.
@@ -379,6 +398,7 @@ class LossReport(TypedDict):
     next: Affected
     near_limit: NearLimit | None
     largest: str
+    largest_bytes: int
     counted_ms: int
     recent: list[LossRow]
     dropped: dict[str, int]
@@ -423,7 +443,10 @@ Outcome: TypeAlias = Literal[
 
 
 class TracedMessage(TypedDict):
-    """A message. Only offset and topic are known once it is deleted."""
+    """A message. Only offset and topic are known once it is deleted.
+
+    shard: The shard whose history has the offset, if there are shards.
+    """
 
     offset: int
     topic: str
@@ -433,6 +456,7 @@ class TracedMessage(TypedDict):
     stored_ms: NotRequired[int]
     payload_bytes: NotRequired[int]
     expires_ms: NotRequired[int]
+    shard: NotRequired[int]
 
 
 class TracedSubscriber(TypedDict):
@@ -440,25 +464,30 @@ class TracedSubscriber(TypedDict):
 
     why: The evidence for the outcome.
     by_ms: The message was delivered no later than this.
+    shard: The subscriber's shard, if there are shards. The outcome is of that shard's message.
     """
 
     client_id: str
     outcome: Outcome
     why: str
     by_ms: int
+    shard: NotRequired[int]
 
 
-class Trace(TypedDict):
+class Trace(Partial):
     """What became of a message.
 
     counts: The number of subscribers by outcome, including those beyond the limit.
     more: Whether the list of subscribers is cut.
+    messages: With shards, the message that each has traced. A shard stores only what its own
+        subscribers need, so they may differ; message is the newest of them.
     """
 
     message: TracedMessage
     counts: dict[str, int]
     subscribers: list[TracedSubscriber]
     more: bool
+    messages: NotRequired[list[TracedMessage]]
 
 
 # ------------------------------------------------------------------------------- the outbox
@@ -495,7 +524,7 @@ class BridgeRow(TypedDict):
     ack_timeouts: int
 
 
-class QueueRow(TypedDict):
+class QueueRow(Partial):
     """A sink, an outbox queue, or the outbound side of a bridge.
 
     kind: Whether the row is of the outbox, or of the option bridges.
@@ -553,7 +582,7 @@ class OutboxMessage(TypedDict):
     payload: NotRequired[str]
 
 
-class DeadLetterPage(TypedDict):
+class DeadLetterPage(Partial):
     """Dead letters, oldest first."""
 
     dead_letters: list[OutboxMessage]
@@ -592,7 +621,7 @@ class AuditRow(TypedDict):
     new_id: int
 
 
-class AuditPage(TypedDict):
+class AuditPage(Partial):
     """Audit records, oldest first."""
 
     records: list[AuditRow]

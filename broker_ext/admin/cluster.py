@@ -6,8 +6,9 @@ Every node answers them, also a standby.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Literal, TypedDict, cast
+from typing import Literal, NotRequired, TypedDict, cast
 
+from broker_ext.admin.answers import Partial
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
@@ -21,6 +22,7 @@ class NodeRow(TypedDict):
     trouble: Why the node cannot take over or, as the owner, cannot write.
     forwarding_trouble: Why the node cannot forward clients to the owner.
     differences: The node's options that differ from those in force.
+    shard: With shards, a node has a row for each.
     """
 
     node: str
@@ -30,6 +32,7 @@ class NodeRow(TypedDict):
     trouble: str
     forwarding_trouble: str
     differences: tuple[str, ...]
+    shard: NotRequired[int]
 
 
 class ServerRow(TypedDict):
@@ -42,11 +45,12 @@ class ServerRow(TypedDict):
     state: str
 
 
-class ClusterStatus(TypedDict):
+class ClusterStatus(Partial):
     """The state of the cluster.
 
     node: The node that answers.
-    owner: The node that owns the sessions, or "" if none does.
+    owner: The node that owns the sessions, or "" if none does. With shards it lists the owners,
+        and is "" if a shard has none.
     servers: The NATS servers. The list is empty if NATS does not answer.
     """
 

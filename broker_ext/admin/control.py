@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from broker_ext.admin.client import SOCKET_NAME, address
-from broker_ext.admin.health import Health
-from broker_ext.admin.operations import Caller, Operations
+from broker_ext.admin.health import Readiness
+from broker_ext.admin.operations import AdminApi, Caller
 from broker_ext.admin.server import BACKLOG, Server
 
 log = logging.getLogger("amqtt_durable.control")
@@ -34,7 +34,7 @@ class Control:
     Call ``start`` when the broker has loaded, and ``stop`` before the broker stops.
     """
 
-    def __init__(self, operations: Operations, health: Health, directory: Path) -> None:
+    def __init__(self, operations: AdminApi, health: Readiness, directory: Path) -> None:
         self.path = directory.absolute() / SOCKET_NAME
         self._handlers = operations, health
         self._inode = 0

@@ -10,7 +10,7 @@ import asyncio
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import history_usage
@@ -31,6 +31,14 @@ class Check(NamedTuple):
     name: str
     state: Literal["ok", "warning", "failing"]
     reason: str
+
+
+class Readiness(Protocol):
+    """The health of one broker, or of all shards."""
+
+    async def ready(self) -> tuple[bool, dict[str, Any]]:
+        """Return whether clients are served, and the result of each check."""
+        ...
 
 
 class Health:

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from broker_ext.admin.access import AdminAccess
-from broker_ext.admin.health import Health
-from broker_ext.admin.operations import Operations
+from broker_ext.admin.health import Readiness
+from broker_ext.admin.operations import AdminApi
 from broker_ext.admin.server import BACKLOG, Server
 from broker_ext.config.settings import AdminSettings
 from broker_ext.config.text_files import read_text
@@ -43,8 +43,8 @@ class AdminListener:
 
     def __init__(
         self,
-        operations: Operations,
-        health: Health,
+        operations: AdminApi,
+        health: Readiness,
         settings: AdminSettings,
         data: Path,
         reserved: Collection[int] = (),

@@ -159,6 +159,7 @@ async def losses(broker: Broker) -> answers.LossReport:
         "next": _first(broker, ahead.deadlines),
         "near_limit": near_limit,
         "largest": text_of(ahead.largest),
+        "largest_bytes": ahead.backlogs[ahead.largest].bytes if ahead.largest else 0,
         "counted_ms": ahead.counted_ms,
         "recent": loss_rows(broker, _unwanted(broker)),
         "dropped": {reason.name.lower(): getattr(broker.metrics, reason) for reason in DropReason},

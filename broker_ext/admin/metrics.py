@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -15,6 +15,7 @@ from prometheus_client.exposition import choose_encoder
 
 from broker_ext.admin.answers import BridgeRow, QueueRow
 from broker_ext.admin.bridges import bridges
+from broker_ext.admin.cached import CachedAnswer
 from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import session_usage
 from broker_ext.admin.outbox import outbox_backlog
@@ -28,6 +29,8 @@ from storage.api import LogState
 
 BACKLOG_OWNERS_MAX: Final = 10
 """How many sessions have a series of their own."""
+PATIENCE_S: Final = 1.0
+"""How long a scrape waits for the backlog scan. A later result goes into the next scrape."""
 
 COUNTERS: Final = {
     "connections": "Network connections that were accepted.",
@@ -105,6 +108,39 @@ BRIDGES: Final = {
 """The help text of each counter of ``BridgeRow``."""
 
 
+class Scrapes(Protocol):
+    """Answers the scrapes of one server."""
+
+    async def answer(self, accept: str) -> tuple[bytes, str]:
+        """Return the text of all metrics, and its content type.
+
+        accept: The Accept header of the request.
+        """
+        ...
+
+    async def stop(self) -> None:
+        """End what runs in the background."""
+        ...
+
+
+class BrokerScrapes:
+    """The ``Scrapes`` of one broker."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._urgent = CachedAnswer(broker.clock, self._most_urgent)
+
+    async def answer(self, accept: str) -> tuple[bytes, str]:
+        urgent = (self._broker.is_loaded and await self._urgent.get(PATIENCE_S)) or {}
+        return await exposition(self._broker, accept, urgent)
+
+    async def stop(self) -> None:
+        await self._urgent.stop()
+
+    async def _most_urgent(self) -> dict[bytes, BacklogSize]:
+        return await self._broker.retention.urgent()
+
+
 class _Families:
     """What a registry collects from."""
 
@@ -123,7 +159,6 @@ async def exposition(
     accept: The Accept header of the request.
     urgent: The backlogs of the most urgent sessions, in that order.
     """
-    registry = CollectorRegistry(auto_describe=False)
     families = list(_counters(broker))
     if broker.is_loaded:
         families += [*_gauges(broker, await broker.store.log()), *_backlog_owners(urgent)]
@@ -131,8 +166,13 @@ async def exposition(
         families += [_problems(broker), *_bridges(await bridges(broker))]
     if broker.cluster is not None:
         families += _nodes(broker.cluster, await servers_of(broker.cluster))
+    return encoded([*families, *ProcessCollector(registry=None).collect()], accept)
+
+
+def encoded(families: Iterable[Metric], accept: str) -> tuple[bytes, str]:
+    """Return some metrics in the format that an Accept header asks for, and its content type."""
+    registry = CollectorRegistry(auto_describe=False)
     registry.register(_Families(families))
-    ProcessCollector(registry=registry)
     encode, kind = choose_encoder(accept)
     return encode(registry), kind
 

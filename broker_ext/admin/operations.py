@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker_ext.admin import cluster, losses, outbox, overview, sessions
+from broker_ext.admin import cluster, losses, outbox, overview, sessions, shards
 from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
 from broker_ext.admin.bridges import bridges
 from broker_ext.admin.dates import with_dates
@@ -29,6 +29,11 @@ from broker_ext.admin.trace import trace
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import owner_of
 from storage.api.errors import StoreError, StoreUnavailable
+from storage.system.clock import Clock
+from storage.system.timeline import Timeline
+
+if TYPE_CHECKING:
+    from broker_ext.admin.metrics import Scrapes
 
 OPERATIONS: Final[dict[str, Operation]] = {
     "sessions": sessions.sessions,
@@ -46,6 +51,8 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "bridges": bridges,
     "cluster": cluster.cluster,
     "cluster_move": cluster.cluster_move,
+    "shards": shards.shards,
+    "shard_give_up": shards.shard_give_up,
     "kick": sessions.kick,
     "retained": overview.retained,
     "retained_delete": overview.retained_delete,
@@ -61,6 +68,9 @@ OPERATIONS: Final[dict[str, Operation]] = {
 }
 """``broker_ext.admin.rekey`` adds the operations that need the encryption keys."""
 
+ON_SHARD: Final[dict[str, Operation]] = {"placed_sessions": sessions.placed_sessions}
+"""Operations that only a shard has, for ``broker_ext.admin.all_shards``."""
+
 WRITES: Final = frozenset(
     {
         "kick",
@@ -69,6 +79,7 @@ WRITES: Final = frozenset(
         "forget",
         "retained_delete",
         "cluster_move",
+        "shard_give_up",
         "rekey",
         "outbox_reissue",
         "outbox_drop",
@@ -99,13 +110,19 @@ class Caller(NamedTuple):
     may_write: bool
 
 
-class Operations:
-    """The operations of one broker, by name."""
+class AdminApi(Protocol):
+    """What a server needs of one broker, or of all shards.
 
-    def __init__(self, broker: Broker, by_name: Mapping[str, Operation]) -> None:
-        self.by_name = by_name
-        self.broker = broker
-        self._arguments = {name: arguments_type(one) for name, one in by_name.items()}
+    by_name: The operations. Their signatures are the schema.
+    """
+
+    by_name: Mapping[str, Operation]
+    clock: Clock
+
+    @property
+    def timeline(self) -> Timeline:
+        """Gives the dates of the clock's times."""
+        ...
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
         """Carry out one operation.
@@ -113,22 +130,64 @@ class Operations:
         body: The arguments as a JSON object. The body may be empty.
         Returns the HTTP status, and ``{"result": ...}`` or ``{"error": {"code", "message"}}``.
         """
+        ...
+
+    def scrapes(self) -> Scrapes:
+        """Make what answers Prometheus, for one server."""
+        ...
+
+
+class Signatures:
+    """The arguments that some operations take."""
+
+    def __init__(self, by_name: Mapping[str, Operation]) -> None:
+        self._arguments = {name: arguments_type(one) for name, one in by_name.items()}
+
+    def admit(self, name: str, body: bytes, caller: Caller) -> dict[str, Any]:
+        """Return the arguments of a call that may be carried out. Raises OperationRefused."""
+        if name not in self._arguments:
+            raise OperationRefused(404, f"there is no operation {name[:100]!r}")
+        given = read_arguments(self._arguments[name], body)
+        if not caller.may_write and (name in WRITES or given.get("payload")):
+            raise OperationRefused(401, "the admin token is required")
+        return given
+
+
+def log_change(caller: Caller, name: str, given: Mapping[str, Any], status: int) -> None:
+    """Log a call if its operation changes something (rule 3)."""
+    if name in WRITES:
+        logged = (item for item in given.items() if item[0] not in NEVER_LOGGED)
+        arguments = " ".join(f"{key}={value!r}" for key, value in logged)[:LOGGED_MAX]
+        log.info("%s asked for %s %s: %d", caller.name, name, arguments, status)
+
+
+class Operations:
+    """The ``AdminApi`` of one broker."""
+
+    def __init__(self, broker: Broker, by_name: Mapping[str, Operation]) -> None:
+        self.by_name = by_name if broker.settings.shards is None else {**by_name, **ON_SHARD}
+        self.broker = broker
+        self.clock = broker.clock
+        self._signatures = Signatures(self.by_name)
+
+    @property
+    def timeline(self) -> Timeline:
+        return self.broker.timeline
+
+    def scrapes(self) -> Scrapes:
+        from broker_ext.admin.metrics import BrokerScrapes  # noqa: PLC0415 - only a server needs it
+
+        return BrokerScrapes(self.broker)
+
+    async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
+        if not self.broker.is_loaded and name in self.by_name and name not in ON_STANDBY:
+            return error(421, _where_to_ask(self.broker))
         try:
-            operation = self.by_name.get(name)
-            if operation is None:
-                return error(404, f"there is no operation {name[:100]!r}")
-            if not self.broker.is_loaded and name not in ON_STANDBY:
-                return error(421, _where_to_ask(self.broker))
-            given = read_arguments(self._arguments[name], body)
-            if not caller.may_write and (name in WRITES or given.get("payload")):
-                return error(401, "the admin token is required")
+            given = self._signatures.admit(name, body, caller)
         except OperationRefused as refusal:
             return error(refusal.code, str(refusal))
-        status, answer = await self._carry_out(name, operation, given)
-        if name in WRITES:
-            logged = (item for item in given.items() if item[0] not in NEVER_LOGGED)
-            arguments = " ".join(f"{key}={value!r}" for key, value in logged)[:LOGGED_MAX]
-            log.info("%s asked for %s %s: %d", caller.name, name, arguments, status)
+        status, answer = await self._carry_out(name, self.by_name[name], given)
+        log_change(caller, name, given, status)
         return status, answer
 
     async def _carry_out(

@@ -15,6 +15,7 @@ from broker_ext.admin.bridges import bridge_queues
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
+from broker_ext.routing.private import plain_topic
 from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import Store
 from storage.api.errors import MessageDamaged, ReissueRefused
@@ -203,7 +204,7 @@ def _message_row(message: Message) -> answers.OutboxMessage:
     }
     if body is not None:
         row |= {
-            "topic": text_of(body.topic),
+            "topic": text_of(plain_topic(body.topic)),
             "qos": body.qos,
             "payload_bytes": len(body.payload),
             "expires_ms": body.expires_ms,

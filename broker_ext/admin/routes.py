@@ -24,13 +24,12 @@ from aiohttp.typedefs import Handler
 
 from broker_ext.admin.compat import unprefixed_route
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.health import Health
-from broker_ext.admin.metrics import exposition
+from broker_ext.admin.health import Readiness
+from broker_ext.admin.metrics import Scrapes
 from broker_ext.admin.openapi import description
-from broker_ext.admin.operations import Caller, Operations, error
+from broker_ext.admin.operations import AdminApi, Caller, error
 from broker_ext.admin.server import BACKLOG, CallerOf
-from broker_ext.admin.updates import CachedAnswer, Updates
-from broker_ext.retention.urgency import BacklogSize
+from broker_ext.admin.updates import Updates
 
 log = logging.getLogger("amqtt_durable.http")
 
@@ -47,8 +46,6 @@ OPERATIONS_MAX: Final = 8
 """Operations in flight at the same time; others wait for their turn."""
 ANSWER_S: Final = 30.0
 """Time that a request may take, its body and its turn included."""
-PATIENCE_S: Final = 1.0
-"""How long a scrape waits for the backlog scan. A later result goes into the next scrape."""
 WATCHERS_MAX: Final = 20
 PAGE: Final = Path(__file__).parent / "page"
 
@@ -65,8 +62,8 @@ HEADERS: Final = {
 
 async def serve(
     opened: socket.socket,
-    operations: Operations,
-    health: Health,
+    operations: AdminApi,
+    health: Readiness,
     caller_of: CallerOf,
     tls: ssl.SSLContext | None,
 ) -> Callable[[], Awaitable[None]]:
@@ -124,12 +121,12 @@ class _TooManyConnections(asyncio.Protocol):
 class Routes:
     """The request handlers of one server."""
 
-    def __init__(self, operations: Operations, health: Health, caller_of: CallerOf) -> None:
+    def __init__(self, operations: AdminApi, health: Readiness, caller_of: CallerOf) -> None:
         self._operations = operations
         self._health = health
         self._caller_of = caller_of
         self._live = Updates(operations)
-        self._urgent = CachedAnswer(operations.broker.clock, self._most_urgent)
+        self._scrapes: Scrapes = operations.scrapes()
         self._watchers = 0
         self._turns = asyncio.Semaphore(OPERATIONS_MAX)
 
@@ -186,14 +183,8 @@ class Routes:
 
     async def _metrics(self, request: web.Request) -> web.Response:
         self._caller(request)
-        is_loaded = self._operations.broker.is_loaded
-        urgent = (is_loaded and await self._urgent.get(PATIENCE_S)) or {}
-        accept = request.headers.get("Accept", "")
-        text, kind = await exposition(self._operations.broker, accept, urgent)
+        text, kind = await self._scrapes.answer(request.headers.get("Accept", ""))
         return web.Response(body=text, headers={"Content-Type": kind})
-
-    async def _most_urgent(self) -> dict[bytes, BacklogSize]:
-        return await self._operations.broker.retention.urgent()
 
     async def _openapi(self, request: web.Request) -> web.Response:
         self._caller(request)
@@ -209,7 +200,7 @@ class Routes:
 
     async def _end(self, _: web.Application) -> None:
         await self._live.stop()
-        await self._urgent.stop()
+        await self._scrapes.stop()
 
     def _caller(self, request: web.Request) -> Caller:
         """Identify the sender of a request. Raises OperationRefused if it may not even read."""

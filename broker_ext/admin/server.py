@@ -14,8 +14,8 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, TypeAlias
 
-from broker_ext.admin.health import Health
-from broker_ext.admin.operations import Caller, Operations
+from broker_ext.admin.health import Readiness
+from broker_ext.admin.operations import AdminApi, Caller
 
 log = logging.getLogger("amqtt_durable.control")
 
@@ -37,8 +37,8 @@ class Server:
         self,
         name: str,
         opened: socket.socket,
-        operations: Operations,
-        health: Health,
+        operations: AdminApi,
+        health: Readiness,
         caller_of: CallerOf,
         tls: ssl.SSLContext | None = None,
     ) -> None:

@@ -48,8 +48,9 @@ class SessionQuery:
 
 async def list_page(
     broker: Broker, query: SessionQuery, urgent: list[bytes], token: str, limit: int
-) -> tuple[list[bytes], str]:
-    """Return the client ids of one page, and the token of the next page or "".
+) -> tuple[dict[bytes, str], str]:
+    """Return the client ids of one page, each with the token of what follows it, and the token of
+    the next page or "".
 
     urgent: The client ids that come first. Some of them may have no session.
     token: Where the page begins; "" is the beginning of the list.
@@ -65,7 +66,7 @@ async def list_page(
         token = await page.add_stored(name_of(token[1:]) or None)
     if token[0] == ONLINE and page.missing:
         token = page.add_online(name_of(token[1:]))
-    return page.client_ids, token
+    return page.listed, token
 
 
 class _Page:
@@ -74,7 +75,7 @@ class _Page:
     def __init__(
         self, broker: Broker, query: SessionQuery, urgent: list[bytes], limit: int
     ) -> None:
-        self.client_ids: list[bytes] = []
+        self.listed: dict[bytes, str] = {}
         self._broker = broker
         self._online = broker.registry.owners
         self._query = query
@@ -85,14 +86,14 @@ class _Page:
     @property
     def missing(self) -> int:
         """How many more sessions the page takes."""
-        return self._limit - len(self.client_ids)
+        return self._limit - len(self.listed)
 
     async def add_urgent(self, begin: int) -> str:
         for position, client_id in enumerate(list(self._urgent)[begin:], begin):
             if not self.missing or self._scan.budget <= 0:
                 return f"{URGENT}{position}"
             if await self._is_listed(client_id):
-                self.client_ids.append(client_id)
+                self.listed[client_id] = f"{URGENT}{position + 1}"
         return ONLINE if self._query.state == "online" else STORED
 
     async def _is_listed(self, client_id: bytes) -> bool:
@@ -121,7 +122,7 @@ class _Page:
         scan.after = after
         async with aclosing(scan.sessions(is_wanted, self.missing + 1)) as records:
             async for record in records:
-                self.client_ids.append(record.client_id)
+                self.listed[record.client_id] = STORED + text_of(record.client_id)
                 if not self.missing:
                     break
         return ONLINE if scan.is_complete else STORED + (scan.after or b"").decode()
@@ -139,5 +140,5 @@ class _Page:
         )
         missing = self.missing
         found = heapq.nsmallest(missing + 1, client_ids)
-        self.client_ids += found[:missing]
+        self.listed |= {client_id: ONLINE + text_of(client_id) for client_id in found[:missing]}
         return ONLINE + found[missing - 1].decode() if len(found) > missing else ""

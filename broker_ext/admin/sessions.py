@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Iterable
-from typing import Final, Literal, Protocol
+from collections.abc import Awaitable, Iterable, Mapping
+from typing import Final, Literal, Protocol, TypedDict
 
 from broker_ext.admin import answers, compat
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today
+from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today, session_usage
 from broker_ext.admin.problems import problems_of, troubled_clients
 from broker_ext.admin.sentences import event_row
 from broker_ext.admin.session_backlog import queued_topics
@@ -23,6 +23,7 @@ from broker_ext.connections.connection import Connection
 from broker_ext.history.reader import began
 from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_untold, verdict
 from broker_ext.metrics.events import text_of
+from broker_ext.routing.private import plain_topic
 from broker_ext.sessions.connect import GaveUpError
 from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.session import Session
@@ -62,6 +63,25 @@ OUTLOOK: Final = {
 }
 
 
+class PlacedSession(TypedDict):
+    """A session, and its place in the list.
+
+    after: The token of the page that begins behind the session.
+    urgency: Sorts the urgent sessions, the most urgent first. It is null for the others.
+    """
+
+    row: answers.SessionRow
+    after: str
+    urgency: tuple[int, float] | None
+
+
+class PlacedPage(TypedDict):
+    """Sessions with their places."""
+
+    sessions: list[PlacedSession]
+    next: str
+
+
 class SessionSource(Protocol):
     """A running broker, or a store that the command line has opened."""
 
@@ -98,30 +118,60 @@ async def sessions(
     user: Only this user's sessions are listed; "" is the anonymous user.
     state: Only online or only offline sessions are listed.
     """
+    page = await placed_sessions(
+        broker, search=search, user=user, state=state, after=after, limit=limit
+    )
+    return {"sessions": [placed["row"] for placed in page["sessions"]], "next": page["next"]}
+
+
+async def placed_sessions(
+    broker: Broker,
+    *,
+    search: str = "",
+    user: str | None = None,
+    state: Literal["online", "offline"] | None = None,
+    after: str = "",
+    limit: int = 100,
+) -> PlacedPage:
+    """List sessions as `sessions` does, with what it takes to merge the lists of shards."""
     limit = min(max(limit, 1), PAGE_MAX)
     query = SessionQuery(search.casefold(), None if user is None else name_of(user), state)
     ahead = await forecast(broker)
-    client_ids, following = await list_page(broker, query, _urgent(broker, ahead), after, limit)
-    rows: list[answers.SessionRow] = []
-    for client_id in client_ids:
+    urgent = _urgent(broker, ahead)
+    listed, following = await list_page(broker, query, list(urgent), after, limit)
+    rows: list[PlacedSession] = []
+    for client_id, token in listed.items():
         owner = broker.registry.owners.get(client_id)
         if owner is not None and not owner.durable:
-            rows.append(_transient(broker, owner))
+            row = _transient(broker, owner)
         elif (snapshot := await broker.store.snapshot(client_id)) is not None:
-            rows.append(await _stored(broker, snapshot, ahead))
+            row = await _stored(broker, snapshot, ahead)
+        else:
+            continue
+        rows.append({"row": row, "after": token, "urgency": urgent.get(client_id)})
     return {"sessions": rows, "next": following}
 
 
-def _urgent(broker: Broker, ahead: Forecast) -> list[bytes]:
-    """Return the client ids that are listed first.
+def _urgent(broker: Broker, ahead: Forecast) -> dict[bytes, tuple[int, float]]:
+    """Return the client ids that are listed first, each with a key that sorts it among others.
 
     Their order is: sessions about to lose messages, clients that do not work, sessions whose client
     does not know of its reset yet, and the largest backlogs.
     """
-    lost = [name for name in lost_today(broker) if name in broker.losses.resets_to_report]
-    troubled = troubled_clients(broker, LISTED_MAX)
-    names = dict.fromkeys([*ahead.near_limit, *ahead.deadlines, *troubled, *lost, *ahead.backlogs])
-    return [name for name in names if name[:1] not in {b"", b"\x00"}]
+    untold = broker.losses.resets_to_report
+    ranks: list[Mapping[bytes, float]] = [
+        {name: -usage.share for name, usage in ahead.near_limit.items()},
+        ahead.deadlines,
+        {name: place for place, name in enumerate(troubled_clients(broker, LISTED_MAX))},
+        {name: -at_ms for name, at_ms in lost_today(broker).items() if name in untold},
+        {name: -session_usage(broker.settings, one).share for name, one in ahead.backlogs.items()},
+    ]
+    urgent: dict[bytes, tuple[int, float]] = {}
+    for reason, ranked in enumerate(ranks):
+        for name, rank in ranked.items():
+            if name[:1] not in {b"", b"\x00"}:
+                urgent.setdefault(name, (reason, rank))
+    return urgent
 
 
 async def session(broker: Broker, *, client_id: str) -> answers.SessionRow:
@@ -330,7 +380,7 @@ async def _delivery(broker: Broker, snapshot: Snapshot, delivery: Delivery) -> a
         offset = 0
     else:
         with contextlib.suppress(EntryGone, EntryDamaged):
-            topic = (await broker.store.fetch([offset]))[0].topic
+            topic = plain_topic((await broker.store.fetch([offset]))[0].topic)
     return {
         "offset": offset,
         "topic": text_of(topic),

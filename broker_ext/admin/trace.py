@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple, get_args
 
 from broker_ext.admin import answers
@@ -22,6 +22,7 @@ from broker_ext.connections.connection import Connection
 from broker_ext.history.reader import began
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
+from broker_ext.routing.private import plain_topic, private_prefix
 from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import (
     HISTORY_CLIENT_ID,
@@ -104,15 +105,64 @@ async def trace(
     at_ms: The message is the newest at this time; 0 means now.
     offset: The offset of the message.
     """
-    name, store = name_of(topic), broker.store
+    name, limit = name_of(topic), min(max(limit, 1), PAGE_MAX)
     if not (topic or offset > 0):
         raise OperationRefused(400, "name a topic or an offset")
-    offset = offset or await _find(store, name, at_ms and broker.timeline.time_of(at_ms))
+    at_ms = at_ms and broker.timeline.time_of(at_ms)
+    if offset or broker.settings.shards is None:
+        return await _trace(broker, name, offset or await _find(broker.store, name, at_ms), limit)
+    return await _trace_with_copies(broker, name, at_ms, limit)
+
+
+async def _trace_with_copies(broker: Broker, topic: bytes, at_ms: int, limit: int) -> answers.Trace:
+    """Trace the newest message of a topic on a shard, and each group's newest private copy."""
+    groups = broker.groups.groups.items()
+    prefixes = [private_prefix(name) for name, group in groups if matches(group.filter, topic)]
+    traces: list[answers.Trace] = []
+    refusals: list[OperationRefused] = []
+    for prefix in (b"", *prefixes):
+        try:
+            offset = await _find(broker.store, prefix + topic, at_ms)
+            traces.append(await _trace(broker, prefix + topic, offset, limit))
+        except OperationRefused as refusal:
+            refusals.append(refusal)
+            continue
+        for row in traces[-1]["subscribers"] if prefix else ():
+            row["why"] = f"the newest that this shard was assigned is {offset}: {row['why']}"
+    if not traces:
+        raise refusals[0]
+    return joined(traces, traces[0]["message"], limit)
+
+
+def joined(
+    traces: Sequence[answers.Trace], message: answers.TracedMessage, limit: int
+) -> answers.Trace:
+    """Return several traces as one of this message, with the worst outcomes first."""
+    outcomes = get_args(answers.Outcome)
+    counts: Counter[str] = Counter()
+    for one in traces:
+        counts.update(one["counts"])
+    rows = [row for one in traces for row in one["subscribers"]]
+    rows = sorted(rows, key=lambda row: outcomes.index(row["outcome"]))[:limit]
+    return {
+        "message": message,
+        "counts": counts,
+        "subscribers": rows,
+        "more": counts.total() > len(rows),
+    }
+
+
+async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> answers.Trace:
+    """Trace the message at an offset.
+
+    name: The topic of the message, or b"" if the caller does not know it.
+    """
+    store = broker.store
     message = await _fetch(store, offset)
     if message is None and not name:
         reason = f"the history does not have message {offset} any more; name its topic, too"
         raise OperationRefused(410, reason)
-    if message is not None and name not in {b"", message.topic}:
+    if message is not None and name not in {b"", message.topic, plain_topic(message.topic)}:
         raise OperationRefused(404, f"message {offset} has a different topic")
     given_up = None if message is None else await _given_up(broker, message)
     name = name if message is None else message.topic
@@ -127,7 +177,7 @@ async def trace(
         _gaps(broker, offset) if message is None else {},
         await _denied(broker, name),
     )
-    counts, rows = await _subscribers(broker, traced, min(max(limit, 1), PAGE_MAX))
+    counts, rows = await _subscribers(broker, traced, limit)
     return {
         "message": await _described(store, traced),
         "counts": counts,
@@ -241,7 +291,7 @@ async def _denied(broker: Broker, topic: bytes) -> frozenset[bytes]:
 
 async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
     offset, topic, message, *_ = traced
-    described: answers.TracedMessage = {"offset": offset, "topic": text_of(topic)}
+    described: answers.TracedMessage = {"offset": offset, "topic": text_of(plain_topic(topic))}
     if message is not None:
         described |= {
             "qos": message.qos,

@@ -7,18 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any, Final
 
-from broker_ext.admin.operations import Caller, Operations
-from storage.api.errors import StoreError
-from storage.system.clock import Clock
+from broker_ext.admin.cached import CachedAnswer
+from broker_ext.admin.operations import AdminApi, Caller
 
-SHARE: Final = 20
-"""A query is repeated after so many times its own duration, so that it takes a twentieth of the
-broker's time at most."""
 EVERY_S: Final = 2.0
 PATIENCE_S: Final = 0.5
 """How long a poll waits for a query. A later result goes into a later update."""
@@ -35,63 +30,23 @@ SHOWN: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "figures": ("figures", {}),
     "hour": ("hour", {}),
     "cluster": ("cluster", {}),
+    "shards": ("shards", {}),
 }
 """The operation and arguments for each part of an update."""
-
-
-class CachedAnswer:
-    """A query whose result is cached.
-
-    value: The last result.
-    at_ms: When the last result was requested, or 0 if there is none yet.
-    """
-
-    def __init__(self, clock: Clock, ask: Callable[[], Awaitable[Any]]) -> None:
-        self.value: Any = None
-        self.at_ms = 0
-        self._clock = clock
-        self._ask = ask
-        self._asking: asyncio.Task[None] | None = None
-        self._due_s = 0.0
-
-    async def get(self, patience_s: float) -> Any:
-        """Repeat the query if it is due, and return the last result.
-
-        patience_s: How long to wait for the query. After that it continues in the background.
-        """
-        if self._asking is None and self._clock.monotonic() >= self._due_s:
-            self._asking = asyncio.ensure_future(self._renew())
-        if self._asking is not None:
-            await asyncio.wait({self._asking}, timeout=patience_s)
-        return self.value
-
-    async def stop(self) -> None:
-        """Cancel the query."""
-        if self._asking is not None:
-            self._asking.cancel()
-            await asyncio.gather(self._asking, return_exceptions=True)
-
-    async def _renew(self) -> None:
-        begun_s, now_ms = self._clock.monotonic(), self._clock.now_ms()
-        with suppress(StoreError):  # then the last answer is the best there is
-            self.value = await self._ask()
-            self.at_ms = now_ms
-        ended_s = self._clock.monotonic()
-        self._due_s = ended_s + SHARE * (ended_s - begun_s)
-        self._asking = None
 
 
 class Updates:
     """Polls one broker for its dashboards."""
 
-    def __init__(self, operations: Operations) -> None:
+    def __init__(self, operations: AdminApi) -> None:
         self._operations = operations
-        self._clock = operations.broker.clock
+        self._clock = operations.clock
         self._parts = {
             name: CachedAnswer(self._clock, partial(self._call, *call))
             for name, call in SHOWN.items()
         }
         self._state: dict[str, Any] = {}
+        self._answering: list[int] = []
         self._polling: asyncio.Task[None] | None = None
         self._is_over = False
 
@@ -122,13 +77,29 @@ class Updates:
     async def _poll(self) -> None:
         await asyncio.sleep(EVERY_S if self._state else 0)
         await asyncio.gather(*(part.get(PATIENCE_S) for part in self._parts.values()))
+        self._follow_shards()
         known = {name: part for name, part in self._parts.items() if part.at_ms}
-        date_of = self._operations.broker.timeline.date_of
+        date_of = self._operations.timeline.date_of
         self._state = {
             "at_ms": date_of(self._clock.now_ms()),
             "looked_ms": {name: date_of(part.at_ms) for name, part in known.items()},
             **{name: part.value for name, part in known.items()},
         }
+
+    def _follow_shards(self) -> None:
+        """Keep the table of shards current, and ask everything again when a shard comes or goes.
+
+        A query that has waited for a silent shard would not be due for minutes.
+        """
+        shards = self._parts["shards"]
+        if shards.value is None:
+            return
+        shards.outdate()
+        answering = [row["number"] for row in shards.value["shards"] if not row["trouble"]]
+        if answering != self._answering:
+            self._answering = answering
+            for part in self._parts.values():
+                part.outdate()
 
     async def _call(self, operation: str, arguments: dict[str, Any]) -> Any:
         _, answer = await self._operations.answer(

@@ -1,0 +1,78 @@
+"""The health of all shards: the checks of each, and those that only the whole has."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Sequence
+from typing import Any, Final
+
+from broker_ext.admin.all_shards.link import SocketLink, Unreachable
+from broker_ext.admin.all_shards.processes import shard_report
+from broker_ext.admin.all_shards.shard_set import ShardSet
+from broker_ext.admin.health import Check
+from broker_ext.admin.shards import ShardReport, ShardRow
+from broker_ext.retention.urgency import NEAR
+
+NO_CHECKS: Final = Check("process", "failing", "its checks do not answer")._asdict()
+
+
+class HealthOfShards:
+    """The ``Readiness`` of all shards. They are ready if the clients of every shard are served.
+
+    links: Those of ``shards``.
+    """
+
+    def __init__(self, shards: ShardSet, links: Sequence[SocketLink]) -> None:
+        self._shards = shards
+        self._links = links
+
+    async def ready(self) -> tuple[bool, dict[str, Any]]:
+        report, own = await asyncio.gather(
+            shard_report(self._shards), asyncio.gather(*map(_checks_of, self._links))
+        )
+        checks = [_shards(report["shards"])._asdict(), _shared_log(report)._asdict()]
+        for row, found in zip(report["shards"], own, strict=True):
+            if found is not None or not row["trouble"]:  # else the first check has said it
+                checks += [check | {"shard": row["number"]} for check in found or [NO_CHECKS]]
+        is_ready = all(check["state"] != "failing" for check in checks)
+        return is_ready, {"ready": is_ready, "checks": checks}
+
+
+async def _checks_of(link: SocketLink) -> list[dict[str, Any]] | None:
+    """Return the checks of one shard, or None if it does not answer."""
+    try:
+        _, body = await link.get("/health/ready")
+        checks: list[dict[str, Any]] = json.loads(body)["checks"]
+    except (Unreachable, ValueError, LookupError):
+        return None
+    return checks
+
+
+def _shards(rows: Sequence[ShardRow]) -> Check:
+    """Fail for a shard that serves nobody, unless an operator has given it up."""
+    unwell = [row for row in rows if row["state"] != "up" or row["trouble"]]
+    if not unwell:
+        return Check("shards", "ok", f"all {len(rows)} are up")
+    is_failing = any(
+        row["state"] != "given-up" and (row["trouble"] or row["state"] != "stalled")
+        for row in unwell
+    )
+    reason = "; ".join(map(_sentence, unwell))
+    return Check("shards", "failing" if is_failing else "warning", reason)
+
+
+def _sentence(row: ShardRow) -> str:
+    if row["state"] == "up":
+        return f"shard {row['number']} cannot be asked: {row['trouble']}"
+    return f"shard {row['number']} is {row['state']}"
+
+
+def _shared_log(report: ShardReport) -> Check:
+    log = report["log"]
+    pinning = [f"shard {row['number']} pins it" for row in report["shards"] if row["pins_log"]]
+    if log["trouble"]:
+        return Check("shared log", "failing", "; ".join([log["trouble"], *pinning]))
+    share = log["bytes"] / log["bytes_max"] if log["bytes_max"] else 0
+    reason = "; ".join([f"the log takes {share:.0%} of log_max_bytes", *pinning])
+    return Check("shared log", "warning" if pinning or share >= NEAR else "ok", reason)

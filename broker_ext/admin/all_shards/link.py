@@ -1,0 +1,135 @@
+"""The way to one shard: HTTP over its control socket, a connection for each request.
+
+A slow operation and a frozen process look alike. So while an answer is late, the shard is asked
+whether it is alive. One that does not answer that is *silent*: requests fail at once, until
+it answers again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from broker_ext.admin.client import SOCKET_NAME, address
+from broker_ext.admin.errors import CannotOperate, OperationRefused
+
+LATE_S: Final = 1.0
+"""An answer is late after this time."""
+SILENT_S: Final = 4.0
+"""How long a shard may take to say that it is alive. Its first answer waits for an import."""
+ANSWER_S: Final = 20.0
+"""How long a shard that is alive may take. It is less than the timeout of the caller's request."""
+REQUESTS_MAX: Final = 8
+"""Requests in flight to one shard. The backlog of its socket has room for them."""
+
+SILENT: Final = "its process does not answer"
+_LIVE: Final = b"GET /health/live HTTP/1.0\r\n\r\n"
+
+
+class Unreachable(CannotOperate):
+    """A shard gives no answer. The text says why, and does not name the shard."""
+
+
+class ShardLink(Protocol):
+    """A shard that can be asked."""
+
+    async def call(self, name: str, arguments: Mapping[str, Any]) -> Any:
+        """Carry out one operation, and return its result. Raises Unreachable, OperationRefused."""
+        ...
+
+
+class SocketLink:
+    """The ``ShardLink`` to the process that serves a directory. Call ``close`` at the end."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory.absolute() / SOCKET_NAME
+        self._turns = asyncio.Semaphore(REQUESTS_MAX)
+        self._probing: asyncio.Task[None] | None = None
+        self._is_silent = False
+
+    async def call(self, name: str, arguments: Mapping[str, Any]) -> Any:
+        # Escapes could make the body longer than the caller's. Only a lone surrogate needs one.
+        body = json.dumps(arguments, ensure_ascii=False).encode(errors="backslashreplace")
+        head = f"POST /api/{name} HTTP/1.0\r\nContent-Length: {len(body)}\r\n\r\n"
+        status, content = await self._request(head.encode() + body)
+        try:
+            answer = json.loads(content)
+            if status == HTTPStatus.OK:
+                return answer["result"]
+            message = answer["error"]["message"]
+        except (ValueError, LookupError, TypeError):
+            raise Unreachable("its answer is cut off") from None
+        if status == HTTPStatus.MISDIRECTED_REQUEST:
+            raise Unreachable(message)
+        raise OperationRefused(status, message)
+
+    async def get(self, route: str) -> tuple[int, bytes]:
+        """Return the status and the body of the response to a GET. Raises Unreachable."""
+        return await self._request(f"GET {route} HTTP/1.0\r\n\r\n".encode())
+
+    async def close(self) -> None:
+        """Stop asking whether the shard is alive."""
+        if self._probing is not None:
+            self._probing.cancel()
+            await asyncio.gather(self._probing, return_exceptions=True)
+
+    async def _request(self, request: bytes) -> tuple[int, bytes]:
+        if self._is_silent:
+            self._probe()
+            raise Unreachable(SILENT)
+        exchange = asyncio.ensure_future(self._exchange_in_turn(request))
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                while not (await asyncio.wait({exchange}, timeout=LATE_S))[0]:
+                    either = {exchange, self._probe()}
+                    await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+                    if self._is_silent and not exchange.done():
+                        raise Unreachable(SILENT)
+        except TimeoutError:
+            raise Unreachable(f"it has not answered within {ANSWER_S:.0f} s") from None
+        finally:
+            exchange.cancel()
+            await asyncio.gather(exchange, return_exceptions=True)
+        return exchange.result()
+
+    def _probe(self) -> asyncio.Task[None]:
+        """Ask whether the shard is alive, unless that is being asked."""
+        if self._probing is None or self._probing.done():
+            self._probing = asyncio.ensure_future(self._ask_if_alive())
+        return self._probing
+
+    async def _ask_if_alive(self) -> None:
+        try:
+            async with asyncio.timeout(SILENT_S):
+                await self._exchange(_LIVE)
+        except TimeoutError:
+            self._is_silent = True
+        except Unreachable:  # each request finds that out without a delay
+            self._is_silent = False
+        else:
+            self._is_silent = False
+
+    async def _exchange_in_turn(self, request: bytes) -> tuple[int, bytes]:
+        async with self._turns:
+            return await self._exchange(request)
+
+    async def _exchange(self, request: bytes) -> tuple[int, bytes]:
+        try:
+            with address(self._path) as where:
+                reader, writer = await asyncio.open_unix_connection(where)
+        except (FileNotFoundError, ConnectionRefusedError):
+            raise Unreachable("its process is not running, or is starting") from None
+        except OSError:  # the backlog of the socket is full
+            raise Unreachable(SILENT) from None
+        try:
+            writer.write(request)
+            head, _, content = (await reader.read()).partition(b"\r\n\r\n")
+            return int(head.split(maxsplit=2)[1]), content
+        except (OSError, ValueError, IndexError):
+            raise Unreachable("it closed the connection without an answer") from None
+        finally:
+            writer.transport.abort()

@@ -1,0 +1,51 @@
+"""Operations on messages. Every shard reads all of them, and has all retained ones."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any
+
+from broker_ext.admin import answers
+from broker_ext.admin.all_shards.paging import page_size
+from broker_ext.admin.all_shards.shard_set import Result, ShardSet
+from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.shards import check_shard
+from broker_ext.admin.trace import joined
+
+
+async def on_any_shard(name: str, shards: ShardSet, given: Result) -> Any:
+    """Carry out an operation that is the same on every shard."""
+    return await shards.ask(await shards.any_up(), name, given)
+
+
+async def publish(shards: ShardSet, given: Result) -> Result:
+    """Publish through any shard, which knows only its own subscribers."""
+    shard = await shards.any_up()
+    published: Result = await shards.ask(shard, "publish", given)
+    return published | {"has_subscribers": True, "shard": shard}
+
+
+async def trace(shards: ShardSet, given: Result) -> Result:
+    """Trace the newest message of a topic on each shard, or an offset on the shard that has it."""
+    asked = range(shards.count)
+    if (only := given.get("shard")) is not None:
+        check_shard(only, shards.count)
+        asked = range(only, only + 1)
+    elif given.get("offset"):
+        raise OperationRefused(400, "each shard has its own offsets: name the shard, too")
+    arguments = {key: value for key, value in given.items() if key != "shard"}
+    found = await shards.gather("trace", dict.fromkeys(asked, arguments))
+    traces: list[answers.Trace] = []
+    for shard, result in found.results.items():
+        if not isinstance(result, OperationRefused):
+            for row in (result["message"], *result["subscribers"]):
+                row["shard"] = shard
+            traces.append(result)
+        elif result.code != HTTPStatus.NOT_FOUND:
+            raise result
+    if not traces:
+        found.require_all()  # a missing shard may have the message
+        raise found.results[asked[0]]
+    messages = [one["message"] for one in traces]
+    newest = max(messages, key=lambda message: message.get("stored_ms", 0))
+    return found.marked({**joined(traces, newest, page_size(given)), "messages": messages})

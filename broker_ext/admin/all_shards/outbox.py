@@ -1,0 +1,135 @@
+"""The outboxes of all shards. Sinks and bridges run on shard 0; every shard has the dead letters of
+its own sessions, and the queues of its plugins. The id of a message tells its shard.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from http import HTTPStatus
+from typing import Any, Final
+
+from broker_ext.admin import answers
+from broker_ext.admin.all_shards.overview import total
+from broker_ext.admin.all_shards.paging import (
+    number_among_all,
+    oldest_first,
+    page_size,
+    shard_and_number,
+    tokens_of,
+)
+from broker_ext.admin.all_shards.shard_set import Result, ShardSet
+from broker_ext.admin.errors import OperationRefused
+from storage.api.outbox import SESSIONS
+
+NUMBERED: Final = frozenset({"id", "message_id", "new_id", "reissue_of", "reissued_as", "number"})
+"""The keys whose numbers each shard counts for itself."""
+
+NO_LETTERS: Final[answers.QueueRow] = {
+    "queue": SESSIONS.decode(),
+    "kind": "outbox",
+    "destination": "",
+    "backlog": 0,
+    "trouble": "",
+    "trouble_since_ms": 0,
+    "waiting": 0,
+    "claimed": 0,
+    "done": 0,
+    "dead": 0,
+    "superseded": 0,
+    "expired": 0,
+    "reissued": 0,
+    "oldest_ms": 0,
+    "next_due_ms": 0,
+}
+
+
+def _among_all(shard: int, row: Result) -> Result:
+    return row | {key: number_among_all(shard, row[key]) for key in NUMBERED & row.keys()}
+
+
+async def bridges(shards: ShardSet, given: Result) -> Any:
+    """Ask shard 0."""
+    return await shards.ask(0, "bridges", given)
+
+
+async def outbox_backlog(shards: ShardSet, given: Result) -> list[Result]:
+    """Merge the queues by name.
+
+    The result is a list, so its rows name the missing shards. Then it has at least one.
+    """
+    found = await shards.ask_all("outbox_backlog", given)
+    by_name: defaultdict[tuple[bool, str], list[Result]] = defaultdict(list)
+    for rows in found.results.values():
+        for row in rows:
+            by_name[row["kind"] == "bridge", row["queue"]].append(row)
+    if found.missing and not by_name:
+        return [found.marked(NO_LETTERS)]
+    return [found.marked(total(by_name[name])) for name in sorted(by_name)]
+
+
+async def outbox_dead_letters(shards: ShardSet, given: Result) -> Result:
+    """Merge the dead letters of a queue. A page token lists the token of each shard."""
+    tokens, limit = tokens_of(given.get("after", ""), shards.count), page_size(given)
+    asked = {shard: given | {"after": token} for shard, token in enumerate(tokens)}
+    pages = await shards.ask_each("outbox_dead_letters", asked)
+    letters = {shard: page["dead_letters"] for shard, page in pages.results.items()}
+    following = ""
+    if sum(map(len, letters.values())) >= limit:
+        # Only the end of a full page has a token, so each shard is asked for just its share.
+        shares = Counter(shard for shard, _ in oldest_first(letters, "ended_ms", limit))
+        again = await shards.ask_each(
+            "outbox_dead_letters",
+            {shard: asked[shard] | {"limit": share} for shard, share in sorted(shares.items())},
+        )
+        pages.missing.update(again.missing)
+        letters = {}
+        for shard, page in again.results.items():
+            if page["next"]:  # else some were deleted meanwhile, and the next page has the others
+                letters[shard], tokens[shard] = page["dead_letters"], page["next"]
+        following = ",".join(tokens)
+    rows = [_among_all(shard, row) for shard, row in oldest_first(letters, "ended_ms")]
+    return pages.marked({"dead_letters": rows, "next": following})
+
+
+async def on_one_message(name: str, shards: ShardSet, given: Result) -> Result:
+    """Carry out an operation on the shard that has the message."""
+    message_id = given["message_id"]
+    shard, number = shard_and_number(message_id)
+    if shard >= shards.count:
+        raise OperationRefused(404, f"there is no message {message_id}")
+    try:
+        return _among_all(shard, await shards.ask(shard, name, given | {"message_id": number}))
+    except OperationRefused as refusal:
+        if not shard or refusal.code == HTTPStatus.SERVICE_UNAVAILABLE:
+            raise
+        where = f"message {message_id} is {number} on shard {shard}"
+        raise OperationRefused(refusal.code, f"{where}: {refusal}") from None
+
+
+async def outbox_purge(shards: ShardSet, given: Result) -> Result:
+    """Purge on every shard."""
+    purged = await shards.ask_all("outbox_purge", given)
+    purged.require_all()
+    return {"messages": sum(purged.each("messages")), "more": any(purged.each("more"))}
+
+
+async def outbox_audit(shards: ShardSet, given: Result) -> Result:
+    """Merge the audit records. The ``next`` of a page is a bookmark."""
+    after, limit = given.get("after", 0), page_size(given)
+    known = shards.bookmarks.places_of(after) if after else (0,) * shards.count
+    if known is None:
+        raise OperationRefused(410, "'after' is of an earlier start, or too old; begin again")
+    places = list(known)
+    pages = await shards.ask_each(
+        "outbox_audit", {shard: given | {"after": place} for shard, place in enumerate(places)}
+    )
+    records = {shard: page["records"] for shard, page in pages.results.items()}
+    listed = oldest_first(records, "at_ms", limit)
+    for shard, record in listed:
+        places[shard] = record["number"]
+    return pages.marked(
+        {
+            "records": [_among_all(shard, record) for shard, record in listed],
+            "next": shards.bookmarks.number_of(tuple(places)) if len(listed) == limit else 0,
+        }
+    )

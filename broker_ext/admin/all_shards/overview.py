@@ -1,0 +1,125 @@
+"""The counters, histories, losses and groups of all shards, as those of one broker."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from operator import itemgetter
+from typing import Any, Final
+
+from broker_ext.admin.all_shards.paging import page_size
+from broker_ext.admin.all_shards.shard_set import Gathered, Result, ShardSet
+from broker_ext.admin.losses import RECENT_MAX
+
+
+def _earliest(times: Sequence[int]) -> int:
+    return min(filter(None, times), default=0)
+
+
+NOT_SUMMED: Final[dict[str, Callable[[Sequence[Any]], Any]]] = {
+    # every shard has all retained messages
+    "retained": max,
+    "refused_retained": max,
+    "retained_full": max,
+    "writing": all,
+    "age_max_s": max,
+    "full_ms": _earliest,
+    "next_due_ms": _earliest,
+    "trouble_since_ms": _earliest,
+    "oldest_ms": max,
+    "last_done_ms": max,
+    "lag": max,
+}
+"""How the values of the shards become one, by their key. Other numbers are summed."""
+
+
+def total(results: Sequence[Mapping[str, Any]]) -> Result:
+    """Merge mappings key by key. Of several texts, the first counts."""
+    by_key: defaultdict[str, list[Any]] = defaultdict(list)
+    for result in results:
+        for key, value in result.items():
+            by_key[key].append(value)
+    return {key: _one_value(key, values) for key, values in by_key.items()}
+
+
+def _one_value(key: str, values: list[Any]) -> Any:
+    if isinstance(values[0], dict):
+        return total(values)
+    if isinstance(values[0], str):
+        return next(filter(None, values), "")
+    return NOT_SUMMED.get(key, any if isinstance(values[0], bool) else sum)(values)
+
+
+def _position(of_shard_0: Mapping[str, Any] | None) -> Result:
+    """Return the generation and the offsets of shard 0, whose history followers read."""
+    unknown = {"generation": "", "head": 0, "floor": 0}
+    return {key: (of_shard_0 or unknown)[key] for key in unknown}
+
+
+async def figures(shards: ShardSet, given: Result) -> Result:
+    """Sum the counters."""
+    found = await shards.ask_all("figures", given)
+    merged = total(list(found.results.values()))
+    merged["history"] |= _position(found.results.get(0, {}).get("history"))
+    return found.marked(merged)
+
+
+async def history(shards: ShardSet, given: Result) -> Result:
+    """Sum the sizes and the limits. The history is full when that of any shard is."""
+    found = await shards.ask_all("history", given)
+    return found.marked(total(list(found.results.values())) | _position(found.results.get(0)))
+
+
+async def hour(shards: ShardSet, given: Result) -> Result:
+    """Sum the samples, from the newest back: a shard that has restarted has fewer."""
+    found = await shards.ask_all("hour", given)
+    longest = max(found.results.values(), key=lambda columns: len(columns["at_ms"]))
+    merged = {
+        name: [
+            sum(column[-back] for column in found.each(name) if len(column) >= back)
+            for back in range(len(longest["at_ms"]), 0, -1)
+        ]
+        for name in longest
+        if name != "at_ms"
+    }
+    return found.marked({"at_ms": longest["at_ms"], **merged})
+
+
+async def groups(shards: ShardSet, given: Result) -> Result:
+    """Merge the groups by name. The lag of a group is that of its slowest shard."""
+    pages, limit = await shards.ask_all("groups", given), page_size(given)
+    by_name: defaultdict[str, list[Result]] = defaultdict(list)
+    for rows in pages.each("groups"):
+        for row in rows:
+            by_name[row["name"]].append(row)
+    names = sorted(by_name)[:limit]
+    has_more = len(by_name) > limit or any(pages.each("next"))
+    merged = [total(by_name[name]) for name in names]
+    return pages.marked({"groups": merged, "next": names[-1] if has_more else ""})
+
+
+async def losses(shards: ShardSet, given: Result) -> Result:
+    """Name the worst of all shards, and count the others."""
+    reports = await shards.ask_all("losses", given)
+    largest = max(reports.results.values(), key=itemgetter("largest_bytes"))
+    recent = [row for rows in reports.each("recent") for row in rows]
+    return reports.marked(
+        {
+            "last": _first(reports, "last", lambda one: -one["at_ms"]),
+            "next": _first(reports, "next", itemgetter("at_ms")),
+            "near_limit": _first(reports, "near_limit", lambda one: -one["used"] / one["maximum"]),
+            "largest": largest["largest"],
+            "largest_bytes": largest["largest_bytes"],
+            "counted_ms": min(reports.each("counted_ms")),
+            "recent": sorted(recent, key=itemgetter("at_ms"), reverse=True)[:RECENT_MAX],
+            "dropped": total(reports.each("dropped")),
+        }
+    )
+
+
+def _first(reports: Gathered, key: str, rank: Callable[[Result], float]) -> Any:
+    """Return the first of the subscribers that the shards name under a key."""
+    named = [one for one in reports.each(key) if one and one["client_id"]]
+    if not named:
+        return reports.each(key)[0]
+    return min(named, key=rank) | {"others": sum(one["others"] + 1 for one in named) - 1}

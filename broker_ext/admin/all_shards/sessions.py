@@ -1,0 +1,141 @@
+"""Operations on the sessions of all shards."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from broker_ext.admin.all_shards.events import event_among_all
+from broker_ext.admin.all_shards.paging import bad_token, page_size, tokens_of
+from broker_ext.admin.all_shards.shard_set import Result, ShardSet
+from broker_ext.admin.arguments import number_of
+from broker_ext.admin.session_list import ONLINE, STORED, URGENT
+from broker_ext.metrics.problems import ProblemKind
+
+_PARTS: Final = (URGENT, STORED, ONLINE)
+_KINDS: Final = tuple(ProblemKind)
+
+
+class _Place(NamedTuple):
+    """A place in the list of a shard's sessions.
+
+    key: Sorts the places of all shards.
+    after: The shard's token for what follows.
+    row: The session. None = the shard's page ends here, and nobody knows yet what follows.
+    """
+
+    key: tuple[Any, ...]
+    shard: int
+    after: str
+    row: Result | None
+
+
+async def sessions(shards: ShardSet, given: Result) -> Result:
+    """Merge the lists of the shards into the order that one broker has.
+
+    Among the urgent sessions, a page token lists the token of each shard. Behind them the order is
+    that of client ids, so one token holds for all shards.
+    """
+    after, limit = given.get("after", ""), page_size(given)
+    is_urgent = after[:1] in {"", URGENT}
+    tokens = tokens_of(after, shards.count, URGENT) if is_urgent else [after] * shards.count
+    pages = await shards.ask_each(
+        "placed_sessions", {shard: given | {"after": token} for shard, token in enumerate(tokens)}
+    )
+    lists = [_places(shard, page) for shard, page in pages.results.items()]
+    rows: list[Result] = []
+    following = ""
+    for place in heapq.merge(*lists, key=attrgetter("key")):
+        if len(rows) == limit:
+            break
+        tokens[place.shard] = place.after
+        following = ",".join(tokens) if place.after.startswith(URGENT) else place.after
+        if place.row is None:
+            break
+        rows.append(place.row | {"shard": place.shard})
+    else:
+        following = ""
+    return pages.marked({"sessions": rows, "next": following})
+
+
+def _places(shard: int, page: Result) -> Iterator[_Place]:
+    urgency = [0, -math.inf]
+    for placed in page["sessions"]:
+        urgency = placed["urgency"] or urgency
+        yield _Place(_key(placed["after"], urgency), shard, placed["after"], placed["row"])
+    if page["next"]:
+        yield _Place(_key(page["next"], urgency), shard, page["next"], None)
+
+
+def _key(token: str, urgency: list[float]) -> tuple[Any, ...]:
+    return _PARTS.index(token[0]), urgency if token[0] == URGENT else token[1:]
+
+
+async def session(shards: ShardSet, given: Result) -> Result:
+    """Ask the client's shard."""
+    shard = shards.home(given["client_id"])
+    row: Result = await shards.ask(shard, "session", given)
+    events = [event_among_all(shard, event) for event in row["events"]]
+    return row | {"events": events, "shard": shard}
+
+
+async def kick(shards: ShardSet, given: Result) -> Any:
+    """Ask the client's shard."""
+    return await shards.ask(shards.home(given["client_id"]), "kick", given)
+
+
+async def _change(name: str, shards: ShardSet, given: Result) -> Any:
+    """Change one session, or a page of one shard's. A page token is SHARD:TOKEN."""
+    if given.get("client_id") is not None:
+        return await shards.ask(shards.home(given["client_id"]), name, given)
+    number, colon, after = (given.get("after") or "0:").partition(":")
+    shard = number_of(number)
+    if not colon or shard >= shards.count:
+        raise bad_token()
+    page = await shards.ask(shard, name, given | {"after": after or None})
+    if page["next"] is not None:
+        return page | {"next": f"{shard}:{page['next']}"}
+    return page | {"next": f"{shard + 1}:" if shard + 1 < shards.count else None}
+
+
+forget: Final = partial(_change, "forget")
+assign: Final = partial(_change, "assign")
+
+
+async def session_counts(shards: ShardSet, given: Result) -> Result:
+    """Sum the counts. They are as old as the oldest."""
+    counts = await shards.ask_all("session_counts", given)
+    return counts.marked(
+        {
+            **{key: sum(counts.each(key)) for key in ("online", "clean", "offline")},
+            "counted_ms": min(counts.each("counted_ms")),
+            "is_counting": any(counts.each("is_counting")),
+        }
+    )
+
+
+async def problems(shards: ShardSet, given: Result) -> Any:
+    """Merge the problems. As on one broker, the kinds take turns for the places."""
+    if given.get("client_id"):  # a client without an id is at home on every shard
+        return await shards.ask(shards.home(given["client_id"]), "problems", given)
+    reports, limit = await shards.ask_all("problems", given), page_size(given)
+    rows = [row for own in reports.each("problems") for row in own]
+    turns: Counter[str] = Counter()
+    places: list[tuple[int, int, Result]] = []
+    for row in sorted(rows, key=lambda row: (-row["times"], row["client_id"])):
+        places.append((turns[row["kind"]], _KINDS.index(row["kind"]), row))
+        turns[row["kind"]] += 1
+    chosen = sorted(sorted(places)[:limit], key=lambda place: place[1])
+    counts = {kind.value: sum(own[kind] for own in reports.each("counts")) for kind in _KINDS}
+    return reports.marked(
+        {
+            "counts": counts,
+            "problems": [row for _, _, row in chosen],
+            "more": sum(counts.values()) > limit,
+        }
+    )

@@ -1,0 +1,127 @@
+"""The shards of a broker, and the ways to ask them: one, any, or all."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, NamedTuple, TypeAlias
+
+from broker_ext.admin.all_shards.link import ShardLink, Unreachable
+from broker_ext.admin.all_shards.paging import Bookmarks
+from broker_ext.admin.arguments import name_of
+from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.shards import check_shard
+from broker_ext.shards.home import home_of
+from storage.system.clock import Clock
+
+Result: TypeAlias = dict[str, Any]
+"""A result as JSON. ``broker_ext.admin.answers`` has its keys."""
+
+
+class Gathered(NamedTuple):
+    """The answers of several shards to one operation.
+
+    results: The result of each shard that has one, by its number.
+    missing: Why each other shard has none.
+    """
+
+    results: dict[int, Any]
+    missing: dict[int, str]
+
+    def each(self, key: str) -> list[Any]:
+        """Return one value of each result."""
+        return [result[key] for result in self.results.values()]
+
+    def marked(self, merged: Mapping[str, Any]) -> Result:
+        """Return a merged result, which names the missing shards if there are any."""
+        return {**merged, "missing_shards": sorted(self.missing)} if self.missing else {**merged}
+
+    def require_all(self) -> None:
+        """Raise OperationRefused if a shard is missing."""
+        if self.missing:
+            raise _unavailable(self.missing)
+
+
+class ShardSet:
+    """The shards of one broker.
+
+    bookmarks: The places in lists whose page token is a number.
+    """
+
+    def __init__(self, links: Sequence[ShardLink], clock: Clock) -> None:
+        self.count = len(links)
+        self.bookmarks = Bookmarks(clock.wall_ms())
+        self._links = links
+
+    def home(self, client_id: str) -> int:
+        """Return the shard of a client. Raises OperationRefused."""
+        return home_of(name_of(client_id), self.count)
+
+    async def ask(self, shard: int, name: str, arguments: Mapping[str, Any]) -> Any:
+        """Carry out an operation on one shard. Raises OperationRefused."""
+        check_shard(shard, self.count)
+        try:
+            return await self._links[shard].call(name, arguments)
+        except Unreachable as error:
+            raise _unavailable({shard: str(error)}) from None
+
+    async def any_up(self) -> int:
+        """Return the first shard that is up, or else one that answers. Raises OperationRefused.
+
+        A change goes to a shard that has just answered, because it cannot be sent to another one
+        after a timeout: the first may still carry it out.
+        """
+        answering: list[int] = []
+        missing: dict[int, str] = {}
+        for shard, link in enumerate(self._links):
+            try:
+                report = await link.call("shards", {})
+            except Unreachable as error:
+                missing[shard] = str(error)
+                continue
+            if report["shards"][shard]["state"] == "up":
+                return shard
+            answering.append(shard)
+        if not answering:
+            raise _unavailable(missing)
+        return answering[0]
+
+    async def ask_all(self, name: str, arguments: Mapping[str, Any]) -> Gathered:
+        """Carry out an operation on all shards. Raises as ``ask_each``."""
+        return await self.ask_each(name, dict.fromkeys(range(self.count), arguments))
+
+    async def ask_each(self, name: str, arguments: Mapping[int, Mapping[str, Any]]) -> Gathered:
+        """Carry out an operation on some shards, with arguments for each.
+
+        Raises OperationRefused if a shard refuses the arguments, or if none has a result.
+        """
+        gathered = await self.gather(name, arguments)
+        for result in gathered.results.values():
+            if isinstance(result, OperationRefused):
+                raise result
+        if not gathered.results:
+            gathered.require_all()
+        return gathered
+
+    async def gather(self, name: str, arguments: Mapping[int, Mapping[str, Any]]) -> Gathered:
+        """Like ``ask_each``, but a shard's refusal is its result, and there may be no result."""
+        calls = (self._links[shard].call(name, given) for shard, given in arguments.items())
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        gathered = Gathered({}, {})
+        for shard, outcome in zip(arguments, outcomes, strict=True):
+            match outcome:
+                case OperationRefused() if outcome.code < HTTPStatus.INTERNAL_SERVER_ERROR:
+                    gathered.results[shard] = outcome
+                case OperationRefused() | Unreachable():
+                    gathered.missing[shard] = str(outcome)
+                case BaseException():
+                    raise outcome
+                case _:
+                    gathered.results[shard] = outcome
+        return gathered
+
+
+def _unavailable(missing: Mapping[int, str]) -> OperationRefused:
+    reasons = "; ".join(f"shard {shard}: {reason}" for shard, reason in missing.items())
+    return OperationRefused(503, reasons)

@@ -1,0 +1,63 @@
+"""A query that is repeated less often the longer it takes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from storage.api.errors import StoreError
+from storage.system.clock import Clock
+
+SHARE: Final = 20
+"""A query is repeated after so many times its own duration, so that it takes a twentieth of the
+broker's time at most."""
+
+
+class CachedAnswer:
+    """A query whose result is cached.
+
+    value: The last result.
+    at_ms: When the last result was requested, or 0 if there is none yet.
+    """
+
+    def __init__(self, clock: Clock, ask: Callable[[], Awaitable[Any]]) -> None:
+        self.value: Any = None
+        self.at_ms = 0
+        self._clock = clock
+        self._ask = ask
+        self._asking: asyncio.Task[None] | None = None
+        self._due_s = 0.0
+        self._is_outdated = False
+
+    async def get(self, patience_s: float) -> Any:
+        """Repeat the query if it is due, and return the last result.
+
+        patience_s: How long to wait for the query. After that it continues in the background.
+        """
+        if self._asking is None and (self._is_outdated or self._clock.monotonic() >= self._due_s):
+            self._is_outdated = False
+            self._asking = asyncio.ensure_future(self._renew())
+        if self._asking is not None:
+            await asyncio.wait({self._asking}, timeout=patience_s)
+        return self.value
+
+    def outdate(self) -> None:
+        """Have the query repeated next time, however long it took."""
+        self._is_outdated = True
+
+    async def stop(self) -> None:
+        """Cancel the query."""
+        if self._asking is not None:
+            self._asking.cancel()
+            await asyncio.gather(self._asking, return_exceptions=True)
+
+    async def _renew(self) -> None:
+        begun_s, now_ms = self._clock.monotonic(), self._clock.now_ms()
+        with suppress(StoreError):  # then the last answer is the best there is
+            self.value = await self._ask()
+            self.at_ms = now_ms
+        ended_s = self._clock.monotonic()
+        self._due_s = ended_s + SHARE * (ended_s - begun_s)
+        self._asking = None

@@ -1,0 +1,110 @@
+"""Operations on the shards of a broker, as one of them knows them from their heartbeats."""
+
+from __future__ import annotations
+
+from typing import Literal, TypedDict
+
+from broker_ext.admin.errors import OperationRefused
+from broker_ext.broker import Broker
+from broker_ext.metrics.shards import ShardView
+
+
+class ShardRow(TypedDict):
+    """A shard.
+
+    state: A shard is "starting" until it serves clients, and "stalled" while its store takes no
+        messages.
+    load: The share of one core that its process has used lately.
+    lag: The number of records of the shared log that it has not read.
+    lag_s: The age of the oldest of these.
+    pins_log: Whether the shared log cannot be trimmed because of this shard.
+    node: The node of the cluster that owns the shard, or "" if that is not known.
+    trouble: Why the shard does not answer operators. Other results lack its part meanwhile.
+    """
+
+    number: int
+    state: Literal["up", "starting", "stalled", "down", "given-up"]
+    connections: int
+    load: float
+    lag: int
+    lag_s: float
+    pins_log: bool
+    node: str
+    trouble: str
+
+
+class SharedLogRow(TypedDict):
+    """The log that all shards share.
+
+    trouble: Why no message is acknowledged now, or "" if messages are.
+    """
+
+    bytes: int
+    bytes_max: int
+    trouble: str
+
+
+class ShardReport(TypedDict):
+    """The shards, by number, and their shared log."""
+
+    shards: list[ShardRow]
+    log: SharedLogRow
+
+
+class GivenUp(TypedDict):
+    """The shared log is no longer kept for this shard."""
+
+    shard: int
+
+
+async def shards(broker: Broker) -> ShardReport:
+    """Get the state, the load and the lag of each shard."""
+    own = _shard_of(broker)
+    node = "" if broker.cluster is None else broker.cluster.name
+    log = own.log_state()
+    return {
+        "shards": [
+            {
+                "number": one.number,
+                "state": one.state,
+                "connections": one.connections,
+                "load": one.load,
+                "lag": one.lag,
+                "lag_s": one.lag_s,
+                "pins_log": one.pins_log,
+                "node": node if one.number == own.index else "",
+                "trouble": "",
+            }
+            for one in own.states()
+        ],
+        "log": {"bytes": log.bytes, "bytes_max": log.bytes_max, "trouble": log.trouble},
+    }
+
+
+async def shard_give_up(broker: Broker, *, shard: int) -> GivenUp:
+    """Stop keeping the shared log for a shard that is down.
+
+    If the shard returns and misses a record, its sessions are reset (410).
+    """
+    own = _shard_of(broker)
+    check_shard(shard, own.count)
+    if shard == 0:
+        raise OperationRefused(409, "shard 0 cannot be given up: it has the sinks and bridges")
+    try:
+        await own.give_up(shard)
+    except ValueError:
+        state = own.states()[shard].state
+        raise OperationRefused(409, f"shard {shard} is not down: it is {state}") from None
+    return {"shard": shard}
+
+
+def check_shard(shard: int, count: int) -> None:
+    """Raise OperationRefused unless a shard is one of so many."""
+    if shard >= count:
+        raise OperationRefused(404, f"there is no shard {shard}; there are 0 to {count - 1}")
+
+
+def _shard_of(broker: Broker) -> ShardView:
+    if broker.shard is None:
+        raise OperationRefused(409, "the broker has no shards")
+    return broker.shard
