@@ -2,46 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import http.client
 import json
-import os
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
+from storage.system.unix_sockets import address
 
 SOCKET_NAME: Final = "control.sock"
-ADDRESS_BYTES_MAX: Final = 103
-"""Longest path of a Unix socket that every POSIX system takes (Linux: 107)."""
 PAGE: Final = 100
 """Rows per request. Each may take the broker some milliseconds."""
 PAYLOAD_BYTES_MAX: Final = 256 << 10
 """The largest payload of the operation ``publish``. In base64 it fits into a request."""
 ANSWER_S: Final = 30.0
 """How long a broker may take to answer."""
-
-
-@contextlib.contextmanager
-def address(path: Path) -> Iterator[str]:
-    """Yield the address of the Unix socket at ``path``.
-
-    A path that is too long for an address is reached through the descriptor of its directory.
-    Raises OSError on a system where that is not possible.
-    """
-    if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:
-        yield str(path)
-        return
-    if not Path("/proc/self/fd").is_dir():
-        raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), str(path))
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield f"/proc/self/fd/{directory}/{path.name}"
-    finally:
-        os.close(directory)
 
 
 class _UnixHttpConnection(http.client.HTTPConnection):

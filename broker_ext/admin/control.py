@@ -18,10 +18,11 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from broker_ext.admin.client import SOCKET_NAME, address
+from broker_ext.admin.client import SOCKET_NAME
 from broker_ext.admin.health import Readiness
 from broker_ext.admin.operations import AdminApi, Caller
 from broker_ext.admin.server import BACKLOG, Server
+from storage.system.unix_sockets import address
 
 log = logging.getLogger("amqtt_durable.control")
 

@@ -14,8 +14,9 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from broker_ext.admin.client import SOCKET_NAME, address
+from broker_ext.admin.client import SOCKET_NAME
 from broker_ext.admin.errors import CannotOperate, OperationRefused
+from storage.system.unix_sockets import address
 
 LATE_S: Final = 1.0
 """An answer is late after this time."""

@@ -100,7 +100,7 @@ async def on_one_message(name: str, shards: ShardSet, given: Result) -> Result:
     try:
         return _among_all(shard, await shards.ask(shard, name, given | {"message_id": number}))
     except OperationRefused as refusal:
-        if not shard or refusal.code == HTTPStatus.SERVICE_UNAVAILABLE:
+        if not shard or refusal.code >= HTTPStatus.INTERNAL_SERVER_ERROR:
             raise
         where = f"message {message_id} is {number} on shard {shard}"
         raise OperationRefused(refusal.code, f"{where}: {refusal}") from None

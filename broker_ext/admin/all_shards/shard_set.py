@@ -65,6 +65,10 @@ class ShardSet:
             return await self._links[shard].call(name, arguments)
         except Unreachable as error:
             raise _unavailable({shard: str(error)}) from None
+        except OperationRefused as refusal:
+            if refusal.code < HTTPStatus.INTERNAL_SERVER_ERROR:
+                raise
+            raise OperationRefused(refusal.code, f"shard {shard}: {refusal}") from None
 
     async def any_up(self) -> int:
         """Return the first shard that is up, or else one that answers. Raises OperationRefused.
@@ -77,7 +81,7 @@ class ShardSet:
         for shard, link in enumerate(self._links):
             try:
                 report = await link.call("shards", {})
-            except Unreachable as error:
+            except (Unreachable, OperationRefused) as error:
                 missing[shard] = str(error)
                 continue
             if report["shards"][shard]["state"] == "up":
