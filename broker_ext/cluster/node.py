@@ -22,7 +22,7 @@ from broker_ext.broker import Broker
 from broker_ext.cluster import address, transfer
 from broker_ext.cluster.forwarded import serve_tunnel
 from broker_ext.cluster.forwarder import Forwarder
-from broker_ext.cluster.host import HostLifecycle, HostListeners
+from broker_ext.cluster.host import HostLifecycle, HostListeners, HostShard
 from broker_ext.cluster.node_options import differences, inherit, options_of
 from broker_ext.cluster.peers import PeerListener, Purpose
 from broker_ext.config.cluster import ClusterSettings, host_and_port
@@ -102,9 +102,17 @@ class ClusterNode:
         self._broker: Broker
 
     async def join(
-        self, disk: DurableStore, clock: Clock, listeners: Mapping[str, tuple[str | None, int]]
+        self,
+        disk: DurableStore,
+        clock: Clock,
+        listeners: Mapping[str, tuple[str | None, int]],
+        shard: HostShard | None = None,
     ) -> ReplicatedStore:
-        """Return the store to be opened. Raises StoreUnusable, StoreUnavailable, OSError."""
+        """Return the store to be opened.
+
+        shard: the sockets of this node, if it is a shard.
+        Raises StoreUnusable, StoreUnavailable, OSError.
+        """
         settings = self._settings
         self._lifecycle.waiting = asyncio.current_task()
         make_directory(disk.directory)
@@ -132,7 +140,7 @@ class ClusterNode:
         replica.may_bootstrap = settings.bootstrap
         replica.profile.certificate = self._peers.certificate
         replica.profile.listeners = tuple(sorted(listeners))
-        self._forwarder = Forwarder(replica.others.owner)
+        self._forwarder = Forwarder(replica.others.owner, shard)
         self._opened.push_async_callback(self._forwarder.leave)
         for name, (host, port) in listeners.items():
             try:
