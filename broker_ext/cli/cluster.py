@@ -97,6 +97,10 @@ def init_cluster(
         "/var/lib/nats"
     ),
     log_name: Annotated[str, typer.Option(help="Name of the cluster's log in NATS.")] = "0",
+    shards: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Share the sessions among N shards, on all hosts."),
+    ] = None,
 ) -> None:
     """Write the configurations and certificates of a cluster.
 
@@ -105,10 +109,13 @@ def init_cluster(
     """
     try:
         from broker_ext.cluster.deployment import CA_FOLDER, Deployment  # noqa: PLC0415
+        from broker_ext.shards import sharded_deployment  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise CannotOperate(f"{error}: install the extra `cluster`") from error
+    given = (hosts, mqtt_name or [], config_dir, node_dir, nats_dir, log_name)
     try:
-        Deployment(hosts, mqtt_name or [], config_dir, node_dir, nats_dir, log_name).write(target)
+        sharded = None if shards is None else sharded_deployment.ShardedDeployment(*given, shards)
+        (sharded or Deployment(*given)).write(target)
     except (ValueError, OSError) as error:
         raise CannotOperate(str(error)) from error
     typer.echo(
@@ -118,3 +125,11 @@ def init_cluster(
         "Devices need mqtt-ca.pem, and a user in the file passwd of every host.\n"
         f"No host needs the CA keys in {target / CA_FOLDER}: keep them offline."
     )
+    if sharded is not None:
+        typer.echo(
+            f"The logs reserve {sharded.nats_bytes >> 20} MiB in {nats_dir}, where NATS uses at"
+            " most three quarters of the free space.\n"
+            f"For a load balancer, copy the files in {target / sharded_deployment.PROXY_FOLDER} to"
+            f" {config_dir} on another machine, and run there:\n"
+            f"  haproxy -f {config_dir / 'haproxy.cfg'}"
+        )

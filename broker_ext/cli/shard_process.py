@@ -1,8 +1,8 @@
 """The process of one shard, and what the supervisor and it tell each other.
 
 Its stdin is a socket. The supervisor sends an ``Assignment`` through it, so that no secret of the
-configuration is in a file or a command line. The shard answers with lines: SERVES once it listens,
-FAILS and a reason before it exits, and systemd's heartbeat.
+configuration is in a file or a command line. The shard answers with lines: SERVES once it listens
+as an owner or a standby, FAILS and a reason before it exits, and systemd's heartbeat.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import uvloop
 
 from broker_ext.cli import running
 from broker_ext.cli.configuration import CannotServe
-from broker_ext.plugin.process import calm_collector, claim_process
+from broker_ext.plugin.process import Supervision, calm_collector, claim_process
 from broker_ext.shards.children import RESTART, Launch, Report
 
 SERVES: Final = "serves"
@@ -75,11 +75,12 @@ def main() -> None:
     running.set_up_logging(
         assignment.log_level, as_json=assignment.logs_json, shard=assignment.index
     )
-    claim_process(restart_code=RESTART)
+    tell = partial(_tell, channel)
+    claim_process(Supervision(RESTART, partial(tell, SERVES)))
     try:
-        uvloop.run(_serve(assignment.config, partial(_tell, channel)))
+        uvloop.run(_serve(assignment.config, tell))
     except CannotServe as error:
-        _tell(channel, f"{FAILS}{error}")
+        tell(f"{FAILS}{error}")
         sys.exit(1)
 
 

@@ -17,9 +17,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from broker_ext.admin.all_shards import AllShards
 from broker_ext.cli import running, shard_process
 from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
 from broker_ext.cli.shard_configuration import shard_config
+from broker_ext.cli.spreading import spread_owners
 from broker_ext.config.settings import read_settings
 from broker_ext.shards.children import Child, ChildFailed
 from broker_ext.shards.directory import NATS, check_layout, prepare_layout, shard_directory
@@ -123,21 +125,28 @@ class Supervisor:
 
     async def _supervise(self) -> None:
         stop = running.stop_on_signals()
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._reload)
+        ports = [address.port for address in self._addresses]
+        view = AllShards(self._data, self._count, self._settings, ports)
+        view.start()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._reload, view)
         alive = asyncio.ensure_future(running.stay_alive())
         try:
-            await self._serve(stop)
+            await self._serve(stop, view.url)
         except ChildFailed as error:
             raise CannotServe(str(error)) from error
         finally:
             running.notify("STOPPING=1")
+            await view.stop()
             have_stopped = await self._stop()
             alive.cancel()
         if not have_stopped:
             raise CannotServe("a shard did not stop, and was killed")
 
-    async def _serve(self, stop: asyncio.Event) -> None:
-        """Start the children, and return at a signal. Raises ChildFailed."""
+    async def _serve(self, stop: asyncio.Event, page: str) -> None:
+        """Start the children, and return at a signal. Raises ChildFailed.
+
+        page: the URL of the dashboard, or "" if there is none.
+        """
         if self._is_replica:  # as a node without shards: it may wait for the other hosts for ever
             running.notify("READY=1", "STATUS=the shards join their clusters")
         for children in ([self._nats] if self._nats else [], self._shards):
@@ -145,8 +154,13 @@ class Supervisor:
             await self._wait(_until_served(children), stop)
             if stop.is_set():
                 return
-        running.announce(self._config, "")
-        await self._wait(stop.wait(), stop)
+        running.announce(self._config, page)
+        cluster = self._settings.cluster
+        if cluster is not None and cluster.spread_after:
+            directories = [shard_directory(self._data, index) for index in range(self._count)]
+            await self._wait(spread_owners(cluster, directories), stop)
+        else:
+            await self._wait(stop.wait(), stop)
 
     async def _wait(self, awaited: Awaitable[object], stop: asyncio.Event) -> None:
         """Wait for something, or for a signal. Raises ChildFailed."""
@@ -160,7 +174,8 @@ class Supervisor:
         finally:
             abandon(*waits)
 
-    def _reload(self) -> None:
+    def _reload(self, view: AllShards) -> None:
+        view.reload()
         for shard in self._shards:
             shard.signal(signal.SIGHUP)
 

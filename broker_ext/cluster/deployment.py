@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from string import Template
-from typing import Final
+from typing import Any, Final
 
 import yaml
 
@@ -83,7 +83,7 @@ accounts {
 """)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Deployment:
     """The hosts of a cluster, and where their files will be. The constructor raises ValueError.
 
@@ -119,37 +119,46 @@ class Deployment:
         cas = {job: issue(f"amqtt-durable {job} CA") for job in ("nats", "route", "mqtt")}
         make_directory(target / CA_FOLDER)
         for job, ca in cas.items():
-            _write_identity(target / CA_FOLDER, f"{job}-ca", ca)
+            write_identity(target / CA_FOLDER, f"{job}-ca", ca)
         for host in self.hosts:
             folder = target / host
             make_directory(folder)
-            write_file(folder / "broker.yaml", self._broker(host))
+            write_file(folder / "broker.yaml", self._broker_yaml(host))
             write_file(folder / "passwd", "")
             for job, ca in cas.items():
                 write_file(folder / f"{job}-ca.pem", ca.certificate_pem)
             # the owner does the handshakes of all nodes' clients, so it needs all names
             mqtt = issue("MQTT broker", cas["mqtt"], [*self.hosts, *self.mqtt_names])
-            _write_identity(folder, "mqtt", mqtt)
-            _write_identity(folder, "node", issue(USER, cas["nats"]))
+            write_identity(folder, "mqtt", mqtt)
+            write_identity(folder, "node", issue(USER, cas["nats"]))
             if host in self.hosts[:REPLICAS]:
                 write_file(folder / "nats.conf", self._nats(host))
                 for job in ("nats", "route"):
-                    _write_identity(folder, job, issue("NATS server", cas[job], [host]))
+                    write_identity(folder, job, issue("NATS server", cas[job], [host]))
+        self._write_more(target, cas["mqtt"])
+
+    def _write_more(self, target: Path, mqtt_ca: CertifiedKey) -> None:
+        """Write what another kind of cluster needs besides."""
+
+    def _permissions(self) -> tuple[list[str], list[str]]:
+        """Return the subjects to which a node may publish, and those to which it may subscribe."""
+        subjects = Subjects(self.log_name)
+        return subjects.published, subjects.subscribed
 
     def _nats(self, host: str) -> str:
-        subjects = Subjects(self.log_name)
+        published, subscribed = self._permissions()
         values: dict[str, object] = {
             "name": host,
-            "listen": str(_listening(host, NATS_PORT)),
+            "listen": str(listening(host, NATS_PORT)),
             "address": str(BindAddress(host, NATS_PORT)),
             "store": str(self.nats_dir),
-            "route_listen": str(_listening(host, ROUTE_PORT)),
+            "route_listen": str(listening(host, ROUTE_PORT)),
             "route": str(BindAddress(host, ROUTE_PORT)),
             "routes": self._urls(ROUTE_PORT, but=host),
             "question": QUESTION,
             "user": f"CN={USER}",
-            "published": subjects.published,
-            "subscribed": subjects.subscribed,
+            "published": published,
+            "subscribed": subscribed,
         }
         for job in ("nats", "route"):
             values[f"{job}_cert"] = self._file(f"{job}.pem")
@@ -158,10 +167,16 @@ class Deployment:
         quoted = {name: json.dumps(value, ensure_ascii=False) for name, value in values.items()}
         return _NATS.substitute(quoted)
 
-    def _broker(self, host: str) -> str:
+    def _broker_yaml(self, host: str) -> str:
+        listeners, options = self._broker(host)
+        config = {"listeners": listeners, "plugins": {"broker_ext.DurableSessionPlugin": options}}
+        return yaml.safe_dump(config, sort_keys=False)
+
+    def _broker(self, host: str) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the listeners of a host, and the options of its plugin."""
         listener = {
             "type": "tcp",
-            "bind": _listening(host, MQTT_PORT).for_amqtt(),
+            "bind": listening(host, MQTT_PORT).for_amqtt(),
             "ssl": True,
             "certfile": self._file("mqtt.pem"),
             "keyfile": self._file("mqtt.key"),
@@ -182,11 +197,7 @@ class Deployment:
             "access": {"password_file": self._file("passwd")},
             "cluster": cluster,
         }
-        config = {
-            "listeners": {"default": listener},
-            "plugins": {"broker_ext.DurableSessionPlugin": options},
-        }
-        return yaml.safe_dump(config, sort_keys=False)
+        return {"default": listener}, options
 
     def _file(self, name: str) -> str:
         return str(self.config_dir / name)
@@ -195,11 +206,12 @@ class Deployment:
         return [f"tls://{BindAddress(host, port)}" for host in self.hosts[:REPLICAS] if host != but]
 
 
-def _write_identity(folder: Path, name: str, identity: CertifiedKey) -> None:
+def write_identity(folder: Path, name: str, identity: CertifiedKey) -> None:
+    """Write NAME.pem and NAME.key. Raises OSError."""
     write_file(folder / f"{name}.pem", identity.certificate_pem)
     write_file(folder / f"{name}.key", identity.key_pem())
 
 
-def _listening(host: str, port: int) -> BindAddress:
+def listening(host: str, port: int) -> BindAddress:
     """A host may resolve its own name to a loopback address, so a name is never bound."""
     return BindAddress(host if is_address(host) else "0.0.0.0", port)  # noqa: S104

@@ -33,6 +33,7 @@ class ClusterSettings:
     log_name: str = "0"
     log_max_bytes: Bytes | None = None
     log_max_age: Seconds = 86_400.0
+    spread_after: Seconds = 30.0
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
@@ -40,6 +41,7 @@ class ClusterSettings:
             raise ValueError("a client certificate needs a cert_file and a key_file")
         check_log_name(self.log_name)
         check_number("log_max_age", self.log_max_age, 1, None)
+        check_number("spread_after", self.spread_after, 0, None)
         check_number("the port of address", host_and_port(self.address)[1], 0, 65_535)
         for number, server in enumerate(self.servers, start=1):
             if not _is_url(server):

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from broker_ext.plugin.process import owns_process, restart_process
+from broker_ext.plugin.process import owns_process, report_standby, restart_process
 from storage.system.tasks import abandon
 
 
@@ -40,7 +40,7 @@ class Lifecycle:
         self._is_wanted = True
         self.has_joined.clear()
         starting = self._begin()
-        joined = asyncio.ensure_future(self.has_joined.wait())
+        joined = asyncio.ensure_future(self._until_joined())
         awaited: list[asyncio.Task[Any]] = [starting] if owns_process() else [starting, joined]
         try:
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
@@ -51,6 +51,10 @@ class Lifecycle:
             abandon(joined)
         if starting.done():
             starting.result()
+
+    async def _until_joined(self) -> None:
+        await self.has_joined.wait()
+        report_standby()
 
     def _begin(self) -> asyncio.Task[None]:
         starting: asyncio.Task[None] = asyncio.ensure_future(self._amqtt_start())

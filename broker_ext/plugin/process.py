@@ -18,7 +18,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from amqtt.errors import BrokerError, PluginError
 from amqtt.plugins import manager
@@ -31,8 +31,20 @@ COLLECTOR_THRESHOLDS: Final = (100_000, 1, 100)
 """The collector looks when there are 100,000 more objects than before, which takes 10 to 30 ms.
 Steady traffic frees as many as it makes, and a few hundred clients that return make fewer."""
 
+
+class Supervision(NamedTuple):
+    """How a process deals with the supervisor that has started it.
+
+    restart_code: the exit code at which the supervisor starts the process again.
+    on_standby: tells the supervisor that the node has joined its cluster, and forwards clients.
+    """
+
+    restart_code: int
+    on_standby: Callable[[], None]
+
+
 _claimed: Final = threading.Event()
-_restart_code: int | None = None
+_supervision: Supervision | None = None
 
 
 def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None:
@@ -102,14 +114,17 @@ def calm_collector() -> None:
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
 
 
-def claim_process(*, restart_code: int | None = None) -> None:
-    """Declare that this process is nothing but a broker, as `serve` does.
-
-    restart_code: the exit code at which a supervisor starts the process again; None = it has none.
-    """
-    global _restart_code  # noqa: PLW0603 - it is a fact about the process
-    _restart_code = restart_code
+def claim_process(supervision: Supervision | None = None) -> None:
+    """Declare that this process is nothing but a broker, as `serve` does."""
+    global _supervision  # noqa: PLW0603 - it is a fact about the process
+    _supervision = supervision
     _claimed.set()
+
+
+def report_standby() -> None:
+    """Tell the supervisor, if there is one, that this node has joined its cluster."""
+    if _supervision is not None:
+        _supervision.on_standby()
 
 
 def owns_process() -> bool:
@@ -171,8 +186,8 @@ def restart_process() -> NoReturn:
     """Run this program again from its beginning, in the same process unless a supervisor does it.
     The system closes all sockets and files."""
     logging.shutdown()
-    if _restart_code is not None:
-        os._exit(_restart_code)
+    if _supervision is not None:
+        os._exit(_supervision.restart_code)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - it is this program
 
 

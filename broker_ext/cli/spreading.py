@@ -1,0 +1,53 @@
+"""The supervisor's task that asks for shards of busier hosts (``broker_ext.shards.spread``)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from broker_ext.admin.client import call
+from broker_ext.admin.errors import CannotOperate
+from broker_ext.config.cluster import ClusterSettings
+from broker_ext.metrics.nodes import NodeState
+from broker_ext.shards.spread import Spread
+
+LOOK_S: Final = 2.0
+"""Longer than a move takes, so two looks that agree are not in the middle of one."""
+ANSWER_S: Final = 2.0
+
+log = logging.getLogger("amqtt_durable.supervisor")
+
+
+async def spread_owners(cluster: ClusterSettings, directories: Sequence[Path]) -> None:
+    """Run until it is cancelled.
+
+    directories: those of this host's shards.
+    """
+    spread = Spread(cluster.name, cluster.spread_after)
+    while True:
+        await asyncio.sleep(LOOK_S)
+        shards = await asyncio.gather(*(asyncio.to_thread(_nodes, one) for one in directories))
+        shard = spread.look(shards, asyncio.get_running_loop().time())
+        if shard is None:
+            continue
+        log.info("this host asks for shard %d, to spread the owners", shard)
+        try:
+            await asyncio.to_thread(
+                call, directories[shard], "cluster_move", timeout_s=ANSWER_S, node=cluster.name
+            )
+        except CannotOperate as error:
+            log.warning("shard %d stays where it is: %s", shard, error)
+
+
+def _nodes(directory: Path) -> list[NodeState]:
+    try:
+        found = call(directory, "cluster", timeout_s=ANSWER_S)
+    except CannotOperate:
+        return []
+    return [
+        NodeState(one["node"], one["role"], one["behind"], one["address"], one["trouble"])
+        for one in found["nodes"]
+    ]

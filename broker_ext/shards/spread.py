@@ -1,0 +1,83 @@
+"""Spreads the owners of the shards over the hosts of a cluster. No clock, no socket.
+
+Whichever standby is fastest takes a shard over, and a host that returns owns nothing. So each
+supervisor looks at all shards, and all compute the same next move. Only the host that would get the
+shard asks for it.
+
+Rule 1. A move disconnects the shard's clients, so it needs a difference of two shards or more.
+Rule 2. Nothing moves while a shard has no owner, or the cluster looks other than at the last look.
+Rule 3. A host takes a shard only after it could have done so for ``spread_after``: a host that
+        comes and goes gets none.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from broker_ext.metrics.nodes import NodeState, owner_of
+
+
+class ShardMove(NamedTuple):
+    """A shard, and the node that should own it."""
+
+    shard: int
+    node: str
+
+
+def next_move(shards: Sequence[Sequence[NodeState]]) -> ShardMove | None:
+    """Return the move from the busiest host to the idlest one; None = there is none to make.
+
+    Shard 0 goes last, because it has the sinks and bridges.
+
+    shards: the nodes of each shard.
+    """
+    owners = [owner_of(nodes) for nodes in shards]
+    if not all(owners):
+        return None
+    load = Counter(owners)
+    moves = [
+        ShardMove(shard, one.node)
+        for shard, nodes in enumerate(shards)
+        for one in nodes
+        if one.may_take_over and load[owners[shard]] - load[one.node] >= 2
+    ]
+
+    def rank(move: ShardMove) -> tuple[int, int, str, int]:
+        return load[move.node], -load[owners[move.shard]], move.node, -move.shard
+
+    return min(moves, key=rank, default=None)
+
+
+class Spread:
+    """Decides which shard one host asks for.
+
+    node: the host's name in the cluster.
+    after_s: see rule 3.
+    """
+
+    def __init__(self, node: str, after_s: float) -> None:
+        self._node = node
+        self._after_s = after_s
+        self._fit_since_s: dict[int, float] = {}
+        self._last: ShardMove | None = None
+
+    def look(self, shards: Sequence[Sequence[NodeState]], now_s: float) -> int | None:
+        """Return the shard to ask for now, None = none.
+
+        shards: the nodes of each shard; none if this host's process does not answer.
+        """
+        self._fit_since_s = {
+            shard: self._fit_since_s.get(shard, now_s)
+            for shard, nodes in enumerate(shards)
+            if any(one.node == self._node and one.may_take_over for one in nodes)
+        }
+        move = next_move(shards)
+        last, self._last = self._last, move
+        if move is None or move != last or move.node != self._node:
+            return None
+        if now_s - self._fit_since_s[move.shard] < self._after_s:
+            return None
+        self._last = None
+        return move.shard

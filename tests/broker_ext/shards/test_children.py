@@ -1,0 +1,76 @@
+"""How the supervisor keeps a child, with a shell for the child."""
+
+import asyncio
+import os
+import signal
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker_ext.shards import children
+from broker_ext.shards.children import RESTART, Child, ChildFailed, Launch, Report
+from tests.broker_ext.cluster.hosts import until
+
+
+def shell(script, heard, **options):
+    """A child whose stdin is the channel. Its lines are added to ``heard``."""
+
+    def read(line):
+        heard.append(line)
+        return {"serves": Report.SERVES, "no disk": Report.FAILS}.get(line, Report.NOTHING), line
+
+    command = ("/bin/sh", "-c", f"exec >&0; {script}")
+    return Child("child", Launch(command, os.environ, "stdin", read, **options))
+
+
+@asynccontextmanager
+async def kept(child):
+    keeping = asyncio.ensure_future(child.keep())
+    try:
+        yield
+    finally:
+        await child.stop()
+        await keeping
+
+
+async def test_a_child_that_fails_before_it_has_served_is_given_up_with_its_reason():
+    with pytest.raises(ChildFailed, match=r"^child: no disk$"):
+        await shell("echo no disk; exit 1", []).keep()
+
+
+async def test_a_program_that_is_not_there_is_named():
+    launch = Launch(("/no/such/program",), {}, "stdin", lambda line: (Report.NOTHING, line))
+    with pytest.raises(ChildFailed, match="child: it cannot be started: No such file"):
+        await Child("child", launch).keep()
+
+
+@pytest.mark.parametrize("end", ["kill -9 $$", f"exit {RESTART}", "echo serves; exit 1", "exit 0"])
+async def test_any_other_child_is_started_again_ever_later_with_its_input(end, caplog):
+    caplog.set_level("INFO")
+    heard = []
+    async with kept(shell(f"read word; echo $word; {end}", heard, given=b"given\n")):
+        await until(lambda: heard.count("given") >= 3)
+    assert "starts again in 0.1 s" in caplog.text
+    assert "starts again in 0.2 s" in caplog.text
+
+
+async def test_a_child_that_falls_silent_is_killed_and_started_again(caplog):
+    heard = []
+    async with kept(shell("echo serves; exec sleep 600", heard, silence_s_max=0.05)):
+        await until(lambda: len(heard) >= 2)
+    assert "it was silent for 0.05 s" in caplog.text
+
+
+async def test_a_child_that_ignores_sigterm_is_killed(monkeypatch):
+    monkeypatch.setattr(children, "STOP_S", 0.05)
+    child = shell("trap '' TERM; echo serves; exec sleep 600", [])
+    async with kept(child):
+        await child.has_served.wait()
+        assert not await child.stop()
+
+
+async def test_a_reload_does_not_end_a_child_that_is_still_starting():
+    heard = []
+    child = shell(f"kill -{signal.SIGHUP:d} $$; echo serves; exec sleep 600", heard)
+    async with kept(child):
+        await until(lambda: heard)

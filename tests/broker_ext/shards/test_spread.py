@@ -1,0 +1,58 @@
+"""Which shard moves to which host."""
+
+from collections import Counter
+from itertools import product
+
+from broker_ext.metrics.nodes import NodeState
+from broker_ext.shards.spread import ShardMove, Spread, next_move
+
+
+def cluster(owners, hosts="abc", troubled=""):
+    """The nodes of each shard; a host is a letter."""
+    return [
+        [
+            NodeState(
+                host,
+                "owner" if host == owner else "standby",
+                0,
+                "",
+                "its disk is full" if host in troubled else "",
+            )
+            for host in hosts
+        ]
+        for owner in owners
+    ]
+
+
+def test_every_distribution_is_evened_out_with_the_fewest_moves():
+    for first in product("abc", repeat=6):
+        owners, moves = list(first), 0
+        while move := next_move(cluster(owners)):
+            owners[move.shard] = move.node
+            moves += 1
+        assert Counter(owners) == {"a": 2, "b": 2, "c": 2}
+        assert moves == sum(max(first.count(host) - 2, 0) for host in "abc")
+        assert owners[0] == first[0]
+
+
+def test_a_difference_of_one_shard_moves_nothing():
+    assert next_move(cluster("aabc")) is None
+
+
+def test_a_host_that_cannot_take_over_gets_nothing():
+    assert next_move(cluster("aaaa", troubled="b")) == ShardMove(3, "c")
+    assert next_move(cluster("aacc", troubled="b")) is None
+
+
+def test_nothing_moves_while_a_shard_has_no_owner():
+    assert next_move(cluster("aaa-")) is None
+    assert next_move([*cluster("aaa"), []]) is None
+
+
+def test_only_the_receiver_asks_and_only_after_it_has_been_fit_without_a_break():
+    b, c = Spread("b", 30), Spread("c", 30)
+    fit, unfit = cluster("aaa"), cluster("aaa", troubled="bc")
+    looks = [(0, fit), (20, unfit), (22, fit), (40, fit), (52, fit), (53, fit)]
+    assert [b.look(seen, now_s) for now_s, seen in looks] == [None, None, None, None, 2, None]
+    assert [c.look(seen, now_s) for now_s, seen in looks] == [None] * 6
+    assert [c.look(cluster("aab"), now_s) for now_s in (54, 56)] == [None, 1]
