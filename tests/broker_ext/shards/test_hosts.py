@@ -1,0 +1,153 @@
+"""The files of `cluster-init --shards`, run on three loopback addresses behind HAProxy."""
+
+import asyncio
+import re
+import shutil
+import signal
+import ssl
+import subprocess
+from contextlib import contextmanager, suppress
+from zlib import crc32
+
+import pytest
+from typer.testing import CliRunner
+
+from broker_ext.admin.client import call
+from broker_ext.admin.errors import CannotOperate
+from broker_ext.cli import app
+from broker_ext.wire import Connect, encode
+from tests.broker_ext.cluster.hosts import Host, loopback_names, until
+from tests.broker_ext.shards.served import client_id_on
+
+HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
+needs_haproxy = pytest.mark.skipif(HAPROXY is None, reason="there is no haproxy here")
+
+
+def init(folder, *arguments):
+    places = ["--config-dir", ".", "--node-dir", "data", "--nats-dir", "jetstream"]
+    return CliRunner().invoke(app, ["cluster-init", str(folder), *arguments, *places])
+
+
+@contextmanager
+def generated(folder, count):
+    """Yield three hosts and the load balancer. What they run is killed when the block ends."""
+    names = loopback_names()
+    balancer = f"{names[0].rpartition('.')[0]}.9"
+    result = init(folder, *names, "--shards", str(count), "--mqtt-name", balancer)
+    assert result.exit_code == 0, result.output
+    (folder / "_haproxy").rename(folder / balancer)
+    shutil.copy(folder / names[0] / "mqtt-ca.pem", folder / balancer)
+    config = folder / balancer / "haproxy.cfg"
+    text = config.read_text().replace("bind :", f"bind {balancer}:")
+    logged = "defaults\n    log stdout format raw local0\n    log-format 'went to %b/%s'\n"
+    config.write_text(text.replace("defaults\n", logged))
+    hosts = [Host(folder / name) for name in (*names, balancer)]
+    try:
+        yield hosts
+    finally:
+        for process in (one for host in hosts for one in host.processes.values()):
+            process.kill()
+            process.wait()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [(["--shards", "1"], "count"), (["--shards", "2", "--log-name", "x" * 31], "too long")],
+)
+def test_shards_that_cannot_be_are_refused_before_a_file_is_written(tmp_path, arguments, reason):
+    result = init(tmp_path / "files", "a", "b", "c", *arguments)
+    assert result.exit_code == 1
+    assert reason in result.output
+    assert not (tmp_path / "files").exists()
+
+
+@needs_haproxy
+def test_haproxy_takes_the_file_for_names_and_addresses_and_the_most_shards(tmp_path):
+    assert init(tmp_path, "localhost", "127.0.0.2", "::1", "--shards", "64").exit_code == 0
+    checked = subprocess.run(
+        [HAPROXY, "-c", "-f", "haproxy.cfg"],
+        cwd=tmp_path / "_haproxy",
+        capture_output=True,
+        check=False,
+    )
+    assert (checked.returncode, checked.stderr) == (0, b"")
+
+
+async def visit(host, client_id, *, port=8883, tls=None, first=b""):
+    """Connect, publish and leave. Returns Session Present, None = the client was not served."""
+    connect = Connect(4, client_id.encode(), not client_id, 60, b"device", b"secret")
+    with suppress(OSError, EOFError):
+        async with asyncio.timeout(10):
+            reader, writer = await asyncio.open_connection(host.name, port)
+            try:
+                writer.write(first)
+                await writer.start_tls(tls or host.tls, server_hostname=host.name)
+                writer.write(encode(connect, 4) + b"\x32\x06\x00\x01t\x00\x07x")
+                answers = await reader.readexactly(8)
+            finally:
+                writer.transport.abort()
+        if answers[3:] == b"\x00\x40\x02\x00\x07":
+            return bool(answers[2])
+    return None
+
+
+async def owners(host, count):
+    def ask():
+        with suppress(CannotOperate):
+            return [call(host.data / f"shard-{k}", "cluster")["owner"] for k in range(count)]
+        return []
+
+    return await asyncio.to_thread(ask)
+
+
+async def route_of(balancer, client_id):
+    """The backend and the server through which a client is served, "" = it is not."""
+    before = len(balancer.log("haproxy"))
+    is_present = await visit(balancer, client_id)
+    went = await until(lambda: re.search(r"went to (\S+)\n", balancer.log("haproxy")[before:]))
+    return "" if is_present is None else went[1]
+
+
+@needs_haproxy
+@pytest.mark.campaign
+async def test_owners_spread_and_haproxy_follows_them_through_a_failover(tmp_path):
+    with generated(tmp_path, 2) as (*hosts, balancer):
+        first, second = hosts[:2]  # the third only runs NATS
+        for host in hosts:
+            host.start("nats")
+        for host in (first, second):
+            with host.config() as (_, options):
+                options["cluster"]["spread_after"] = 0.1
+            host.start()
+        balancer.start("haproxy", (HAPROXY, "-db", "-f", "haproxy.cfg"))
+
+        async def are_spread():
+            return await owners(second, 2) == [first.name, second.name]
+
+        async def goes(client_id, route):
+            async def look():
+                return (await route_of(balancer, client_id)).startswith(route)
+
+            await until(look)
+
+        await until(are_spread)
+        await first.logs("shard 1 starts again in 0.1 s: it has asked for that")
+        assert "listening on" in second.log()
+        devices = [client_id_on(shard, 2) for shard in (0, 1)]
+        await goes(devices[0], "shard-0/host-1")
+        await goes(devices[1], "shard-1/host-2")
+        await goes("", "any/")
+        followers = (f"follower-{number}" for number in range(9))
+        await goes(next(one for one in followers if crc32(one.encode()) % 2), "shard-0/host-1")
+
+        trusting = ssl.create_default_context(cafile=first.folder / "proxy-ca.pem")
+        header = b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n"
+        assert await visit(first, devices[0], port=8884, tls=trusting, first=header) is None
+        trusting.load_cert_chain(balancer.folder / "haproxy.pem")
+        assert await visit(first, devices[0], port=8884, tls=trusting, first=header)
+        await first.logs("192.0.2.1")
+
+        await first.stop(signal.SIGKILL)
+        await goes(devices[0], "shard-0/host-2")
+        assert [await visit(second, device) for device in devices] == [True, True]
+        assert await second.stop() == 0
