@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from broker_ext.bridges.bridges import Bridges
 from broker_ext.config.settings import Settings
@@ -28,14 +28,16 @@ from broker_ext.retention.limits import Retention
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Rules
+from broker_ext.routing.shared_log import SharedLog
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Groups
+from broker_ext.sessions.home_shard import HomeShard
 from broker_ext.sessions.reissued import ReissuedLetters
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.wills import Wills
 from broker_ext.sinks.sinks import Sinks
-from storage.api import Cause, Expire, Headroom, Store
+from storage.api import Cause, Expire, Headroom, Store, WillHeader
 from storage.api.errors import RecordDamaged, StoreError
 from storage.commit.committer import Committer
 from storage.commit.timekeeper import continue_time, follow_wall_clock, save_time
@@ -56,6 +58,33 @@ CLOSE_S: Final = 2.0
 """Time that clients have to read their last answers and close, when the broker stops."""
 
 
+class BrokerShard(SharedLog, HomeShard, ShardView, Protocol):
+    """The shard that a broker is. The broker calls these methods in their order."""
+
+    def attach(self, broker: Broker, wills: Iterable[WillHeader]) -> None:
+        """Use the parts of a broker.
+
+        wills: all that the store had when it was opened.
+        """
+        ...
+
+    async def load(self) -> None:
+        """Read the shard's rows, and connect to the log. Raises StoreError."""
+        ...
+
+    async def catch_up(self) -> None:
+        """Read the log to its end, and fence the shard's last process. Raises StoreError."""
+        ...
+
+    async def flush(self) -> None:
+        """Wait a few seconds at most for the log to take all that waits: the broker stops."""
+        ...
+
+    async def close(self) -> None:
+        """Stop reading and writing, and add the position to the open batch. Idempotent."""
+        ...
+
+
 class Broker:
     """The durable half of a broker. Call ``start`` and ``load`` before the listeners bind.
 
@@ -65,10 +94,15 @@ class Broker:
     """
 
     def __init__(
-        self, store: Store, settings: Settings, clock: Clock, cluster: Cluster | None = None
+        self,
+        store: Store,
+        settings: Settings,
+        clock: Clock,
+        cluster: Cluster | None = None,
+        shard: BrokerShard | None = None,
     ) -> None:
         self.cluster = cluster
-        self.shard: ShardView | None = None
+        self.shard = shard
         self.is_loaded = False
         self.store = store
         self.settings = settings
@@ -84,6 +118,8 @@ class Broker:
         clocks = ClockReading.of(self.clock, int(self.settings.max_downtime_s * 1000))
         opened = await self.store.open(now_ms=self.clock.now_ms(), clocks=clocks)
         continue_time(self.clock, opened)
+        if self.settings.shards is not None:  # the shards of a host share its disk
+            opened = replace(opened, bytes_max=opened.bytes_max // self.settings.shards.count)
         log_state = opened.log
         if opened.minted:
             level = logging.INFO if opened.minted == "created" else logging.WARNING
@@ -114,6 +150,7 @@ class Broker:
             allows_name=lambda topic: settings.allows_name(topic) or topic.startswith(PREFIX),
             queues_qos0=settings.queue_qos0,
         )
+        router.shared_log = self.shard
         self.groups = Groups(router, settings, losses)
         self.history = History(router, settings.history_filters, log_state)
         self.wills = Wills(router, settings, self.events)
@@ -127,12 +164,13 @@ class Broker:
             losses,
             announcer.presence,
             announcer.receipts,
+            self.shard,
         )
         self.registry = Registry(parts, self.wills)
         self.connection_set = ConnectionSet(self.registry, self.events)
         self.sinks = Sinks(router, settings, losses, log_state)
         self.bridges = Bridges(self.connection_set, log_state.db_id)
-        self.reissued = ReissuedLetters(self.committer, self.groups, self._online)
+        self.reissued = ReissuedLetters(self.committer, self.groups, self.online)
         router.load(opened.filters)
         self.wills.load(tuple(will for will in opened.wills if will.client_id[:1] != b"\0"))
         # without filters and wills, which may be as many as the sessions
@@ -146,13 +184,16 @@ class Broker:
             announcer.reports,
         )
         self.retention = Retention(consumers, settings, losses, self.metrics, self.bytes_max)
+        if self.shard is not None:
+            self.wills.shard = self.shard
+            self.shard.attach(self, opened.wills)
 
     def _other_records(self) -> list[Record]:
         """Return the records of the consumers that are not sessions."""
         groups = (group.record for group in self.groups.groups.values() if group.durable)
         return [*groups, *(sink.record for sink in self.sinks.sinks), *self.bridges.records()]
 
-    def _online(self, client_id: bytes) -> Session | None:
+    def online(self, client_id: bytes) -> Session | None:
         """Return the session of a connected client or bridge."""
         return self.registry.owners.get(client_id) or self.bridges.online(client_id)
 
@@ -169,6 +210,9 @@ class Broker:
 
     async def _fit_limits(self, bytes_max: int) -> None:
         """Lower the default limits that a small disk has no space for."""
+        if self.shard is not None and bytes_max:
+            # a power of two, so that all shards keep the same retained messages as a rule
+            bytes_max = 1 << bytes_max.bit_length() - 1
         lowered: dict[str, Any] = self.settings.fitted_to(bytes_max)
         if "max_dead_bytes" in lowered:  # a lower default must not delete what is stored
             stored = (queue.dead_bytes for queue in await self.store.outbox.backlog())
@@ -182,12 +226,17 @@ class Broker:
 
     async def load(self) -> None:
         """Read what has to be in memory, such as retained messages, and start the timers."""
+        if self.shard is not None:
+            await self.shard.load()
         await self.losses.load(self.committer, self.history.generation)
         await self.retained.load(self.store)
         await self.announcer.reports.load()
         await self._load_history()
         await self.groups.load()
         await self.sinks.start()
+        if self.shard is not None:
+            # before any session is acquired: the log may have QoS 2 packet ids for its record
+            await self.shard.catch_up()
         await self.bridges.start()
         await self.announcer.start()
         settings = self.settings
@@ -224,6 +273,8 @@ class Broker:
         # so clients send them again.
         self.bridges.stop_reading()
         await self.connection_set.stop_reading()
+        if self.shard is not None:
+            await self.shard.flush()
         await self._drain()
         await asyncio.gather(self.sinks.stop(), self.bridges.stop())
         # The next owner of a cluster waits for the store to close. Closing a fleet's sockets first
@@ -233,6 +284,9 @@ class Broker:
             await self.history.close()
             self.groups.stop()
             await self.wills.settle()
+            if self.shard is not None:
+                await self._drain()  # the last events enter the log after their commit
+                await self.shard.close()
             if self.is_writing:
                 save_time(self.committer)
             await self._drain()
@@ -297,6 +351,7 @@ class Broker:
     def is_writing(self) -> bool:
         """Whether what clients send is stored now, and can be acknowledged."""
         is_stuck = self.cluster is not None and bool(self.cluster.trouble)
+        is_stuck |= self.shard is not None and bool(self.shard.log_state().trouble)
         return self.committer.failing_since is None and not is_stuck
 
     @property

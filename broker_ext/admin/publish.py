@@ -27,6 +27,7 @@ from broker_ext.wire import (
     check_text,
     check_topic,
 )
+from storage.api import RETAINED, Entry
 
 EXPIRY_S_MAX: Final = (1 << 32) - 1
 """The largest Message Expiry Interval of MQTT 5."""
@@ -69,6 +70,10 @@ async def publish(  # noqa: PLR0913 - each is a key of the request
     has_subscribers, offset = not audience.is_empty, committer.last + 1
     expires_ms = broker.clock.now_ms() + expiry_s * 1000 if expiry_s else 0
     broker.metrics.published += 1
+    if (shared_log := broker.router.shared_log) is not None:
+        flags = RETAINED if retain else 0
+        await shared_log.publish(Entry(0, name, content, qos, flags, b"", expires_ms, properties))
+        return {"offset": 0, "has_subscribers": True}  # no shard knows the others' subscribers
     is_stored = broker.router.publish(
         name, content, qos, retain=retain, expires_ms=expires_ms, properties=properties
     )

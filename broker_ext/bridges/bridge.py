@@ -37,7 +37,7 @@ from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.metrics.bridges import BridgeMetrics
 from broker_ext.metrics.counters import DropReason
 from broker_ext.wire import Connack
-from storage.api import LostBacklog
+from storage.api import RETAINED, Entry, LostBacklog
 from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable.bridges")
@@ -71,6 +71,7 @@ class Bridge:
         self.link: BridgeLink | None = None
         self._connection_set = connection_set
         self._router = registry.router
+        self._last_state = b""
         self._losses = registry.losses
         self._clock = registry.committer.clock
         self.since_ms = self._clock.now_ms()
@@ -293,5 +294,12 @@ class Bridge:
         """Retain the state on this broker. The bridge's own No Local keeps it from crossing."""
         topic = self.options.local_state_topic.encode()
         retained = self._router.retained.get(topic)
-        if topic and (retained is None or retained.payload != state):
+        if not topic:
+            return
+        if (shared_log := self._router.log_for(topic)) is not None:
+            # an earlier state may still be on its way through the log
+            if state != self._last_state:
+                shared_log.publish(Entry(0, topic, state, 1, RETAINED, self.options.session_id))
+        elif retained is None or retained.payload != state:
             self._router.publish(topic, state, 1, retain=True, origin=self.options.session_id)
+        self._last_state = state

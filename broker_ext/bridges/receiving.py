@@ -90,4 +90,4 @@ class BridgeReceiver:
         self._client.metrics.drop(DropReason.PUBLISH_DENIED)
         if packet.qos:
             head = PUBACK_HEAD if packet.qos == 1 else PUBREC_HEAD
-            self._client.peer.acknowledge(head + PACKET_ID[packet.packet_id], stored=False)
+            self._publisher.answer(head + PACKET_ID[packet.packet_id])

@@ -54,7 +54,7 @@ def check(config: Settings) -> None:
     StoreUnusable, ValueError."""
     cluster = config.cluster
     assert cluster is not None
-    _login(cluster).options(cluster.servers[0])
+    login_of(cluster).options(cluster.servers[0])
     least = 4 * (config.commit_bytes_max + config.max_packet_bytes)
     if cluster.log_max_bytes is not None and cluster.log_max_bytes < least:
         raise ValueError(
@@ -63,7 +63,9 @@ def check(config: Settings) -> None:
         )
 
 
-def _login(settings: ClusterSettings) -> Login:
+def login_of(settings: ClusterSettings) -> Login:
+    """Return how a node logs in to NATS."""
+
     def file(name: str) -> Path | None:
         return Path(name).expanduser() if name else None
 
@@ -122,7 +124,7 @@ class ClusterNode:
             node=settings.name,
             must_sync=self._must_sync,
             bytes_max=settings.log_max_bytes,
-            **asdict(_login(settings)),
+            **asdict(login_of(settings)),
         )
         self._opened.push_async_callback(self._log.close)
         self._replica = replica = ReplicatedStore(

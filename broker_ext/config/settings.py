@@ -8,7 +8,7 @@ field here, a row on the page, and the code that uses it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import Field, dataclass, field, fields
+from dataclasses import Field, dataclass, field, fields, replace
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from broker_ext.config.access import AccessSettings, access_settings
@@ -361,6 +361,12 @@ class Settings:
             and 0 < bytes_max // part < getattr(self, name) == OPTIONS[name].default
         }
 
+    def of_shard(self) -> Settings:
+        """Return the options without those that only shard 0 acts on, if this is another shard."""
+        if self.shards is None or not self.shards.index:
+            return self
+        return replace(self, sinks=(), bridges=(), history_filters=())
+
     def allows_name(self, name: bytes) -> bool:
         """Whether a topic name or a topic filter is neither too long nor too deep."""
         return len(name) <= self.max_topic_bytes and name.count(b"/") < self.max_topic_levels
@@ -413,7 +419,12 @@ def read_settings(given: object) -> Settings:
         for name in dict.fromkeys((*Headroom._fields, *PARTS_OF_DISK))
         if options.get(name) == OPTIONS[name].default
     )
-    return Settings(**settings, pinned_defaults=pinned)
+    read = Settings(**settings, pinned_defaults=pinned)
+    if read.shards is not None:
+        read.shards.check_limits(read.max_packet_bytes, read.max_topic_bytes)
+        if read.cluster is not None and read.cluster.server_reference:
+            raise ValueError("cluster.server_reference cannot be used with shards")
+    return read
 
 
 def _refuse_a_key(is_given: bool, file: object, variable: object) -> None:

@@ -15,6 +15,8 @@ from broker_ext.config.validation import (
 
 SHARDS_MAX: Final = 64
 LOG_BYTES_MIN: Final = 1 << 20
+TOPIC_BYTES_MAX: Final = 65_000
+"""The private copies of groups have a prefix before their topics."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,15 @@ class ShardSettings:
         if self.index is not None:
             check_number("index", self.index, 0, self.count - 1)
 
+    def check_limits(self, packet_bytes_max: int, topic_bytes_max: int) -> None:
+        """Raise ValueError unless shards can keep the largest messages of other options."""
+        if self.log_max_bytes < (least := self.count * packet_bytes_max):
+            raise ValueError(
+                f"shards: log_max_bytes must be at least {least}, max_packet_bytes for each shard"
+            )
+        if topic_bytes_max > TOPIC_BYTES_MAX:
+            raise ValueError(f"with shards, max_topic_bytes must be at most {TOPIC_BYTES_MAX}")
+
 
 ShardsSection: TypeAlias = Annotated[
     ShardSettings, ValueFormat((dict, int), "a number or a mapping")
@@ -52,7 +63,7 @@ ShardsSection: TypeAlias = Annotated[
 
 def shard_settings(configured: dict[str, Any] | int) -> ShardSettings:
     """Read the option ``shards``; a number is its ``count``. Raises ValueError."""
-    given = configured if isinstance(configured, dict) else {"count": configured}
+    given: dict[str, Any] = configured if isinstance(configured, dict) else {"count": configured}
     try:
         given = read_values(option_types(ShardSettings), given)
         if "count" not in given:

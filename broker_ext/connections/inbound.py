@@ -260,22 +260,18 @@ class Inbound:
         MQTT 3.1.1 cannot refuse a message, so there it is acknowledged [MQTT-3.3.5-2].
         """
         connection, packet_id = self._connection, packet.packet_id
-        received = self._session.publisher.inbound
-        if packet.qos == 2 and packet_id in received:
+        publisher = self._session.publisher
+        if packet.qos == 2 and packet_id in publisher.inbound:
             reason = Reason.SUCCESS  # a repetition of a message that was taken
         elif reason and (connection.mqtt5 is None or not packet.qos):
             self._metrics.drop(DropReason.PUBLISH_DENIED)
             reason = Reason.SUCCESS
         if packet.qos == 1:
-            connection.acknowledge(
-                encode(Puback(packet_id, reason), connection.version), stored=False
-            )
+            publisher.answer(encode(Puback(packet_id, reason), connection.version))
         elif packet.qos == 2:
             if not reason:
-                received.add(packet_id)
-            connection.acknowledge(
-                encode(Pubrec(packet_id, reason), connection.version), stored=False
-            )
+                publisher.inbound.add(packet_id)
+            publisher.answer(encode(Pubrec(packet_id, reason), connection.version))
 
     # ----------------------------------------------------------------------------- other packets
 

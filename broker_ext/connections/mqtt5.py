@@ -11,6 +11,7 @@ from typing import Final
 from broker_ext.config.settings import Settings
 from broker_ext.connections.aliases import Aliases, AliasesIn
 from broker_ext.connections.authentication import Authentication
+from broker_ext.routing.private import PRIVATE
 from broker_ext.routing.topics import filter_of
 from broker_ext.wire import (
     NO_REASON_STRING,
@@ -167,6 +168,8 @@ def not_available(topic_filter: bytes, identifier: int, settings: Settings) -> i
     if not valid_filter(topic_filter) or not settings.allows_name(unshared(topic_filter)):
         return Reason.TOPIC_FILTER_INVALID
     if is_shared(topic_filter) and filter_of(topic_filter) is None:
+        return Reason.TOPIC_FILTER_INVALID
+    if settings.shards is not None and unshared(topic_filter).startswith(PRIVATE):
         return Reason.TOPIC_FILTER_INVALID
     if identifier and not settings.subscription_identifiers:
         return Reason.SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED

@@ -54,7 +54,8 @@ class Announcer:
         self.presence = self._presence if settings.events else None
         self.receipts = receipts if settings.receipts else None
         self.reports = Reports(receipts, has_events=settings.events)
-        if settings.receipts:
+        # no shard can tell that a message has no subscriber on any other
+        if settings.receipts and settings.shards is None:
             router.has_receipts, router.on_routed = receipts.wants, receipts.routed
         if settings.events or settings.receipts:
             losses.on_recorded = self._loss_recorded

@@ -19,6 +19,7 @@ import msgspec
 
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.router import Router
+from storage.api import Entry
 from storage.api.reports import BRIDGE
 
 log = logging.getLogger("amqtt_durable.receipts")
@@ -92,7 +93,7 @@ class EventPublisher:
         """
         topic = b"%s%s/%s" % (PREFIX, kind.encode(), level_of(name))
         audience = self.router.audience(topic)
-        if audience is None or audience.is_empty:
+        if audience is None or (audience.is_empty and self.router.shared_log is None):
             return False
         committer = self.committer
         at_ms = committer.timeline.date_of(at_ms or committer.clock.now_ms())
@@ -124,6 +125,10 @@ class EventPublisher:
         if self._is_publishing:
             return
         waiting, publish = self._waiting, self.router.publish
+        if waiting and self.router.shared_log is not None:
+            events = [Entry(0, topic, data, QOS, properties=more) for topic, data, more in waiting]
+            waiting.clear()
+            self.router.shared_log.publish_after_commit(events)
         self._is_publishing = True
         try:
             while waiting:

@@ -74,8 +74,7 @@ class Context:
             return
         if qos is None:
             qos = 0 if topic.startswith("$SYS/") else 2
-        if self._broker.router.publish(topic.encode(), bytes(data), qos):
-            await self._committed()
+        await self._broker.router.publish_and_wait(topic.encode(), bytes(data), qos)
 
     async def _retain(
         self,
@@ -91,13 +90,9 @@ class Context:
         _check(topic_name, qos or 0)
         if self._broker.registry.stopping:
             _not_serving(self._broker, topic_name, qos)
-        elif self._broker.retained.keep(topic_name.encode(), bytes(data or b""), qos or 0):
-            await self._committed()
-
-    async def _committed(self) -> None:
-        done = asyncio.Event()
-        self._broker.committer.after(done.set)
-        await done.wait()
+        else:
+            router = self._broker.router
+            await router.retain_and_wait(topic_name.encode(), bytes(data or b""), qos or 0)
 
     async def _add_subscription(self, subscription: tuple[str, int], session: SessionView) -> int:
         """Implement ``context.add_subscription``. Returns the SUBACK return code.
@@ -298,16 +293,17 @@ class _RetainedMessages(MutableMapping[str, RetainedApplicationMessage]):
     def __init__(self, context: Context, broker: Broker) -> None:
         self._context = context
         self._retained = broker.retained
+        self._router = broker.router
 
     def __getitem__(self, topic: str) -> RetainedApplicationMessage:
         return RetainedView(self._retained.messages[topic.encode()], self._context.session_of)
 
     def __setitem__(self, topic: str, message: RetainedApplicationMessage) -> None:
         _check(topic, message.qos or 0)
-        self._retained.keep(topic.encode(), bytes(message.data or b""), message.qos or 0)
+        self._router.retain(topic.encode(), bytes(message.data or b""), message.qos or 0)
 
     def __delitem__(self, topic: str) -> None:
-        if not self._retained.keep(topic.encode(), b"", 0):
+        if not self._router.retain(topic.encode(), b"", 0):
             raise KeyError(topic)
 
     def __iter__(self) -> Iterator[str]:

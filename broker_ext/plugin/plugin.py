@@ -48,11 +48,14 @@ from broker_ext.plugin.process import (
     read_by,
     refuse_to_start,
     reload_on_hangup,
+    restart_process,
     script_config_file,
     watch_listeners,
 )
 from broker_ext.plugin.requires import SeamError, broker_of
 from broker_ext.plugin.session_db import clear_queue
+from broker_ext.shards.directory import check_directory
+from broker_ext.shards.sockets import ShardSockets
 from broker_ext.sinks.dispatcher import Destination
 from broker_ext.sinks.sink import sender_of
 from broker_ext.sinks.sinks import reload_senders
@@ -61,6 +64,7 @@ from storage.api import Store
 from storage.api.errors import StoreError
 from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
 from storage.commit.queues import LEASE_MS, Producer, Worker
+from storage.disk.store import DurableStore
 from storage.encryption.keys import Keyring, read_keys
 from storage.outbox.schedule import Schedule
 from storage.system.clock import Clock, SystemClock
@@ -68,6 +72,7 @@ from storage.system.tasks import Tasks
 
 if TYPE_CHECKING:
     from broker_ext.cluster.node import ClusterNode
+    from broker_ext.shards.shard import Shard
 
 log = logging.getLogger("amqtt_durable")
 
@@ -95,6 +100,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._is_listening = False
         self._member: ClusterNode | None = None
         """None outside a cluster, where its module is not imported."""
+        self._own_shard: Shard | None = None
+        """None without shards, likewise."""
         self._rekeying: Rekeying | None = None
         """Only if the store is encrypted."""
         self._access: AccessControl | None = None
@@ -222,6 +229,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
     def _prepare(self, clock: Clock) -> AccessControl:
         """Do all that needs no store. Raises OSError, SeamError, ValueError."""
         amqtt_broker = self._amqtt_broker
+        if self.config.shards is not None and self.config.shards.index is None:
+            raise ValueError("shards need their supervisor: start with `amqtt-durable serve`")
+        check_directory(self._data, self.config.shards)
         reload_on_hangup(amqtt_broker, self.reload)
         if (file := script_config_file()) is not None:
             honour_listeners(amqtt_broker, read_config(file, FullLoader).get("listeners") or {})
@@ -264,8 +274,11 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
                 must_sync = config.durability == "fsync"
                 self._member = ClusterNode(config.cluster, self._lifecycle, must_sync=must_sync)
-                store = await self._member.join(disk, clock, ports(self._amqtt_broker))
-            starting = Broker(store, self._settings(), clock, self._member)
+                store = await self._member.join(
+                    disk, clock, ports(self._amqtt_broker), ShardSockets.of(config)
+                )
+            self._own_shard = self._shard(disk)
+            starting = Broker(store, self._settings(), clock, self._member, self._own_shard)
             self._events = starting.events
             if keyring is not None:
                 self._rekeying = Rekeying(disk, self._some_keys)
@@ -297,6 +310,21 @@ class DurableSessionPlugin(BasePlugin[Any]):
         if self._member is None:
             self._answer_operators(broker)
         watch_listeners(self._amqtt_broker, self.on_broker_pre_shutdown)
+
+    def _shard(self, disk: DurableStore) -> Shard | None:
+        """Make the shard that this broker is, if it is one."""
+        if self.config.shards is None:
+            return None
+        from broker_ext.shards.shard import Shard  # noqa: PLC0415 - it needs the extra `cluster`
+
+        # a cluster's own log has every commit, and `fsync` has synced it
+        is_synced = self.config.cluster is not None or self.config.durability == "fsync"
+        return Shard(
+            self.config,
+            keys=lambda: disk.keyring,
+            sync=None if is_synced else disk.sync,
+            give_way=restart_process,
+        )
 
     def _take_over(self, broker: Broker, access: AccessControl) -> None:
         """Put our parts in place of amqtt's connections and contexts. Raises SeamError."""
@@ -348,6 +376,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
             failures = await access.reload()
         if self._member is not None:
             failures += self._member.reload()
+        if self._own_shard is not None:
+            failures += self._own_shard.reload()
         failures += reload_diallers(self._diallers.values())
         if self.broker is not None:
             self.broker.bridges.retry_now()
@@ -410,9 +440,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     def _settings(self) -> Settings:
         """Return the options, and those about sessions in amqtt's own configuration."""
-        amqtt = self._amqtt_broker.config
+        amqtt, config = self._amqtt_broker.config, self.config
         return replace(
-            self.config,
+            config if config.shards is None else config.of_shard(),
             session_expiry_interval_s=amqtt.session_expiry_interval,
             timeout_disconnect_delay_s=float(amqtt.timeout_disconnect_delay or 0),
         )

@@ -10,6 +10,8 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Final
 
+from storage.api import Entry
+
 PRIVATE: Final = b"$shard/"
 """No client may subscribe to a topic that begins with this."""
 _DIGITS: Final = 16
@@ -32,3 +34,11 @@ def private_filter(name: bytes) -> bytes:
 def plain_topic(topic: bytes) -> bytes:
     """Return a topic as it was published, whether it is that of a copy or not."""
     return topic[PREFIX_BYTES:] if topic.startswith(PRIVATE) else topic
+
+
+def plain_entry(entry: Entry) -> Entry:
+    """Return a message with its ``plain_topic``."""
+    if not entry.topic.startswith(PRIVATE):
+        return entry
+    # a named tuple's own __new__ and _replace are Python functions
+    return tuple.__new__(Entry, (entry.offset, entry.topic[PREFIX_BYTES:], *entry[2:]))

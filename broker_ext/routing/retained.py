@@ -123,6 +123,10 @@ class RetainedStore:
             return None
         return message
 
+    def after(self, topic: bytes) -> Iterator[Entry]:
+        """Iterate over the messages of later topics in order, while nothing changes."""
+        return (self._topics.values[name] for name in self._topics.after(topic))
+
     @property
     def looks(self) -> int:
         """How many topics all searches have looked at."""

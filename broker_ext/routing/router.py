@@ -12,6 +12,7 @@ nobody had, each route is matched again at its next use.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -20,8 +21,10 @@ from typing import Final
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.routing.audience import Audience, FilterSubscribers, Receiver
 from broker_ext.routing.options import options_of
+from broker_ext.routing.private import plain_topic
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.rules import Rules
+from broker_ext.routing.shared_log import LOCAL, SharedLog
 from storage.api import LATEST, RETAINED, Entry, Subscription
 from storage.commit.committer import Committer
 from storage.rows.names import NameCache
@@ -78,6 +81,8 @@ class Router:
         """Called before a message of ``Route.has_receipts`` is delivered. Returns whether it has
         added to the open batch."""
         self.has_receipts: Callable[[bytes], bool] = lambda _: False
+        self.shared_log: SharedLog | None = None
+        """None = there are no shards."""
         self.retained = retained
         self.metrics = metrics
         self.rules = rules
@@ -193,15 +198,21 @@ class Router:
         """Return the route of a topic, None = it is too long, or has too many levels."""
         route = self._routes.get(topic)
         if route is None:
-            if not self._allows_name(topic):
+            plain = topic if self.shared_log is None else plain_topic(topic)
+            if not self._allows_name(plain):
                 return None
-            route = Route(self.rules.expire_after_ms(topic), self.rules.keeps_latest(topic))
+            route = Route(self.rules.expire_after_ms(plain), self.rules.keeps_latest(plain))
             route.has_receipts = self.has_receipts(topic)
             self._routes.keep(topic, route, len(topic))
         if route.filters_added != self._filters_added:
             route.filters_added = self._filters_added
             route.matching = tuple(self._places.match(topic))
         return route
+
+    def subscribers_of_topic(self) -> Callable[[bytes], object]:
+        """Return a function that is true for a topic that any filter matches. It remembers nothing,
+        so a shard pays little for the topics of the others."""
+        return self._places.match
 
     def audience(self, topic: bytes, origin: bytes = b"") -> Audience | None:
         """Return the receivers of a message of this client, None = the topic has no route."""
@@ -236,14 +247,16 @@ class Router:
         expires_ms: int = 0,
         properties: bytes = b"",
         saves_packet_id: bool = False,
+        flags: int = 0,
     ) -> bool:
-        """Deliver, log and retain one message.
+        """Deliver, log and retain one message. With shards, this is for this shard alone.
 
         origin: the publisher's client id, for No Local.
         expires_ms: when the message expires. 0 = never.
         properties: the encoded properties that subscribers get.
         saves_packet_id: the message has QoS 2, and the caller stores its packet id with the open
             batch.
+        flags: RETAINED for the copy of a message that is retained under another topic.
 
         Returns whether the message is stored. Then it is acknowledged after the commit of the open
         batch, and not before (P1).
@@ -254,7 +267,7 @@ class Router:
             self.metrics.drop(DropReason.PUBLISH_DENIED)
             return False
         audience = self._audience(route.matching, origin)
-        stored, flags = False, 0
+        stored = False
         if retain:
             stored = self.retained.keep(topic, payload, qos, origin, expires_ms, properties)
             flags = RETAINED
@@ -288,6 +301,43 @@ class Router:
             receiver.deliver(entry, min(qos, granted), options)
         self._unsaved = None
         return stored
+
+    def log_for(self, topic: bytes) -> SharedLog | None:
+        """Return the shared log, if the messages of a topic go through it."""
+        return None if topic.startswith(LOCAL) else self.shared_log
+
+    async def publish_and_wait(self, topic: bytes, payload: bytes, qos: int) -> None:
+        """Publish a message of the broker or a plugin, and wait until it is safe."""
+        if (shared_log := self.log_for(topic)) is not None:
+            await shared_log.publish(Entry(0, topic, payload, qos))
+        elif self.publish(topic, payload, qos):
+            await self._committed()
+
+    def retain(self, topic: bytes, payload: bytes, qos: int) -> bool:
+        """Retain a message without delivering it, or remove one (empty payload).
+
+        Returns whether that changes anything.
+        """
+        shared_log = self.log_for(topic)
+        if shared_log is None:
+            return self.retained.keep(topic, payload, qos)
+        shared_log.retain(Entry(0, topic, payload, qos))
+        return bool(payload) or topic in self.retained.messages
+
+    async def retain_and_wait(self, topic: bytes, payload: bytes, qos: int) -> bool:
+        """Like ``retain``, and wait until the change is safe."""
+        shared_log = self.log_for(topic)
+        if shared_log is not None:
+            changes = bool(payload) or topic in self.retained.messages
+            await shared_log.retain(Entry(0, topic, payload, qos))
+        elif changes := self.retained.keep(topic, payload, qos):
+            await self._committed()
+        return changes
+
+    async def _committed(self) -> None:
+        done = asyncio.Event()
+        self.committer.after(done.set)
+        await done.wait()
 
     def awaits_commit(self, entry: Entry) -> bool:
         """Whether a message that a receiver is just given must wait for the open batch's commit.

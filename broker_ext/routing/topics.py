@@ -57,6 +57,11 @@ class TopicTree(Generic[T]):
             self._names.add(topic)
         self.values[topic] = value
 
+    def after(self, topic: bytes) -> Iterator[bytes]:
+        """Iterate over the later topics, in their order. Nothing may change meanwhile."""
+        later: Iterator[bytes] = self._names.irange(topic, inclusive=(False, True))
+        return later
+
     def drop(self, topic: bytes) -> None:
         """Remove a topic, if it is there."""
         if self.values.pop(topic, None) is not None:

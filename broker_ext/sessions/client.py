@@ -19,6 +19,7 @@ from storage.api.errors import ResumeHistoryUnavailable
 
 if TYPE_CHECKING:
     from broker_ext.sessions.groups import Groups
+    from broker_ext.sessions.home_shard import HomeShard
 
 log = logging.getLogger("amqtt_durable.session")
 
@@ -43,6 +44,7 @@ class BrokerParts(NamedTuple):
 
     presence: None = the option ``events`` is off.
     receipts: None = the option ``receipts`` is empty.
+    shard: None = there are no shards.
     """
 
     router: Router
@@ -52,6 +54,7 @@ class BrokerParts(NamedTuple):
     losses: Losses
     presence: Presence | None = None
     receipts: Receipts | None = None
+    shard: HomeShard | None = None
 
 
 class Client:

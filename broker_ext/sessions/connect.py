@@ -226,8 +226,7 @@ class Registry:
     async def connect(self, connection: Peer, packet: Connect) -> None:
         """Handle a CONNECT: authenticate, take a turn, take over, answer, and start the session."""
         if not packet.client_id and (packet.clean_start or connection.version == 5):
-            assigned = b"auto-" + os.urandom(12).hex().encode()  # [MQTT-3.1.3-6]
-            packet = packet._replace(client_id=assigned)
+            packet = packet._replace(client_id=self._new_client_id())  # [MQTT-3.1.3-6]
         client_id = packet.client_id
         refusal = self._refusal(connection, packet)
         if refusal is not None:
@@ -257,11 +256,21 @@ class Registry:
         finally:
             too_late.cancel()
 
+    def _new_client_id(self) -> bytes:
+        while True:
+            client_id = b"auto-" + os.urandom(12).hex().encode()
+            if self.is_home(client_id):
+                return client_id
+
+    def is_home(self, client_id: bytes) -> bool:
+        """Return whether this broker keeps the session of a client id. A shard keeps only some."""
+        return self.parts.shard is None or self.parts.shard.is_home(client_id)
+
     def _refusal(self, connection: Peer, packet: Connect) -> Reason | None:
         """Return why a CONNECT is refused before authentication, None = it is not."""
         if not 0 < len(packet.client_id) <= self.settings.max_client_id_bytes:
             return Reason.CLIENT_IDENTIFIER_NOT_VALID  # [MQTT-3.1.3-8]
-        if self.stopping:
+        if self.stopping or not self.is_home(packet.client_id):
             return Reason.SERVER_UNAVAILABLE
         return connection.refusal(packet)
 
@@ -366,6 +375,8 @@ class Registry:
         is_stored: the client id has a record. The caller knows this only if the session may be
             transient.
         """
+        if self.parts.shard is not None:
+            await self.parts.shard.save_packet_ids(request.packet.client_id)
         if request.expiry_s != 0 or (is_stored and not request.packet.clean_start):
             return await self._durable(request)
         if is_stored:  # delete the old session first [MQTT-3.1.2-6]

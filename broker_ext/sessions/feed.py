@@ -52,6 +52,11 @@ STORED_SESSION: Final = ReasonString(
     b"resume: 400 stored-session", ((b"resume", b"400 stored-session"),)
 )
 """A stored session has a position already."""
+OTHER_SHARD: Final = ReasonString(
+    b"resume: 400 other-shard: with shards, the client id must begin with 'follower'",
+    ((b"resume", b"400 other-shard"),),
+)
+"""Only shard 0 has the history for followers."""
 NOT_RESUMABLE: Final = b"history_filters does not cover every filter: a resume will get 410"
 """Reason String of a SUBACK that grants such filters."""
 

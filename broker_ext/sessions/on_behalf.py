@@ -48,8 +48,10 @@ async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
     """Subscribe a client, online or offline. Returns the SUBACK return code.
 
     If the client has no session, a durable one is made. It belongs to the first user who connects
-    with this client id.
+    with this client id. Plugins run on every shard, and only the client's own one does this.
     """
+    if not registry.is_home(client_id):
+        return grant.qos
     if client_id not in registry.owners:
         try:
             async with registry.turn(client_id):

@@ -18,7 +18,7 @@ from broker_ext.wire import (
 )
 
 
-def _answer(qos: int, packet_id: int, reason: int) -> bytes:
+def encode_answer(qos: int, packet_id: int, reason: int) -> bytes:
     """Encode a PUBACK or PUBREC of MQTT 5 with a reason code."""
     return encode(Puback(packet_id, reason) if qos == 1 else Pubrec(packet_id, reason), 5)
 
@@ -56,7 +56,7 @@ class Publisher:
             if qos and self.peer.version == 5:
                 reason = self._reason(topic, payload, qos, properties, retain=retain)
                 if reason >= Reason.UNSPECIFIED_ERROR:
-                    self.peer.acknowledge(_answer(qos, packet_id, reason), stored=False)
+                    self.peer.acknowledge(encode_answer(qos, packet_id, reason), stored=False)
                     return
             stored = self.router.publish(
                 topic,
@@ -71,7 +71,11 @@ class Publisher:
         if qos == 0:
             return
         if qos == 1:
-            data = _answer(1, packet_id, reason) if reason else PUBACK_HEAD + PACKET_ID[packet_id]
+            data = (
+                encode_answer(1, packet_id, reason)
+                if reason
+                else PUBACK_HEAD + PACKET_ID[packet_id]
+            )
             self.peer.acknowledge(data, stored=stored)
             return
         if packet_id not in self.inbound:
@@ -79,8 +83,12 @@ class Publisher:
             if self.record is not None:
                 self.record.receive_inbound(packet_id)
                 stored = True
-        data = _answer(2, packet_id, reason) if reason else PUBREC_HEAD + PACKET_ID[packet_id]
+        data = encode_answer(2, packet_id, reason) if reason else PUBREC_HEAD + PACKET_ID[packet_id]
         self.peer.acknowledge(data, stored=stored)
+
+    def answer(self, data: bytes) -> None:
+        """Acknowledge or refuse a message that is not routed, after all earlier answers."""
+        self.peer.acknowledge(data, stored=False)
 
     def needs_space(self, packet: Publish) -> bool:
         """Return whether a PUBLISH would add a promised message to the store."""

@@ -89,7 +89,8 @@ class Session:
         self.durable = self.consumer_id != 0
 
         client = self.client = Client(parts, request, durable=self.durable)
-        self.publisher = Publisher(client, snapshot.inbound)
+        make_publisher = Publisher if parts.shard is None else parts.shard.publisher
+        self.publisher = make_publisher(client, snapshot.inbound)
         subscriber = self.subscriber = Subscriber(client, snapshot, needs_bind=needs_bind)
         self.subscriptions = Subscriptions(subscriber)
         self.denials = self.subscriptions.denials

@@ -18,7 +18,7 @@ from broker_ext.history.record import Record
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import Denials
-from broker_ext.sessions.feed import FEEDS_MAX, STORED_SESSION, Ask, Feed, open_feed
+from broker_ext.sessions.feed import FEEDS_MAX, OTHER_SHARD, STORED_SESSION, Ask, Feed, open_feed
 from broker_ext.sessions.peer import REFUSED, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import NO_REASON_STRING, Reason, ReasonString
@@ -76,6 +76,8 @@ class Subscriptions:
             return self.subscribe_now(grants)
         codes: list[int] = []
         async with self._changing:
+            if not await self._has_read_shared_log():
+                return refused(grants)
             self.denials.allow([grant.filter for grant in grants if not grant.code])
             for begin in range(0, len(grants), FILTERS_AT_ONCE):
                 some = grants[begin : begin + FILTERS_AT_ONCE]
@@ -85,14 +87,34 @@ class Subscriptions:
                     codes += self.subscribe_now(some)
                 else:
                     codes += await self._subscribe(some, self._client.record)
+            await self._announce(grant.filter for grant in grants)
         self.finish_downgrades()
         return codes
+
+    async def _has_read_shared_log(self) -> bool:
+        """With shards, route what was published before a change. Returns False if that fails."""
+        client = self._client
+        if client.parts.shard is not None:
+            try:
+                await client.parts.shard.barrier(client.id)
+            except StoreError as error:
+                log.debug("session %r: its subscriptions are not changed: %s", client.id, error)
+                return False
+        return True
+
+    async def _announce(self, filters: Iterable[bytes]) -> None:
+        """With shards, wait until changed shared subscriptions are in force on all of them."""
+        other_shards = self._client.parts.groups.other_shards
+        if other_shards is not None:
+            await other_shards.announce(filter(is_shared, filters))
 
     def can_subscribe_now(self, grants: list[Grant]) -> bool:
         """Whether a SUBSCRIBE is small, has nothing to save, and waits for no other change."""
         if len(grants) > FILTERS_AT_ONCE or self._changing.locked() or self.denials.filters:
             return False
-        return self._client.record is None or all(map(self._changes_nothing, grants))
+        if self._client.record is None:
+            return self._client.parts.shard is None
+        return all(map(self._changes_nothing, grants))
 
     def _changes_nothing(self, grant: Grant) -> bool:
         name, qos, code, options, identifier, gives = grant
@@ -293,10 +315,13 @@ class Subscriptions:
         """
         codes: list[int] = []
         async with self._changing:
+            if not await self._has_read_shared_log():
+                return [REFUSED] * len(filters)
             for begin in range(0, len(filters), FILTERS_AT_ONCE):
                 if begin:
                     await asyncio.sleep(0)  # others have a turn, also if nothing is saved
                 codes += await self._unsubscribe(filters[begin : begin + FILTERS_AT_ONCE])
+            await self._announce(filters)
         return codes
 
     async def _unsubscribe(self, filters: list[bytes]) -> list[int]:
@@ -352,6 +377,10 @@ class Subscriptions:
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), STORED_SESSION
         if len(self._feeds) >= FEEDS_MAX:
             return refused(grants, Reason.QUOTA_EXCEEDED), NO_REASON_STRING
+        if (shards := self._client.parts.settings.shards) is not None and shards.index:
+            return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), OTHER_SHARD
+        if not await self._has_read_shared_log():
+            return refused(grants), NO_REASON_STRING
         feed, codes, reason_string = await open_feed(self._subscriber, grants, ask)
         if feed is not None:
             codes = self.subscribe_now(grants, feed)

@@ -44,9 +44,20 @@ from broker_ext.metrics.events import Events, text_of
 from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
 from broker_ext.sessions.backoff import Backoff
+from broker_ext.sessions.home_shard import HomeShard
 from broker_ext.sessions.peer import NODE_LOST, End, EndKind
 from broker_ext.sessions.session import Session
-from storage.api import OVERDUE, RETAINED, DelayWill, DropWill, Outcome, StoreWill, Will, WillHeader
+from storage.api import (
+    OVERDUE,
+    RETAINED,
+    DelayWill,
+    DropWill,
+    Entry,
+    Outcome,
+    StoreWill,
+    Will,
+    WillHeader,
+)
 from storage.api.errors import StoreError, StoreUnavailable
 
 log = logging.getLogger("amqtt_durable.wills")
@@ -115,6 +126,8 @@ class Wills:
         self.settings = settings
         self.permits: Callable[[Will, Session | None], Awaitable[bool | None]] | None = None
         """Asks the topic plugins, if there are some."""
+        self.shard: HomeShard | None = None
+        self._in_shared_log: dict[bytes, WillHeader] = {}  # by incarnation
         self._connected: dict[bytes, WillHeader] = {}  # by incarnation
         self._saving: dict[bytes, asyncio.Future[Outcome]] = {}
         self._waiting: dict[bytes, list[PendingWill]] = {}  # by client id
@@ -282,13 +295,14 @@ class Wills:
                 outcome = "damaged"
             elif answer := await self._is_permitted(will, session):
                 await self._has_capacity_to_write()
-                outcome = self._send_unless_outdated(will, outage)
+                outcome = await self._send_unless_outdated(will, outage)
             elif answer is None and self._ask_later(header, session, outage):
                 return
             else:
                 self.metrics.drop(DropReason.PUBLISH_DENIED)
                 outcome = "denied"
-            self._delete(header)
+            if self.shard is None or outcome != "published":  # else ``published`` has deleted it
+                self._delete(header)
             if outage is not None:
                 self._report(header, outcome, b"" if will is None else will.message.topic)
 
@@ -357,38 +371,63 @@ class Wills:
             committer.when_has_capacity(capacity.set)
             await capacity.wait()
 
-    def _send_unless_outdated(self, will: Will, outage: int | None) -> str:
+    async def _send_unless_outdated(self, will: Will, outage: int | None) -> str:
         """Publish a will, unless it is recovered and would replace a newer retained message.
 
         Returns the outcome for its event.
         """
         topic, retained = will.message.topic, self.router.retained
         if outage is None or not will.message.flags & RETAINED:
-            self._send(will)
+            await self._send(will)
             return "published"
         current = retained.get(topic)
         # recovered wills that share a topic are all published
         if current and current.offset > outage and current.offset != self._retained.get(topic):
             self.metrics.drop(DropReason.SUPERSEDED)
             return "superseded"
-        self._send(will)
+        await self._send(will)
         if left := retained.get(topic):
             self._retained[topic] = left.offset
         return "published"
 
-    def _send(self, will: Will) -> None:
+    async def _send(self, will: Will) -> None:
+        """Publish a will. Without shards this does not wait, so its deletion is in its batch."""
         message = will.message
         lifetime_ms = message.expires_ms
+        expires_ms = self.committer.clock.now_ms() + lifetime_ms if lifetime_ms else 0
         self.metrics.wills += 1
+        if self.shard is not None:
+            self._in_shared_log[will.incarnation] = will.header
+            fields = message.qos, message.flags & RETAINED, will.client_id, expires_ms
+            published = Entry(0, message.topic, message.payload, *fields, message.properties)
+            await self.shard.publish_will(will, published)
+            return
         self.router.publish(
             message.topic,
             message.payload,
             message.qos,
             retain=bool(message.flags & RETAINED),
             origin=will.client_id,
-            expires_ms=self.committer.clock.now_ms() + lifetime_ms if lifetime_ms else 0,
+            expires_ms=expires_ms,
             properties=message.properties,
         )
+
+    def published(self, client_id: bytes, incarnation: bytes) -> None:
+        """Delete a will that this shard reads in the shared log, perhaps after a restart."""
+        if (will := self._in_shared_log.pop(incarnation, None)) is not None:
+            self._delete(will)
+            return
+        for waiting in self._take(client_id):
+            if waiting.will.incarnation == incarnation:
+                self._delete(waiting.will)
+            else:
+                self._wait(waiting)
+
+    def predates_outage(self, topic: bytes) -> None:
+        """Note that the retained message of a topic is from before the outage, although it was read
+        from the shared log after it. So it does not supersede a recovered will."""
+        if self._waiting and (message := self.router.retained.get(topic)):
+            self._retained[topic] = message.offset
 
     async def settle(self) -> None:
         """Wait for wills that are being published, for SETTLE_S at most."""

@@ -34,6 +34,7 @@ class LogPosition(msgspec.Struct, array_like=True, frozen=True):
     read_from: the first record that a start has to read. It is below ``at`` while a large message
         of another shard has arrived only in part.
     joined: a bit for each shard that has written to the log.
+    is_stopped: the shard has stopped in good order, so it has acknowledged nothing after ``at``.
     """
 
     index: int
@@ -44,6 +45,7 @@ class LogPosition(msgspec.Struct, array_like=True, frozen=True):
     digest: bytes = b""
     read_from: int = 1
     joined: int = 0
+    is_stopped: bool = False
 
 
 def row(client_id: bytes, content: object, key: bytes = b"") -> Will:

@@ -17,6 +17,7 @@ class SharedSubjects:
         self.records = f"{self._prefix}.log.*"
         self.pushed = f"{self._prefix}.pushed"
         self.heartbeat = f"{self._prefix}.beat"
+        self.bypass = f"{self._prefix}.bypass"
         self.info = f"$JS.API.STREAM.INFO.{stream}"
         self.get = f"$JS.API.STREAM.MSG.GET.{stream}"
         self.direct = f"$JS.API.DIRECT.GET.{stream}"

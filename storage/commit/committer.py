@@ -200,7 +200,7 @@ class Committer:
         """The rest of a batch that was taken apart. It goes before the open batch."""
         self._deleting: set[asyncio.Future[list[Outcome]]] = set()
         """Deletions that have gone before the waiting batches, on a full disk."""
-        self._bytes = 0
+        self._bytes = self.reserved_bytes = 0
         self._handle: asyncio.Handle | None = None
         self._is_due = False
         self._waits_for_next = False
@@ -332,6 +332,10 @@ class Committer:
         self.open_batch.participants[participant] = None
         if not self._is_due:
             self._schedule(lazy=lazy)
+
+    def accompany(self, participant: Participant) -> None:
+        """Like ``join``, but this causes no commit: the participant waits for the next one."""
+        self.open_batch.participants[participant] = None
 
     def _schedule(self, *, lazy: bool) -> None:
         """Close the open batch soon, or within LAZY_MS."""
@@ -591,6 +595,25 @@ class Committer:
         if owes_acks and self._pace.hears_subscribers:
             return waiting > self.bytes_max
         return self.is_crowded
+
+    def reserve(self, size: int) -> None:
+        """Count bytes that wait elsewhere before they enter a batch, until ``release``."""
+        self._bytes += size
+        self.reserved_bytes += size
+
+    def release(self, size: int) -> None:
+        """Undo ``reserve``."""
+        self._bytes -= size
+        self.reserved_bytes -= size
+        if self.is_crowded or self._waiting or self._waiting_subscribers:
+            self._free_capacity()
+
+    @property
+    def takes_reserved(self) -> bool:
+        """Whether the store has capacity and space for messages, the reserved bytes aside."""
+        waiting = self.waiting_bytes - self.reserved_bytes
+        is_ahead = self.appended_bytes + waiting > self._pace.pause_at
+        return not (waiting > self.bytes_max or is_ahead or self.is_nearly_full)
 
     @property
     def has_spare_capacity(self) -> bool:

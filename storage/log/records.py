@@ -165,7 +165,7 @@ def digest(record: bytes) -> bytes:
     return record[_HEAD.size : HEAD_BYTES]
 
 
-class _RecordCipher:
+class RecordCipher:
     """Encrypts batches with the first key of a ring, and decrypts those of other nodes."""
 
     def __init__(self, keyring: Keyring) -> None:
@@ -203,7 +203,7 @@ class _RecordCipher:
         return self._ciphers[key.id]
 
 
-_cipher_of: Final = lru_cache(maxsize=4)(_RecordCipher)
+cipher_of: Final = lru_cache(maxsize=4)(RecordCipher)
 """The ciphers of a ring are made once."""
 
 
@@ -238,7 +238,7 @@ def pack(
     body: bytes = lz4.block.compress(_encode((batch.stored_ms, batch.blocks, ops)))
     flags = _UPGRADES if upgrades else 0
     if keyring is not None:
-        body, flags = _cipher_of(keyring).encrypt(body, before), flags | _ENCRYPTED
+        body, flags = cipher_of(keyring).encrypt(body, before), flags | _ENCRYPTED
     capacity = bytes_max - _FRAGMENT_AT
     for begin in range(0, len(body), capacity):
         end = begin + capacity
@@ -272,7 +272,7 @@ def unpack(fragments: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
     if flags & _ENCRYPTED:
         if keyring is None:
             raise _missing(_split(body)[0], "name the keys with seal_key_file or seal_key_env")
-        body = _cipher_of(keyring).decrypt(body, before)
+        body = cipher_of(keyring).decrypt(body, before)
     try:
         stored_ms, blocks, ops = _decode(lz4.block.decompress(body))
         return Batch([], [_KINDS[number].read(raw) for number, raw in ops], stored_ms, blocks)

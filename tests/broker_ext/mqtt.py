@@ -178,7 +178,7 @@ class Broker:
             self.settings = Settings(**settings)
         self.may_lose |= _sets_a_limit(self.settings)
         self.store = FaultyStore(self.backend.start())
-        self.core = Core(self.store, self.settings, self.clock)
+        self.core = self.make_core()
         await self.core.start()
         self.core.router.checks_acl = Variant.has_plugin
         await self.core.load()
@@ -189,6 +189,9 @@ class Broker:
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _Accepted(self), "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
+
+    def make_core(self) -> Core:
+        return Core(self.store, self.settings, self.clock)
 
     async def assert_no_false_loss(self) -> None:
         """No loss is recorded, unless a limit or the test has deleted messages."""

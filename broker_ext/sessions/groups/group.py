@@ -19,6 +19,7 @@ from broker_ext.history.reader import Reader
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
+from broker_ext.routing.private import plain_entry
 from broker_ext.sessions.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.sessions.groups.turns import Turns, Unassigned
 from storage.api import GROUP, SENT, UNRECORDED, Cause, Entry, Snapshot, Subscription, Unsubscribe
@@ -38,7 +39,7 @@ class Group:
     """One group of a shared subscription.
 
     name: the whole subscription, ``$share/GROUP/filter``.
-    filter: the topic filter in the name.
+    filter: the topic filter in the name; with shards, that of the group's private copies.
     members: the online members.
     durable: the group follows the history, because a member is durable. After the last durable
         member has unsubscribed, the record stays until all deliveries are settled.
@@ -46,6 +47,7 @@ class Group:
     awaits_history: messages that are logged while the record is made will be read from the history.
     needs_bind: the stored position is of another generation.
     is_abandoned: another object continues from the record.
+    hand_back_quota: how many messages of the history are still to be claimed for other shards.
     """
 
     client_id: ClassVar[bytes] = GROUP
@@ -70,6 +72,7 @@ class Group:
         self.is_abandoned = False
         self.durable = False
         self.awaits_history = False
+        self.hand_back_quota = 0
         self.making = asyncio.Lock()
         self.record = GroupRecord(self.committer, self.metrics, groups.incarnation)
         self.subscription = Subscription(topic_filter, QOS, 0)
@@ -87,6 +90,12 @@ class Group:
     def wanted(self) -> int:
         """How many durable sessions are members with QoS >= 1, online or offline."""
         return self.groups.counts.get(self.name, 0)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the group stays without online members."""
+        other_shards = self.groups.other_shards
+        return bool(self.wanted) or (other_shards is not None and other_shards.keeps(self))
 
     @property
     def lag(self) -> int:
@@ -120,7 +129,7 @@ class Group:
             record.restore(claim, inflights)
             for inflight in inflights:
                 self._restore(inflight, claim.member, is_gone=claim.member in snapshot.gone)
-        if not self.wanted:
+        if not self.is_needed:
             self.end_if_unused()
 
     def _restore(self, inflight: GroupDelivery, member: int, *, is_gone: bool) -> None:
@@ -140,7 +149,7 @@ class Group:
 
     def end_if_unused(self) -> None:
         """End the group if it has no online members. The caller knows that none can return."""
-        if self.members or self.making.locked():
+        if self.members or self.making.locked() or self.is_needed:
             return
         self.metrics.drop(DropReason.SESSION_ENDED, len(self.unassigned))
         for inflight in self.unassigned.inflights[:]:
@@ -196,12 +205,18 @@ class Group:
                 inflight.options = options
         if is_first:
             self.router.attach(self, self.subscription)
+        self._tell_other_shards()
         self.use_quota()
+
+    def _tell_other_shards(self) -> None:
+        if self.groups.other_shards is not None:
+            self.groups.other_shards.changed(self)
 
     def leave(self, member: Member) -> None:
         """Remove a member that has unsubscribed, or whose connection has ended."""
         if self.turns.remove(member):
             member.groups.pop(self, None)
+            self._tell_other_shards()
             for inflight in [f for f in member.inflights if f.group is self and not f.begun]:
                 member.release(inflight)
                 self.return_delivery(inflight, 0)
@@ -210,7 +225,7 @@ class Group:
                 self.cursor.go_back(self.cursor.at)
                 if self.durable:
                     self.record.save_position(lazy=True)
-        if not self.members and not self.wanted:
+        if not self.members and not self.is_needed:
             self.end_if_unused()
         else:
             self.use_quota()
@@ -303,6 +318,8 @@ class Group:
 
     def _assign_new(self, entry: Entry) -> bool:
         """Assign a message of the history. Returns False if no member has send quota."""
+        if self.groups.other_shards is not None:
+            entry = plain_entry(entry)
         member, fits = self.turns.choose(entry)
         if member is not None:
             self.assign(GroupDelivery(self, entry.offset, entry), entry, member)
@@ -321,6 +338,8 @@ class Group:
         del options
         if self.awaits_history and entry.offset:
             return  # it will be read
+        if self.groups.other_shards is not None:
+            entry = plain_entry(entry)
         if qos < entry.qos:
             entry = entry._replace(qos=qos)
         if qos and self.unassigned:
@@ -441,7 +460,7 @@ class Group:
             if member is not None:
                 member.sender.send()
                 member.reopen()
-        if not self.members and not self.wanted:
+        if not self.members and not self.is_needed:
             self.end_if_unused()
         self.use_quota()
 
@@ -469,11 +488,19 @@ class Group:
 
     @property
     def has_quota(self) -> bool:
-        return self.durable and not (self.unassigned or self.is_stopping) and self.turns.has_quota
+        if not self.durable or self.is_stopping:
+            return False
+        return self.hand_back_quota > 0 or (not self.unassigned and self.turns.has_quota)
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
         del qos, options
-        return self._assign_new(entry)
+        if not self.hand_back_quota:
+            return not self.unassigned and self._assign_new(entry)
+        self.hand_back_quota -= 1
+        inflight = GroupDelivery(self, entry.offset, plain_entry(entry))
+        self.unassigned.put(inflight)
+        self.record.claim(inflight)  # without a member
+        return True
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
         """Continue behind the gap: a group has no client to inform of a reset."""
@@ -492,17 +519,26 @@ class Group:
         if self.needs_bind:
             self.needs_bind = False
             self.record.bind()
+        self.hand_back_quota = 0
+        if not self.members:  # then the router offers it nothing, so it must not be live
+            self.cursor.go_back(self.cursor.at)
 
     def reader(self) -> Reader:
-        receipts, on_stale = self.groups.receipts, None
-        if receipts is not None:
-            on_stale = partial(receipts.passed_over, self.name, self.record)
+        receipts, name, record = self.groups.receipts, self.name, self.record
+
+        def on_stale(entry: Entry) -> None:
+            if receipts is not None:
+                receipts.passed_over(name, record, plain_entry(entry))
+
         return Reader(self.committer, [self.subscription], router=self.router, on_stale=on_stale)
 
     def read(self, inflights: Iterable[InFlightMessage]) -> None:
         self.record.read(inflights)
 
     def found(self, inflights: list[InFlightMessage]) -> None:
+        for inflight in inflights:
+            if inflight.entry is not None:
+                inflight.entry = plain_entry(inflight.entry)
         for member in dict.fromkeys(f.member for f in _own(inflights)):
             if member is not None:
                 member.sender.send()
@@ -535,7 +571,7 @@ class Group:
         self.record.settle(inflight)
         if inflight.offset > 0 and not self.durable:
             self.discard_if_settled()
-            if not (self.record.consumer_id or self.members or self.wanted):
+            if not (self.record.consumer_id or self.members or self.is_needed):
                 self.groups.forget(self)
 
     def give_up(self, inflight: GroupDelivery) -> None:

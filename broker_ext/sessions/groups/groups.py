@@ -27,10 +27,12 @@ from broker_ext.history.record import acquire
 from broker_ext.history.resume import Verdict, verdict
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import options_of
+from broker_ext.routing.private import private_filter
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
 from broker_ext.sessions.groups.group import QOS, Group
 from broker_ext.sessions.groups.member import GroupDelivery, Member
+from broker_ext.sessions.home_shard import OtherShards
 from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.subscriber import Subscriber
 from storage.api import (
@@ -74,6 +76,7 @@ class Groups:
         self.settings = settings
         self.losses = losses
         self.receipts: Receipts | None = None
+        self.other_shards: OtherShards | None = None
         self.stopping = False
         """The broker stops: no delivery is assigned any more."""
         self.incarnation = os.urandom(INCARNATION_BYTES)
@@ -202,6 +205,8 @@ class Groups:
         if group is None:
             topic_filter = filter_of(name)
             assert topic_filter is not None, "a malformed filter was granted"
+            if self.other_shards is not None:
+                topic_filter = private_filter(name)
             group = self.groups[name] = Group(self, name, topic_filter)
         return group
 
@@ -236,7 +241,7 @@ class Groups:
                 if not group.durable:
                     await self._make_record(group)
         finally:
-            if not group.wanted:
+            if not group.is_needed:
                 group.end_if_unused()
             group.discard_if_settled()
             group.use_quota()

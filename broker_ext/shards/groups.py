@@ -1,0 +1,271 @@
+"""This shard's part in the groups of all shards: it announces its seats, and hands messages back.
+
+Rule 1. A group stays here as long as the table has a seat for it, because messages may be assigned
+        to it up to the record that takes the seat away.
+Rule 2. A shard that the table gives no more messages hands its backlog back through the log, if
+        another shard gets some.
+Rule 3. What is handed back is first stored as deliveries without a member. They are settled in the
+        commit that has the position of their record. So a crash neither loses nor doubles them.
+Rule 4. Members that have taken nothing of a backlog for STUCK_S do not count until they do again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from broker_ext.history.record import FETCH_MAX
+from broker_ext.sessions.groups import Group, Groups
+from broker_ext.sessions.groups.member import GroupDelivery
+from broker_ext.shards.dates import logged
+from broker_ext.shards.records import Contents, LoggedMessage, Seat
+from broker_ext.shards.seats import NO_SEAT, SeatTable
+from broker_ext.shards.writer import LogWriter, Unwritten
+from storage.api.errors import StoreError
+from storage.system.tasks import Tasks
+
+STUCK_S: Final = 5.0
+READ_AGAIN_S: Final = 0.01
+
+log = logging.getLogger("amqtt_durable.shards")
+
+
+class ShardGroups:
+    """Implements ``sessions.home_shard.OtherShards``. Nothing is announced before ``start``.
+
+    index: the number of this shard.
+    """
+
+    def __init__(self, groups: Groups, table: SeatTable, writer: LogWriter, index: int) -> None:
+        self._groups = groups
+        self._committer = groups.committer
+        self._table = table
+        self._writer = writer
+        self._index = index
+        self._loop = asyncio.get_running_loop()
+        self._is_running = False
+        self._announced: dict[bytes, Seat] = {}
+        """This shard's seats, with those that are on their way through the log."""
+        self._announcing: Unwritten | None = None
+        self._changed: set[bytes] = set()
+        self._blocked_since: dict[bytes, tuple[tuple[int, int], float]] = {}
+        """Group -> where its backlog stands, and since when."""
+        self._busy: set[bytes] = set()
+        """Groups whose record is being made, or whose backlog is being handed back."""
+        self._leaving: dict[tuple[bytes, int], GroupDelivery] = {}
+        self._tasks = Tasks()
+
+    def start(self, first: Contents) -> None:
+        """Announce all seats in the first contents of this process."""
+        seats = ((name, self._seat(group)) for name, group in self._groups.groups.items())
+        self._announced = {name: seat for name, seat in seats if seat != NO_SEAT}
+        first.seats.extend(self._announced.items())
+
+    def run(self) -> None:
+        """Begin to act: the first contents are read back."""
+        self._is_running = True
+        self.look()
+
+    async def stop(self) -> None:
+        """Change nothing any more."""
+        self._is_running = False
+        await self._tasks.cancel()
+
+    # ------------------------------------------------------------------------ announcing
+
+    def _seat(self, group: Group | None) -> Seat:
+        if group is None or not (group.members or group.wanted):
+            return NO_SEAT
+        takers = 0 if self._is_stuck(group) else len(group.members)
+        # a durable member counts when its group stores what it is assigned
+        return Seat(takers, True, bool(group.wanted) and group.durable, group.durable)
+
+    def _is_stuck(self, group: Group) -> bool:
+        blocked = self._blocked_since.get(group.name)
+        return blocked is not None and self._loop.time() - blocked[1] > STUCK_S
+
+    def _note_progress(self, group: Group) -> None:
+        """Watch a group whose members have no send quota (rule 4)."""
+        if not group.members or group.turns.has_quota:
+            self._blocked_since.pop(group.name, None)
+            return
+        # new deliveries have higher offsets, so any progress changes the sum
+        offsets = [
+            f.offset for member in group.members for f in member.inflights if f.group is group
+        ]
+        place = len(offsets), sum(offsets)
+        if self._blocked_since.get(group.name, (None, 0))[0] != place:
+            self._blocked_since[group.name] = place, self._loop.time()
+
+    def changed(self, group: Group) -> None:
+        if self._is_running:
+            if not self._changed:
+                self._loop.call_soon(self._update_changed)
+            self._changed.add(group.name)
+
+    def _update_changed(self) -> None:
+        names, self._changed = self._changed, set()
+        self.update(names)
+
+    async def announce(self, filters: Iterable[bytes]) -> None:
+        names = list(filters)
+        for name in names:
+            if self._needs_record(name):
+                with suppress(
+                    StoreError
+                ):  # ``look`` tries again; until then others get the messages
+                    await self._groups.prepare([name])
+        self.update(names)
+        if names and self._announcing is not None and not self._announcing.is_read_back:
+            await self._announcing.read_back()
+
+    def look(self) -> None:
+        """Bring all groups up to date (periodic)."""
+        groups = self._groups.groups
+        for group in groups.values():
+            self._note_progress(group)
+        for name in self._blocked_since.keys() - groups.keys():
+            del self._blocked_since[name]
+        self.update(groups.keys() | self._announced.keys())
+
+    def presumed_down(self) -> None:
+        """Announce all seats again: another shard has changed them."""
+        table = self._table
+        self._announced = {name: table.seat(name, self._index) for name in self._announced}
+        self.update(list(self._announced))
+
+    def update(self, names: Iterable[bytes]) -> None:
+        """Announce what has changed in these groups, and do what the table asks of this shard."""
+        if not self._is_running or self._groups.stopping:
+            return
+        for name in names:
+            group = self._groups.groups.get(name)
+            self._announce(name, self._seat(group))
+            if group is None or name in self._busy:
+                continue
+            if self._needs_record(name) or self._has_backlog_for_others(group):
+                self._busy.add(name)
+                self._tasks.spawn(self._work(group))
+            elif not (group.members or group.wanted or self._is_kept(group)):
+                group.end_if_unused()
+
+    def _announce(self, name: bytes, seat: Seat) -> None:
+        if seat == self._announced.get(name, NO_SEAT):
+            return
+        self._announced[name] = seat
+        if seat == NO_SEAT:
+            del self._announced[name]
+        self._announcing = self._writer.next()
+        seats = self._announcing.contents.seats
+        # only the last one counts, so a member that comes and goes grows no record
+        seats[:] = [*(one for one in seats if one[0] != name), (name, seat)]
+
+    def keeps(self, group: Group) -> bool:
+        is_kept = self._is_kept(group)
+        if is_kept:
+            self.changed(group)
+        return is_kept
+
+    def _is_kept(self, group: Group) -> bool:
+        name = group.name
+        if not self._is_running or name in self._announced or name in self._busy:
+            return True
+        is_seated = self._table.seat(name, self._index) != NO_SEAT
+        is_announcing = self._announcing is not None and not self._announcing.is_read_back
+        return is_seated or is_announcing or self._has_backlog_for_others(group)
+
+    def _needs_record(self, name: bytes) -> bool:
+        group = self._groups.groups.get(name)
+        is_from_memory = group is not None and bool(group.members) and not group.durable
+        return is_from_memory and self._table.is_durable(name)
+
+    # ---------------------------------------------------------------------- handing back
+
+    def _is_for_others(self, group: Group) -> bool:
+        assignment = self._table.assignment(group.name)
+        if assignment is None or self._index in assignment.slots or group.is_abandoned:
+            return False
+        return not self._seat(group).takers
+
+    def _has_backlog_for_others(self, group: Group) -> bool:
+        return self._is_for_others(group) and (bool(group.unassigned) or self._is_behind(group))
+
+    def _is_behind(self, group: Group) -> bool:
+        return group.durable and group.cursor.at < group.router.last_logged([group.filter])
+
+    async def _work(self, group: Group) -> None:
+        try:
+            if self._needs_record(group.name):
+                await self._groups.prepare([group.name])
+            while self._has_backlog_for_others(group) and not self._groups.stopping:
+                await self._hand_back_some(group)
+        except StoreError as error:
+            log.debug("group %r waits for the store: %s", group.name, error)
+        else:
+            self.changed(group)
+        finally:
+            self._busy.discard(group.name)
+
+    async def _hand_back_some(self, group: Group) -> None:
+        if not group.unassigned:
+            await _claim_next(group)
+        some = group.unassigned.inflights[:FETCH_MAX]
+        if unread := [inflight for inflight in some if inflight.entry is None]:
+            group.read(unread)
+        await self._committer.barrier(fails_if_full=True)
+        unwritten = None
+        for inflight in some if self._is_for_others(group) else ():
+            if inflight.is_unassigned and inflight.entry is not None:
+                unwritten = self._hand_back(
+                    group, inflight, logged(inflight.entry, self._committer)
+                )
+        await (asyncio.sleep(READ_AGAIN_S) if unwritten is None else unwritten.read_back())
+
+    def _hand_back(
+        self, group: Group, inflight: GroupDelivery, message: LoggedMessage
+    ) -> Unwritten:
+        unwritten = self.pass_on(group.name, message)
+        if inflight.offset < 0:
+            group.settle(inflight)
+            return unwritten
+        group.unassigned.remove(inflight)
+        if inflight.kept_for:
+            self._groups.reassigned(inflight)
+        self._leaving[group.name, inflight.offset] = inflight
+        unwritten.contents.settled.append((group.name, inflight.offset))
+        return unwritten
+
+    def pass_on(self, name: bytes, message: LoggedMessage) -> Unwritten:
+        """Have a message of a group assigned again, after this shard's seat is up to date."""
+        self._announce(name, self._seat(self._groups.groups.get(name)))
+        unwritten = self._writer.newest(len(name) + len(message[0]) + len(message[1]))
+        unwritten.contents.handed_back.append((name, message))
+        return unwritten
+
+    def settle(self, handed_back: Iterable[tuple[bytes, int]]) -> None:
+        """End the deliveries that the log has now. An earlier process may have handed them back."""
+        stored: dict[bytes, set[int]] = {}
+        for name, offset in handed_back:
+            inflight = self._leaving.pop((name, offset), None)
+            if inflight is None or inflight.group.is_abandoned:
+                stored.setdefault(name, set()).add(offset)
+            else:
+                inflight.group.settle(inflight)
+        for name, offsets in stored.items():
+            if (group := self._groups.groups.get(name)) is not None:
+                for inflight in [f for f in group.unassigned.inflights if f.offset in offsets]:
+                    group.settle(inflight)
+
+
+async def _claim_next(group: Group) -> None:
+    """Turn the next messages of a group's backlog into deliveries without a member."""
+    group.hand_back_quota = FETCH_MAX
+    try:
+        group.cursor.pump()
+        while group.cursor.reading is not None:
+            await asyncio.wait([group.cursor.reading])
+    finally:
+        group.hand_back_quota = 0

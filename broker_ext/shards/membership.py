@@ -1,0 +1,475 @@
+"""A shard's life in the shared log: its start, its periodic work and its stop.
+
+A start reads the log from the stored position to its end. Then it appends a record and reads up to
+that, which fences the shard's last process. If the log does not have the position:
+
+| the store | what happens |
+|---|---|
+| has another generation than its position (restored) | it takes the position of another shard |
+| belongs to a shard that an operator has given up | likewise, and its sessions are reset (410) |
+| any other | the shard refuses to start |
+
+On a new log no shard serves before all have written to it: each announces its groups first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import msgspec
+
+from broker_ext.cluster.node import login_of
+from broker_ext.config.settings import Settings
+from broker_ext.history.resume import Finding, Verdict
+from broker_ext.metrics.shards import SharedLogState
+from broker_ext.shards.bypass import Bypass
+from broker_ext.shards.effects import RecordEffects
+from broker_ext.shards.heartbeats import HEARTBEAT_S, Phase, ShardHeartbeat, ShardWatch
+from broker_ext.shards.position import PositionKeeper, read_position
+from broker_ext.shards.reader import LogGap, LogReader
+from broker_ext.shards.records import HEADER_BYTES
+from broker_ext.shards.rejoin import StateExchange
+from broker_ext.shards.rows import LogPosition
+from broker_ext.shards.seats import Seats, without_connections
+from broker_ext.shards.stream import SharedStream, StreamState
+from broker_ext.shards.subjects import SharedSubjects
+from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable, StoreUnusable
+from storage.log.login import Login
+from storage.system.tasks import Tasks
+
+TICK_S: Final = 0.1
+SAVE_S: Final = 1.0
+TRIM_S: Final = 2.0
+WAIT_TOLD_S: Final = 5.0
+"""How long a start waits for other shards before the log says so."""
+FLUSH_S: Final = 3.0
+
+T = TypeVar("T")
+
+log = logging.getLogger("amqtt_durable.shards")
+
+
+def _connect(settings: Settings, index: int) -> SharedStream:
+    """Raises StoreUnusable."""
+    assert settings.shards is not None
+    if (cluster := settings.cluster) is not None:
+        name = cluster.log_name.rpartition("-")[0] or cluster.log_name
+        return SharedStream(cluster.servers, login_of(cluster), SharedSubjects(name), index)
+    if not settings.shards.servers:
+        raise StoreUnusable(f"shard {index}", "it has no NATS server; `serve` gives it one")
+    return SharedStream(settings.shards.servers, Login(), SharedSubjects("0"), index)
+
+
+async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request to NATS until it is answered."""
+    while True:
+        with suppress(StoreUnavailable):
+            return await ask()
+        await asyncio.sleep(HEARTBEAT_S)
+
+
+class LogMembership:
+    """One process of a shard, as a reader and writer of the log.
+
+    keys: those of the wills that the store had when it was opened.
+    sync: see ``PositionKeeper``.
+    give_way: ends the process or restarts the broker, because the shard cannot go on.
+    """
+
+    def __init__(
+        self,
+        effects: RecordEffects,
+        bypass: Bypass,
+        keys: set[bytes],
+        sync: Callable[[], Awaitable[None]] | None,
+        give_way: Callable[[], None],
+    ) -> None:
+        broker = self._broker = effects.broker
+        assert broker.settings.shards is not None
+        self._options = broker.settings.shards
+        self._index = effects.codec.shard
+        self._effects = effects
+        self._writer = effects.writer
+        self._bypass = bypass
+        self._keys = keys
+        self._give_way = give_way
+        self.watch = ShardWatch(self._options.count)
+        self._keeper = PositionKeeper(broker.committer, effects.table, self._position, sync)
+        self._tasks = Tasks(give_way)
+        self._phase: Phase = "lost"
+        self._stream: SharedStream | None = None
+        self._log = StreamState("", 0, 0, self._options.log_max_bytes, frozenset())
+        self._stored: LogPosition | None = None
+        self._generation = broker.opened.log.generation
+        """The generation that the position is written with."""
+        self._has_stopped = False
+        self._trimmed_below = 0
+        self._reported_trouble = ""
+        self._used = time.process_time(), asyncio.get_running_loop().time()
+        effects.on_moved, effects.on_fenced = self._moved, self._fenced
+
+    # ------------------------------------------------------------------------------ start
+
+    async def load(self) -> None:
+        """Read the shard's rows, and connect to the log. Raises StoreError."""
+        broker, effects, options = self._broker, self._effects, self._options
+        stored, seats = await read_position(broker.store, self._keys)
+        if stored is not None and (stored.index, stored.count) != (self._index, options.count):
+            raise StoreUnusable(
+                f"shard {self._index} of {options.count}",
+                f"its store is that of shard {stored.index} of {stored.count}",
+            )
+        self._stored = stored
+        effects.table.replace(seats)
+        stream = self._stream = _connect(broker.settings, self._index)
+        reader = self._reader = LogReader(stream, effects.codec, broker.committer, effects)
+        effects.on_given_up = reader.forget_fragments
+        self._writer.on_stored = reader.note_stored
+        self._exchange = StateExchange(stream, effects.codec, broker.retained, self._state)
+        self._bypass.use(stream)
+        stream.listen(stream.subjects.pushed, reader.pushed)
+        stream.listen(stream.subjects.heartbeat, self.watch.heard)
+        stream.listen_to_answers(self._writer.answered)
+        self._log = await stream.prepare(
+            options.count,
+            options.log_max_bytes,
+            must_sync=broker.settings.durability == "fsync",
+            may_create=stored is None or self._is_restored,
+        )
+        effects.codec.log_id = self._log.id.encode()
+        self.watch.given_up = self._log.given_up
+        await stream.follow()
+
+    @property
+    def _is_restored(self) -> bool:
+        stored = self._stored
+        return stored is not None and stored.generation != self._broker.opened.log.generation
+
+    @property
+    def _connected(self) -> SharedStream:
+        assert self._stream is not None, "the shard has loaded"
+        return self._stream
+
+    async def catch_up(self) -> None:
+        """Read the log to its end, and fence the shard's last process. Raises StoreError."""
+        stream, effects = self._connected, self._effects
+        self._every(TICK_S, self._tick)
+        self._every(HEARTBEAT_S, self._beat)
+        self._every(SAVE_S, self._save)
+        self._every(TRIM_S, self._trim)
+        try:
+            await self._continue()
+            await self._read_to_end()
+        except LogGap as gap:
+            await self._rejoin(gap)
+        self._generation = self._broker.opened.log.generation
+        self._tasks.spawn(self._read())
+        first = self._writer.start(stream, await _patiently(stream.last_own))
+        first.contents.starts = True
+        effects.groups.start(first.contents)
+        await first.read_back()
+        await effects.outgoing.send_left()
+        await self._wait_for_shards("to start on the new log", self._not_joined)
+        await self._broker.committer.barrier(fails_if_full=False)
+        if self._index in self._log.given_up:
+            await _patiently(lambda: stream.mark_given_up(self._index, is_given_up=False))
+        self._phase = "up"
+        effects.groups.run()
+        await self._beat()
+
+    async def _continue(self) -> None:
+        """Go to the stored position. Raises LogGap if it is not one of this log."""
+        stored = self._stored
+        if stored is not None:
+            if stored.log_id != self._log.id:
+                raise LogGap("it is not the log that this shard has read")
+            record = await _patiently(lambda: self._connected.record(stored.at))
+            if record is None:
+                raise LogGap(f"it does not have record {stored.at}")
+            if record[:HEADER_BYTES] != stored.digest:
+                raise LogGap(f"its record {stored.at} is not the one that this shard has read")
+            # until the log is read to its end, a start may still have to take another position
+            self._generation = stored.generation
+            self._seek(stored)
+        self._phase = "starting"
+
+    def _seek(self, position: LogPosition) -> None:
+        self._reader.seek(position.at, position.digest, position.read_from)
+        self._effects.joined = position.joined
+
+    async def _read_to_end(self) -> None:
+        last = (await _patiently(self._connected.state)).last
+        await self._reader.read_until(lambda: last)
+
+    async def _rejoin(self, gap: LogGap) -> None:
+        """Take the position of another shard, if that is allowed. Raises StoreError."""
+        self._phase = "lost"
+        self._keeper.forget()
+        state = await _patiently(self._connected.state)
+        is_given_up = self._index in state.given_up
+        if not (self._is_restored or is_given_up):
+            raise self._connected.unusable(
+                f"{gap}, so shard {self._index} may have missed messages; start it with its own"
+                " log and directory, restore a backup, or give it up"
+            )
+        log.warning("the shared log cannot update this shard (%s): it joins at the end", gap)
+        if is_given_up:
+            await self._reset_sessions()
+        while True:
+            try:
+                await self._take_position()
+                await self._read_to_end()
+            except (StoreUnavailable, LogGap) as error:
+                self._phase = "lost"
+                log.warning("this shard has not joined yet: %s", error)
+                await asyncio.sleep(HEARTBEAT_S)
+            else:
+                return
+
+    async def _reset_sessions(self) -> None:
+        broker = self._broker
+        at = self._reader.at
+        finding = Finding(Verdict.RESET, "shard-given-up", ResumeHistoryUnavailable(at, at + 1))
+        after = None
+        while page := await broker.store.consumers(after):
+            after = page[-1].client_id
+            clients = (one.client_id for one in page if one.client_id[:1] != b"\0")
+            await asyncio.gather(*(broker.registry.reset(one, finding) for one in clients))
+
+    async def _take_position(self) -> None:
+        """Raises StoreUnavailable."""
+        await self._wait_for_shards(
+            "to get a position from one of them", self._awaited_for_position
+        )
+        donors = self._donors()
+        if donors:
+            position, seats = await self._exchange.take_from(donors[0])
+        else:  # all shards were restored, so none has served on this log since
+            last = (await self._connected.state()).last
+            digest = (last and await self._connected.record(last)) or b""
+            position, seats = LogPosition(0, 0, "", "", last, digest[:HEADER_BYTES], last + 1), {}
+        self._effects.table.replace(seats)
+        self._seek(position)
+        self._keeper.has_new_seats = True
+        self._phase = "starting"
+
+    def _others(self) -> list[int]:
+        return [shard for shard in range(self._options.count) if shard != self._index]
+
+    def _donors(self) -> list[int]:
+        return [shard for shard in self._others() if self.watch.phase(shard) in {"up", "starting"}]
+
+    def _awaited_for_position(self) -> list[int]:
+        """Return the shards to wait for. If no shard has a position, shard 0 begins."""
+        if self._donors():
+            return []
+        others = [shard for shard in self._others() if shard not in self.watch.given_up]
+        unknown = [shard for shard in others if self.watch.phase(shard) != "lost"]
+        return unknown or ([0] if self._index else [])
+
+    def _not_joined(self) -> list[int]:
+        joined, given_up = self._effects.joined, self.watch.given_up
+        return [n for n in self._others() if not (joined >> n & 1 or n in given_up)]
+
+    async def _wait_for_shards(self, why: str, awaited: Callable[[], list[int]]) -> None:
+        loop = asyncio.get_running_loop()
+        tell_s = loop.time() + WAIT_TOLD_S
+        while shards := awaited():
+            if tell_s and loop.time() > tell_s:
+                tell_s = 0
+                log.warning("waiting for shards %s %s", ", ".join(map(str, shards)), why)
+            await asyncio.sleep(TICK_S / 5)
+
+    # --------------------------------------------------------------------------- position
+
+    def _position(self) -> LogPosition:
+        reader = self._reader
+        place = reader.at, reader.digest, reader.read_from, self._effects.joined
+        names = self._index, self._options.count, self._log.id, self._generation
+        return LogPosition(*names, *place, is_stopped=self._has_stopped)
+
+    def _state(self) -> tuple[LogPosition, Seats] | None:
+        return None if self._phase == "lost" else (self._position(), self._effects.table.seats)
+
+    def _moved(self, has_new_seats: bool) -> None:
+        self._keeper.has_new_seats |= has_new_seats
+        self._keeper.moved()
+
+    async def _read(self) -> None:
+        try:
+            await self._reader.run()
+        except LogGap as gap:
+            self._end(f"the shared log cannot update it: {gap}")
+
+    def _fenced(self) -> None:
+        self._end("another process writes for it")
+
+    def _end(self, why: str) -> None:
+        log.critical("shard %d ends: %s", self._index, why)
+        # the record that it has stopped at has had no effect, so nothing more may be committed
+        self._broker.committer.close()
+        self._writer.stop()
+        self._reader.halt()
+        self._phase = "stopped"
+        self._give_way()
+
+    # --------------------------------------------------------------------------- periodic
+
+    def _every(self, seconds: float, call: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            while True:
+                with suppress(StoreUnavailable):  # ``trouble`` and the committer report it
+                    await call()
+                await asyncio.sleep(seconds)
+
+        self._tasks.spawn(run())
+
+    async def _tick(self) -> None:
+        await self._connected.follow()
+        self._writer.send_again_if_due()
+        self._reader.look_again_if_idle()
+
+    async def _beat(self) -> None:
+        stream, watch, reader = self._connected, self.watch, self._reader
+        used = time.process_time(), asyncio.get_running_loop().time()
+        load = (used[0] - self._used[0]) / max(used[1] - self._used[1], HEARTBEAT_S)
+        self._used = used
+        phase = "stalled" if self._phase == "up" and reader.is_stalled else self._phase
+        at = 0 if phase == "lost" else reader.at
+        connections = len(self._broker.registry.owners)
+        own = ShardHeartbeat(
+            self._index, phase, at, self._keeper.needs, connections, round(load, 2)
+        )
+        watch.note_own(own, reader.known, hears=stream.is_connected)
+        stream.tell(stream.subjects.heartbeat, msgspec.msgpack.encode(own))
+        reader.note_stored(watch.last)
+        self._writer.is_slowed = watch.has_laggard
+        if self._phase == "up":
+            self._effects.groups.look()
+            self._unseat_absent()
+            self._report_trouble()
+
+    def _unseat_absent(self) -> None:
+        """Have the members of a shard that is down get no more messages of groups."""
+        table, watch = self._effects.table, self.watch
+        for shard in filter(watch.is_down, self._others()):
+            seats = [table.seat(name, shard) for name in table.groups_of(shard)]
+            if shard in watch.given_up and (seats or self._reader.awaits_fragments(shard)):
+                verdicts = self._writer.next().contents.given_up
+            elif any(seat != without_connections(seat) for seat in seats):
+                verdicts = self._writer.next().contents.silent
+            else:
+                continue
+            if shard not in verdicts:
+                verdicts.append(shard)
+
+    def _report_trouble(self) -> None:
+        trouble, before = self._trouble, self._reported_trouble
+        if trouble and not before:
+            log.error("no message is acknowledged: %s", trouble)
+            self._broker.events.add("store_stopped", why=trouble)
+        elif before and not trouble:
+            log.warning("the shared log takes messages again")
+            self._broker.events.add("store_writes")
+        self._reported_trouble = trouble
+
+    async def _save(self) -> None:
+        self._keeper.save()
+        await self._keeper.update_needs()
+
+    async def _trim(self) -> None:
+        """Delete this shard's records that no shard needs. Its last one is the fence, and stays."""
+        state = await self._connected.state()
+        if state.id != self._log.id:
+            self._end("the shared log was made anew")
+            return
+        self._log, self.watch.given_up = state, state.given_up
+        self._reader.note_stored(state.last)
+        below = min(self.watch.needed_from, self._writer.last or await self._connected.last_own())
+        if below > max(self._trimmed_below, 1):
+            await self._connected.trim(below)
+            self._trimmed_below = below
+
+    # ------------------------------------------------------------------------------- stop
+
+    async def flush(self) -> None:
+        """Wait for the log to take all that waits, FLUSH_S at most."""
+        if self._phase == "up":
+            self._phase = "stopping"
+            await self._beat()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FLUSH_S):
+                while self._is_writing and (tail := self._writer.tail) is not None:
+                    await tail.read_back()
+
+    @property
+    def _is_writing(self) -> bool:
+        return self._phase == "stopping" and not self._writer.is_stuck
+
+    async def close(self) -> None:
+        """Write the rest, and read what the shards that stop too have written. Idempotent."""
+        await self._effects.groups.stop()
+        await self.flush()
+        has_served, is_orderly = self._phase == "stopping", self._is_writing
+        self._writer.stop()
+        self._phase = "stopped"
+        if is_orderly:
+            await self._beat()
+            # so a broker that was stopped has one position on all shards, and can be split
+            with suppress(TimeoutError, StoreUnavailable, LogGap):
+                async with asyncio.timeout(FLUSH_S):
+                    await self._wait_for_shards("to stop", self._stopping)
+                    last = (await self._connected.state()).last
+                    await self._reader.read_until(lambda: last)
+        await self._tasks.cancel()
+        if self._stream is not None:
+            self._reader.halt()
+            await self._stream.close()
+        if has_served:
+            self._has_stopped = True
+            self._keeper.moved()
+
+    def _stopping(self) -> list[int]:
+        return [shard for shard in self._others() if self.watch.phase(shard) == "stopping"]
+
+    # --------------------------------------------------------------------- for an operator
+
+    def reload(self) -> None:
+        """Read the certificates and credentials for NATS again. Raises StoreUnusable."""
+        if self._stream is not None:
+            self._stream.links.reload()
+
+    @property
+    def _trouble(self) -> str:
+        if self._stream is None:
+            return ""
+        if self._reader.problem or not self._writer.is_stuck:
+            return self._reader.problem
+        if self._reader.is_stalled:
+            return "this shard's store takes no messages"
+        if not self._writer.refusal:
+            return "the shared log does not answer"
+        states = (self.watch.state(shard) for shard in range(self._options.count))
+        pinning = ", ".join(str(state.number) for state in states if state.pins_log)
+        because = f"; it is kept for shard {pinning}" if pinning else ""
+        return f"the shared log refuses records ({self._writer.refusal}){because}"
+
+    def log_state(self) -> SharedLogState:
+        """Return the state of the log, as of the last look."""
+        return SharedLogState(self._log.bytes, self._log.bytes_max, self._trouble)
+
+    async def give_up(self, shard: int) -> None:
+        """See ``ShardView.give_up``."""
+        if not 0 <= shard < self._options.count:
+            raise ValueError(f"there is no shard {shard}")
+        if shard == 0:
+            raise ValueError("shard 0 has the sinks and bridges: restore it instead")
+        if not self.watch.is_down(shard):
+            raise ValueError(f"shard {shard} is not down")
+        await self._connected.mark_given_up(shard, is_given_up=True)
+        self.watch.given_up |= {shard}

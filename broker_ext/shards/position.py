@@ -1,0 +1,103 @@
+"""A shard's position in the shared log, in its store.
+
+Rule 1. The position goes with every commit that follows a record, so the store has exactly the
+        effects of the records up to it. The table of seats goes along when it has changed.
+Rule 2. A position alone causes a commit only by the clock, and only if it has moved.
+Rule 3. The log is kept from the position that is on the disk, not from the one that is committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+
+from broker_ext.shards.rows import MEMBERS, POSITION, LogPosition, row
+from broker_ext.shards.seats import Seats, SeatTable
+from storage.api import Outcome, Store, StoreWill
+from storage.api.errors import StoreUnusable
+from storage.commit.committer import Committer
+
+T = TypeVar("T")
+
+
+async def read_position(store: Store, keys: set[bytes]) -> tuple[LogPosition | None, Seats]:
+    """Return the stored position (None = there is none) and the seats. Raises StoreError.
+
+    keys: those of the wills that the store had when it was opened.
+    """
+    position = await _read(store, POSITION, LogPosition) if POSITION in keys else None
+    seats = await _read(store, MEMBERS, Seats) if MEMBERS in keys else {}
+    return position, seats
+
+
+async def _read(store: Store, key: bytes, kind: type[T]) -> T:
+    stored = await store.will(key)
+    try:
+        return msgspec.msgpack.decode(b"" if stored is None else stored.message.payload, type=kind)
+    except msgspec.DecodeError as error:
+        reason = "its place in the shared log is damaged; restore a backup of it"
+        raise StoreUnusable("this shard", reason) from error
+
+
+class PositionKeeper:
+    """Writes the position of one shard.
+
+    current: returns the position now.
+    sync: puts all commits on the disk. None = each commit does.
+    needs: the first record that has to stay for this shard, 0 = all.
+    has_new_seats: the table has changed since it was last written.
+    """
+
+    def __init__(
+        self,
+        committer: Committer,
+        table: SeatTable,
+        current: Callable[[], LogPosition],
+        sync: Callable[[], Awaitable[None]] | None,
+    ) -> None:
+        self.needs = 0
+        self.has_new_seats = False
+        self._committer = committer
+        self._table = table
+        self._current = current
+        self._sync = sync
+        self._has_moved = False
+        self._committed_needs = 0
+
+    def moved(self) -> None:
+        """Have the position written with the next commit."""
+        self._has_moved = True
+        self._committer.accompany(self)
+
+    def forget(self) -> None:
+        """Keep the whole log, because the shard will take another position."""
+        self.needs = self._committed_needs = 0
+
+    def collect(self) -> None:
+        """Add the position to the batch that is being closed (the committer calls this)."""
+        position = self._current()
+        self._has_moved = False
+        if self.has_new_seats:
+            self.has_new_seats = False
+            self._committer.submit(StoreWill(row(MEMBERS, self._table.seats)))
+        self._committer.submit(StoreWill(row(POSITION, position)), partial(self._saved, position))
+
+    def _saved(self, position: LogPosition, outcome: Outcome) -> None:
+        if not isinstance(outcome, BaseException):
+            # the record at the position stays, so that a start can compare it
+            self._committed_needs = min(position.at, position.read_from)
+
+    def save(self) -> None:
+        """Commit the position, if it has moved."""
+        if self._has_moved:
+            self._committer.join(self, lazy=True)
+
+    async def update_needs(self) -> None:
+        """Release the records whose effects are on the disk. Raises StoreUnavailable."""
+        committed = self._committed_needs
+        if committed != self.needs and self._sync is not None:
+            await self._sync()
+        self.needs = committed

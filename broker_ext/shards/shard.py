@@ -1,0 +1,163 @@
+"""One shard: makes its parts, and is the broker's way into the shared log."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
+
+from broker_ext.broker import Broker
+from broker_ext.config.settings import Settings
+from broker_ext.metrics.shards import ShardState, SharedLogState
+from broker_ext.sessions.client import Client
+from broker_ext.sessions.publisher import Publisher
+from broker_ext.shards.bypass import Bypass
+from broker_ext.shards.dates import logged
+from broker_ext.shards.delivery import LogDelivery
+from broker_ext.shards.effects import RecordEffects
+from broker_ext.shards.groups import ShardGroups
+from broker_ext.shards.home import home_of
+from broker_ext.shards.membership import LogMembership
+from broker_ext.shards.outgoing import OutgoingEvents
+from broker_ext.shards.publisher import ShardPublisher
+from broker_ext.shards.records import ONLY_RETAINED, RecordCodec
+from broker_ext.shards.seats import SeatTable
+from broker_ext.shards.writer import LogWriter, Unwritten
+from storage.api import RETAINED, Entry, Will, WillHeader
+from storage.api.errors import StoreUnavailable, StoreUnusable
+from storage.encryption.keys import Keyring
+
+BARRIER_S: Final = 10.0
+"""How long a SUBSCRIBE, an UNSUBSCRIBE or a CONNECT waits for the log."""
+
+
+class Shard:
+    """Implements ``broker_ext.broker.BrokerShard``.
+
+    keys: returns the keys of the store, None = nothing is encrypted.
+    sync: puts all commits of the store on the disk. None = each commit does.
+    give_way: ends the process or restarts the broker, because the shard cannot go on.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        keys: Callable[[], Keyring | None],
+        sync: Callable[[], Awaitable[None]] | None,
+        give_way: Callable[[], None],
+    ) -> None:
+        assert settings.shards is not None
+        assert settings.shards.index is not None
+        self.index = settings.shards.index
+        self.count = settings.shards.count
+        self._codec = RecordCodec(self.index, os.urandom(8), keys)
+        self._sync = sync
+        self._give_way = give_way
+        self._membership: LogMembership | None = None
+
+    def attach(self, broker: Broker, wills: Iterable[WillHeader]) -> None:
+        rows = [will for will in wills if will.client_id[:1] == b"\0"]
+        committer = self._committer = broker.committer
+        self._boot = broker.opened.log.boot
+        by_topic = broker.settings.shared_order == "topic"
+        writer = self._writer = LogWriter(self._codec, committer, self.count, by_topic=by_topic)
+        table = SeatTable()
+        groups = broker.groups.other_shards = ShardGroups(broker.groups, table, writer, self.index)
+        delivery = LogDelivery(broker.router, broker.groups, table, groups, self.index)
+        self._outgoing = OutgoingEvents(committer, writer, rows)
+        self._bypass = Bypass(self._codec, delivery)
+        effects = RecordEffects(
+            broker, self._codec, writer, table, groups, delivery, self._outgoing
+        )
+        keys = {will.incarnation for will in rows}
+        self._membership = LogMembership(effects, self._bypass, keys, self._sync, self._give_way)
+
+    @property
+    def _member(self) -> LogMembership:
+        assert self._membership is not None, "the broker has started"
+        return self._membership
+
+    async def load(self) -> None:
+        await self._member.load()
+
+    async def catch_up(self) -> None:
+        await self._member.catch_up()
+
+    async def flush(self) -> None:
+        await self._member.flush()
+
+    async def close(self) -> None:
+        await self._member.close()
+
+    def reload(self) -> list[str]:
+        """Read the certificates and credentials for NATS again. Returns what has failed."""
+        try:
+            if self._membership is not None:
+                self._membership.reload()
+        except StoreUnusable as error:
+            return [str(error)]
+        return []
+
+    # ---------------------------------------------------------------------- the shared log
+
+    @property
+    def is_crowded(self) -> bool:
+        return self._writer.is_stuck and self._committer.reserved_bytes > self._committer.bytes_max
+
+    def _add(self, message: Entry, flags: int = 0) -> Unwritten:
+        unwritten = self._writer.newest(message.size)
+        unwritten.contents.messages.append(logged(message, self._committer, flags))
+        return unwritten
+
+    def publish(self, message: Entry) -> Awaitable[None]:
+        return self._add(message).read_back()
+
+    def retain(self, message: Entry) -> Awaitable[None]:
+        return self._add(message, RETAINED | ONLY_RETAINED).read_back()
+
+    def publish_after_commit(self, messages: Sequence[Entry]) -> None:
+        self._outgoing.add(messages, self._boot)
+
+    # ---------------------------------------------------------------------------- sessions
+
+    def is_home(self, client_id: bytes) -> bool:
+        is_bridge = client_id[:1] == b"\0"
+        return is_bridge or home_of(client_id, self.count) == self.index
+
+    def publisher(self, client: Client, inbound: Iterable[int]) -> Publisher:
+        return ShardPublisher(client, inbound, self._writer, self._bypass.add)
+
+    async def barrier(self, client_id: bytes) -> None:
+        own = self._writer.last_of(client_id)
+        # contents in flight may be older than what another shard has acknowledged since
+        await self._wait_for(self._writer.next() if own in {None, self._writer.in_flight} else own)
+
+    async def save_packet_ids(self, client_id: bytes) -> None:
+        await self._wait_for(self._writer.last_with_packet_id(client_id))
+
+    async def _wait_for(self, unwritten: Unwritten | None) -> None:
+        if unwritten is None:
+            return
+        try:
+            async with asyncio.timeout(0 if self._writer.is_stuck else BARRIER_S):
+                await unwritten.read_back()
+        except TimeoutError:
+            raise StoreUnavailable("the shared log does not answer") from None
+
+    def publish_will(self, will: Will, message: Entry) -> Awaitable[None]:
+        unwritten = self._add(message)
+        unwritten.contents.wills.append((will.client_id, will.incarnation))
+        return unwritten.read_back()
+
+    # --------------------------------------------------------------------- for an operator
+
+    def states(self) -> list[ShardState]:
+        return [self._member.watch.state(shard) for shard in range(self.count)]
+
+    def log_state(self) -> SharedLogState:
+        return self._member.log_state()
+
+    async def give_up(self, number: int) -> None:
+        await self._member.give_up(number)

@@ -1,0 +1,369 @@
+"""The shared log as a stream of NATS JetStream.
+
+Each shard appends on a subject of its own, and states the number of its last record there. So a
+record that is sent twice is stored once, and an earlier process of the shard cannot write. The
+stream pushes each record to all shards. Pushes may be lost, so records are also fetched by number.
+A full stream refuses new records, and never deletes old ones by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from nats.aio.msg import Msg
+from nats.aio.subscription import Subscription
+from nats.errors import Error
+
+from broker_ext.shards.subjects import SharedSubjects
+from storage.api.errors import StoreUnavailable, StoreUnusable
+from storage.log.jetstream import (
+    CONNECT_S,
+    HEADERS_BYTES,
+    MESSAGE_BYTES_MIN,
+    RECORD_BYTES_MAX,
+    REPLICAS,
+    VERSION_LEAST,
+)
+from storage.log.links import TICK_S, NatsConnection, NatsLinks
+from storage.log.login import Login
+from storage.log.servers import QUESTION, check
+from storage.log.stream import faults, message_limits
+from storage.system.tasks import Tasks
+
+ANSWER_S: Final = 2.0
+READ_RECORDS: Final = 256
+READ_BYTES_MAX: Final = 1 << 20
+PUSHED_BYTES_MAX: Final = 16 << 20
+"""Pushed records that may wait for the event loop. Further ones are dropped, and fetched later."""
+
+_EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
+_ID: Final = "amqtt-durable-id"
+_COUNT: Final = "amqtt-durable-shards"
+_GIVEN_UP: Final = "amqtt-durable-given-up"
+_NO_MESSAGE, _NO_STREAM, _NO_REPLICAS = 10037, 10059, 10074
+_NO_ROOM: Final = (10028, 10047)
+_NOT_ENABLED: Final = (10039, 10076)
+
+Listener: TypeAlias = Callable[[Msg], Awaitable[None]]
+
+log = logging.getLogger("amqtt_durable.shards")
+
+
+class StreamState(NamedTuple):
+    """The shared log, as the server that leads it says.
+
+    id: a random name. A stream that is made anew has another one.
+    last: the number of the last record.
+    given_up: the shards that nothing is kept for while they are down.
+    """
+
+    id: str
+    last: int
+    bytes: int
+    bytes_max: int
+    given_up: frozenset[int]
+
+
+class _NatsRefusal(StoreUnavailable):
+    """JetStream has answered with an error.
+
+    number: its ``err_code``.
+    """
+
+    def __init__(self, error: Mapping[str, Any]) -> None:
+        super().__init__(f"JetStream: {error.get('description')}")
+        self.number = error.get("err_code")
+
+
+class SharedStream:
+    """One shard's connection to the shared log. The constructor raises StoreUnusable.
+
+    record_bytes_max: the size of the largest record, after ``prepare``.
+    """
+
+    def __init__(
+        self, servers: Sequence[str], login: Login, subjects: SharedSubjects, index: int
+    ) -> None:
+        self.subjects = subjects
+        self.record_bytes_max = 0
+        self._own_subject = subjects.records_of(index)
+        self._listeners: dict[str, Listener] = {}
+        self._subscriptions: list[Subscription] = []
+        self._client: NatsConnection | None = None
+        self._server = ""
+        self._inbox = f"_INBOX.{os.urandom(12).hex()}"
+        self._tasks = Tasks()
+        name = f"amqtt-durable shard {index}"
+        self.links = NatsLinks(servers, login, name, self._try_subjects, [QUESTION])
+
+    # ------------------------------------------------------------------------- setting up
+
+    async def _try_subjects(self, client: NatsConnection) -> None:
+        """Show a missing permission now, and not when the subject is needed."""
+        subjects = self.subjects
+        for subject in (subjects.heartbeat, subjects.info, subjects.get, subjects.direct):
+            await client.publish(subject)
+
+    async def prepare(
+        self, count: int, bytes_max: int, *, must_sync: bool, may_create: bool
+    ) -> StreamState:
+        """Wait for NATS, however long that takes, and check the stream.
+
+        count: how many shards there are.
+        bytes_max: the size of the log.
+        must_sync: refuse servers that acknowledge a record before their disk has it.
+        may_create: make the stream if it is missing.
+        Raises StoreUnusable.
+        """
+        loop = asyncio.get_running_loop()
+        tell_s, told = loop.time() + CONNECT_S, ""
+        while True:
+            self.links.check_refusals()
+            try:
+                config = await self._find(count, bytes_max, may_create=may_create)
+                await self._check(config, count, must_sync=must_sync)
+                if config["max_bytes"] != bytes_max:
+                    await self._ask(self.subjects.update, config | {"max_bytes": bytes_max})
+                return await self.state()
+            except StoreUnavailable as error:
+                self._raise_if_lasting(error, bytes_max)
+                if loop.time() >= tell_s and told != str(error):
+                    told = str(error)
+                    log.warning("waiting for the shared log: %s", told)
+            await asyncio.sleep(TICK_S if told else TICK_S / 5)
+
+    def _raise_if_lasting(self, error: StoreUnavailable, bytes_max: int) -> None:
+        number = error.number if isinstance(error, _NatsRefusal) else None
+        if number in _NO_ROOM:
+            reason = f"NATS has no room for {bytes_max} bytes: lower `shards.log_max_bytes`"
+            raise self.unusable(reason) from error
+        if number in _NOT_ENABLED:
+            raise self.unusable("JetStream is not enabled for this account") from error
+
+    async def _find(self, count: int, bytes_max: int, *, may_create: bool) -> dict[str, Any]:
+        """Return the configuration of the stream."""
+        version = self.links.clients()[0].connected_server_version
+        if (version.major, version.minor) < VERSION_LEAST:
+            least = ".".join(map(str, VERSION_LEAST))
+            raise self.unusable(f"nats-server is {version}, and {least} is needed")
+        try:
+            answer = await self._ask(self.subjects.info, {})
+        except _NatsRefusal as error:
+            if error.number != _NO_STREAM:
+                raise
+            if not may_create:
+                reason = "it is gone, with messages that this shard may need; restore a backup"
+                raise self.unusable(reason) from error
+            answer = await self._create(count, bytes_max)
+        config: dict[str, Any] = answer["config"]
+        return config
+
+    async def _create(self, count: int, bytes_max: int) -> dict[str, Any]:
+        """Make the stream. If another shard is faster, this raises StoreUnavailable."""
+        subjects = self.subjects
+        config = {
+            "name": subjects.stream,
+            "subjects": [subjects.records],
+            "storage": "file",
+            "discard": "new",
+            "max_bytes": bytes_max,
+            "allow_direct": True,
+            "republish": {"src": subjects.records, "dest": subjects.pushed},
+            "metadata": {_ID: os.urandom(8).hex(), _COUNT: str(count)},
+        }
+        try:
+            return await self._ask(subjects.create, config | {"num_replicas": REPLICAS})
+        except _NatsRefusal as error:
+            if error.number != _NO_REPLICAS:  # a single server
+                raise
+        return await self._ask(subjects.create, config | {"num_replicas": 1})
+
+    async def _check(self, config: dict[str, Any], count: int, *, must_sync: bool) -> None:
+        if reason := "; ".join(self._faults(config, count)):
+            raise self.unusable(reason)
+        servers = {link.server for link in self.links.all if link.client}
+        try:
+            payload_bytes_max = await check(self.links, servers, must_sync=must_sync)
+        except (Error, OSError) as error:
+            raise StoreUnavailable("NATS: no answer") from error
+        message_bytes_max = min([payload_bytes_max, *message_limits(config)])
+        if message_bytes_max < MESSAGE_BYTES_MIN:
+            raise self.unusable(
+                f"NATS takes messages of {message_bytes_max} bytes, and {MESSAGE_BYTES_MIN} are"
+                " needed: raise `max_payload`, or the stream's `max_msg_size`"
+            )
+        self.record_bytes_max = min(message_bytes_max - HEADERS_BYTES, RECORD_BYTES_MAX)
+
+    def _faults(self, config: dict[str, Any], count: int) -> Iterator[str]:
+        """Yield a sentence for each setting with which the stream loses or refuses records."""
+        metadata = config.get("metadata", {})
+        if _ID not in metadata:
+            yield "no shard has made it"
+        elif metadata.get(_COUNT) != str(count):
+            yield f"it is the log of {metadata.get(_COUNT)} shards, not of {count}"
+        yield from faults(config, self._own_subject, self.subjects.heartbeat)
+        if config.get("discard") != "new" or config.get("max_age"):
+            yield "it deletes records that a shard may need: set `discard: new` and no `max_age`"
+        if config.get("deny_purge"):
+            yield "it has `deny_purge`, so it cannot be trimmed"
+        pushes = config.get("republish") or {}
+        if pushes.get("dest") != self.subjects.pushed or pushes.get("headers_only"):
+            yield f"it does not `republish` its records to {self.subjects.pushed}"
+
+    def unusable(self, reason: str) -> StoreUnusable:
+        """Return the error of a start that this log does not allow."""
+        return StoreUnusable(f"the shared log {self.subjects.stream}", reason)
+
+    # ------------------------------------------------------------------- plain messages
+
+    def listen(self, subject: str, listener: Listener) -> None:
+        """Hear a subject from the next ``follow`` on. Call this before the first one."""
+        self._listeners[subject] = listener
+
+    def listen_to_answers(self, listener: Listener) -> None:
+        """Like ``listen``, for what the stream answers to ``append``."""
+        self.listen(self._inbox, listener)
+
+    async def follow(self) -> None:
+        """Listen through one server, and change to another one if that is silent (periodic)."""
+        with suppress(StoreUnavailable, Error, OSError):
+            client = self.links.clients(self._server)[0]
+            if client is self._client:
+                return
+            self._client = None
+            while self._subscriptions:
+                self._tasks.spawn(_unsubscribe(self._subscriptions.pop()))
+            for subject, listener in self._listeners.items():
+                self._subscriptions.append(
+                    await client.subscribe(
+                        subject, cb=listener, pending_bytes_limit=PUSHED_BYTES_MAX
+                    )
+                )
+            self._client, self._server = client, client.greeting["server_name"]
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether this shard listens through some server."""
+        return self._client is not None and self._client.is_connected
+
+    def tell(self, subject: str, data: bytes) -> None:
+        """Send a message to the shards that listen now. It may be lost."""
+        self._tasks.spawn(self._publish(subject, data))
+
+    def append(self, record: bytes, after: int) -> None:
+        """Send a record, which may be lost.
+
+        after: the number of this shard's last record, 0 = it has none.
+        """
+        headers = {_EXPECTED: str(after)}
+        self._tasks.spawn(self._publish(self._own_subject, record, self._inbox, headers))
+
+    async def _publish(
+        self, subject: str, data: bytes, reply: str = "", headers: dict[str, str] | None = None
+    ) -> None:
+        if self._client is not None:
+            with suppress(Error, OSError):  # the same as a message that is lost on its way
+                await self._client.publish(subject, data, reply, headers)
+
+    # ------------------------------------------------------------------------- requests
+
+    async def _ask(self, subject: str, question: Mapping[str, Any]) -> dict[str, Any]:
+        """Raises StoreUnavailable."""
+        client = self.links.clients(self._server)[0]
+        body = json.dumps(question).encode() if question else b""
+        try:
+            answer: dict[str, Any] = json.loads(
+                (await client.request(subject, body, ANSWER_S)).data
+            )
+        except (Error, OSError, ValueError) as error:
+            raise StoreUnavailable("JetStream: no answer") from error
+        if "error" in answer:
+            raise _NatsRefusal(answer["error"])
+        if "cluster" in answer and not answer["cluster"].get("leader"):
+            raise StoreUnavailable("JetStream: no leader")  # says a server that is cut off
+        return answer
+
+    async def state(self) -> StreamState:
+        """Raises StoreUnavailable."""
+        answer = await self._ask(self.subjects.info, {})
+        config, state = answer["config"], answer["state"]
+        log_id = config.get("metadata", {}).get(_ID, "")
+        sizes = state["bytes"], config["max_bytes"]
+        return StreamState(log_id, state["last_seq"], *sizes, _given_up(config))
+
+    async def mark_given_up(self, shard: int, *, is_given_up: bool) -> None:
+        """Change ``StreamState.given_up``. This works on a full log. Raises StoreUnavailable."""
+        config = (await self._ask(self.subjects.info, {}))["config"]
+        shards = _given_up(config) | {shard} if is_given_up else _given_up(config) - {shard}
+        config["metadata"][_GIVEN_UP] = " ".join(map(str, sorted(shards)))
+        await self._ask(self.subjects.update, config)
+
+    async def _get(self, question: Mapping[str, Any]) -> tuple[int, bytes] | None:
+        try:
+            message = (await self._ask(self.subjects.get, question))["message"]
+        except _NatsRefusal as error:
+            if error.number != _NO_MESSAGE:
+                raise
+            return None
+        return message["seq"], b64decode(message.get("data", ""))
+
+    async def record(self, number: int) -> bytes | None:
+        """Ask the leader for a record, None = it has none. Raises StoreUnavailable."""
+        found = await self._get({"seq": number})
+        return None if found is None else found[1]
+
+    async def last_own(self) -> int:
+        """Return the number of this shard's last record, or 0. Raises StoreUnavailable."""
+        found = await self._get({"last_by_subj": self._own_subject})
+        return 0 if found is None else found[0]
+
+    async def read_on(self, after: int) -> list[bytes]:
+        """Return the next records without a gap, from any server: it may have none of them yet.
+
+        Raises StoreUnavailable.
+        """
+        client = self.links.clients(self._server)[0]
+        asked = {"seq": after + 1, "batch": READ_RECORDS, "max_bytes": READ_BYTES_MAX}
+        found: list[bytes] = []
+        try:
+            inbox = await client.subscribe(client.new_inbox())
+        except (Error, OSError) as error:
+            raise StoreUnavailable("JetStream: no answer") from error
+        with suppress(Error, OSError):  # the caller asks the leader if nothing has come
+            await client.publish(self.subjects.direct, json.dumps(asked).encode(), inbox.subject)
+            while number_of(answer := await inbox.next_msg(ANSWER_S / 2)) == after + len(found) + 1:
+                found.append(answer.data)
+        await _unsubscribe(inbox)
+        return found
+
+    async def trim(self, below: int) -> None:
+        """Delete this shard's records below a number. Raises StoreUnavailable."""
+        await self._ask(self.subjects.purge, {"filter": self._own_subject, "seq": below})
+
+    async def close(self) -> None:
+        """Send what is buffered, and disconnect. Idempotent."""
+        await self._tasks.wait(TICK_S)
+        await self._tasks.cancel()
+        await self.links.close()
+
+
+def number_of(message: Msg) -> int:
+    """Return the number of a record that was pushed or fetched, 0 = the message is no record."""
+    return int((message.headers or {}).get("Nats-Sequence", 0))
+
+
+def _given_up(config: Mapping[str, Any]) -> frozenset[int]:
+    words = config.get("metadata", {}).get(_GIVEN_UP, "").split()
+    return frozenset(int(word) for word in words if word.isdecimal())
+
+
+async def _unsubscribe(subscription: Subscription) -> None:
+    with suppress(Error, OSError):  # its connection is gone
+        await subscription.unsubscribe()

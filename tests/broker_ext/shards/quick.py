@@ -1,0 +1,27 @@
+"""Fixtures for tests of shards in this process.."""
+
+import pytest
+
+from broker_ext.shards import groups, heartbeats, membership, writer
+from tests.broker_ext.shards.rig import sharded
+
+
+@pytest.fixture(autouse=True)
+def _quick_timers(monkeypatch):
+    for name, seconds in {"HEARTBEAT_S": 0.05, "SAVE_S": 0.05, "TRIM_S": 0.05}.items():
+        monkeypatch.setattr(membership, name, seconds)
+    monkeypatch.setattr(writer, "SEND_AGAIN_S", 0.1)
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    """Shards soon take another one for down, and a member for stuck."""
+    monkeypatch.setattr(heartbeats, "SILENT_S", 0.5)
+    monkeypatch.setattr(heartbeats, "BEHIND_S", 0.3)
+    monkeypatch.setattr(groups, "STUCK_S", 0.3)
+
+
+@pytest.fixture
+async def shards(tmp_path):
+    async with sharded(tmp_path) as running:
+        yield running

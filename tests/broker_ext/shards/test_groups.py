@@ -1,0 +1,225 @@
+"""A shared subscription with members on several shards."""
+
+import asyncio
+import random
+
+import pytest
+
+from broker_ext.shards.records import Contents, Seat
+from broker_ext.shards.seats import SeatTable
+from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason
+from tests.broker_ext.shards.quick import _quick_timers, impatient, shards  # noqa: F401
+from tests.broker_ext.shards.rig import sharded, until
+
+# ruff: noqa: F811 - fixtures
+
+pytestmark = pytest.mark.promise("P15")
+
+GROUP = b"$share/g/t/#"
+
+
+def numbered(count, begin=0):
+    return [b"%03d" % number for number in range(begin, begin + count)]
+
+
+async def received(client):
+    """Acknowledge what has come so far, and return it."""
+    messages = []
+    while packets := await client.until_ping():
+        for packet in packets:
+            if type(packet) is Publish:
+                messages.append(packet)
+                if packet.qos:
+                    client.send((Puback if packet.qos == 1 else Pubrec)(packet.packet_id))
+            elif type(packet) is Pubrel:
+                client.send(Pubcomp(packet.packet_id))
+    return messages
+
+
+async def gathered(shards, members, count):
+    """The payloads of each member, when they have so many together and no more come."""
+    payloads = [[] for _ in members]
+
+    async def read():
+        for member, own in zip(members, payloads, strict=True):
+            own += [message.payload for message in await received(member)]
+        return sum(map(len, payloads)) >= count
+
+    await until(read)
+    await shards.settle()
+    await read()
+    return payloads
+
+
+def together(payloads):
+    return sorted(payload for own in payloads for payload in own)
+
+
+@pytest.mark.parametrize("clean", [False, True])
+async def test_each_message_goes_to_one_member_also_beside_a_plain_subscriber(shards, clean):
+    members = [await shards.subscriber(n, (GROUP, 2), clean=clean) for n in (0, 1, 1)]
+    watcher = await shards.subscriber(0, b"#")
+    await (await shards.connect(1)).deliver(b"t/a", *numbered(30), qos=2)
+    payloads = await gathered(shards, members, 30)
+    assert together(payloads) == numbered(30)
+    assert all(payloads)
+    assert [(m.topic, m.payload) for m in await watcher.publishes(30)] == [
+        (b"t/a", payload) for payload in numbered(30)
+    ]
+    await watcher.quiet()
+
+
+async def test_a_member_gets_the_published_topic_live_from_the_history_and_again(shards):
+    name = await shards.sleeper(1, GROUP)
+    await (await shards.connect(0)).deliver(b"t/a", b"queued")
+    member = await shards.connect(name)
+    (first,) = await member.publishes(1, ack=False)
+    await shards[1].crash_and_restart()
+    member = await shards.connect(name)
+    (again,) = await member.publishes(1)
+    await (await shards.connect(0)).deliver(b"t/a", b"live")
+    (live,) = await member.publishes(1)
+    assert [message.topic for message in (first, again, live)] == [b"t/a"] * 3
+    assert (again.payload, again.dup) == (b"queued", True)
+
+
+async def test_no_client_can_subscribe_to_private_copies(shards):
+    client = await shards.connect(0, version=5)
+    refused = bytes([Reason.TOPIC_FILTER_INVALID] * 2)
+    assert await client.subscribe(b"$shard/#", b"$share/g/$shard/#") == refused
+
+
+async def test_the_backlog_of_offline_members_goes_to_the_one_that_returns(shards):
+    names = [await shards.sleeper(n, (GROUP, 2)) for n in (0, 1)]
+    await (await shards.connect(0)).deliver(b"t/a", *numbered(400), qos=2)
+    member = await shards.connect(names[1])
+    assert together(await gathered(shards, [member], 400)) == numbered(400)
+    await member.disconnect()
+    other = await shards.connect(names[0])
+    assert await gathered(shards, [other], 0) == [[]]
+
+
+@pytest.mark.parametrize("clean", [False, True])
+async def test_what_a_leaving_member_has_not_acknowledged_goes_to_another_shard(shards, clean):
+    leaving = await shards.subscriber(0, GROUP, clean=clean)
+    publisher = await shards.connect(0)
+    await publisher.deliver(b"t/a", *numbered(5))
+    await leaving.publishes(5, ack=False)
+    staying = await shards.subscriber(1, GROUP, clean=clean)
+    await leaving.cut()
+    await publisher.deliver(b"t/a", *numbered(5, 5))
+    assert together(await gathered(shards, [staying], 10)) == numbered(10)
+
+
+async def test_the_last_member_of_a_shard_leaves_its_backlog_to_offline_members(shards):
+    leaving = await shards.sleeper(0, GROUP)
+    await (await shards.connect(0)).deliver(b"t/a", *numbered(20))
+    name = await shards.sleeper(1, GROUP)
+    await shards[0].core.forget(leaving)
+    await until(lambda: GROUP not in shards[0].core.groups.groups)
+    assert together(await gathered(shards, [await shards.connect(name)], 20)) == numbered(20)
+
+
+async def test_a_group_ends_with_its_last_member(shards):
+    member = await shards.subscriber(0, GROUP)
+    await member.unsubscribe(GROUP)
+    await (await shards.connect(1)).deliver(b"t/a", b"for nobody")
+    assert not any(one.core.groups.groups for one in shards)
+    await member.subscribe(GROUP)
+    assert await gathered(shards, [member], 0) == [[]]
+
+
+async def test_a_clean_member_of_a_durable_group_loses_nothing_with_its_shard(shards):
+    name = await shards.sleeper(0, GROUP)
+    clean = await shards.subscriber(1, GROUP, clean=True)
+    await (await shards.connect(0)).deliver(b"t/a", *numbered(5))
+    await clean.publishes(5, ack=False)
+    await shards[1].crash_and_restart()
+    assert together(await gathered(shards, [await shards.connect(name)], 5)) == numbered(5)
+
+
+@pytest.mark.parametrize("in_the_log", [False, True])
+async def test_a_crash_while_a_backlog_is_handed_back_neither_loses_nor_doubles(shards, in_the_log):
+    await shards.sleeper(0, (GROUP, 2))
+    await (await shards.connect(0)).deliver(b"t/a", *numbered(10), qos=2)
+    await shards.settle()
+    leaver, append, handed_back = shards[0].member, shards[0].member._stream.append, asyncio.Event()
+
+    def intercept(record, after):
+        if b"009" in record:
+            leaver._reader.halt()
+            handed_back.set()
+        if in_the_log or not handed_back.is_set():
+            append(record, after)
+
+    leaver._stream.append = intercept
+    member = await shards.subscriber(1, (GROUP, 2))
+    await until(handed_back.is_set)
+    await shards[0].crash_and_restart()
+    assert together(await gathered(shards, [member], 10)) == numbered(10)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_member_that_takes_nothing_keeps_only_its_window(tmp_path):
+    async with sharded(tmp_path, max_inflight=4) as shards:
+        stuck, working = [await shards.subscriber(n, GROUP) for n in (0, 1)]
+        await (await shards.connect(0)).deliver(b"t/a", *numbered(100))
+        (others,) = await gathered(shards, [working], 96)
+        (own,) = await gathered(shards, [stuck], 100 - len(others))
+        assert together([own, others]) == numbered(100)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_shard_that_is_down_is_assigned_nothing_more(shards):
+    _, member = [await shards.subscriber(n, GROUP) for n in (1, 0)]
+    await shards[1].crash()
+    await until(lambda: not shards[0].member._effects.table.seat(GROUP, 1).takers)
+    await (await shards.connect(0)).deliver(b"t/a", *numbered(20))
+    assert await member.payloads(20) == numbered(20)
+
+
+async def test_with_shared_order_topic_a_topic_stays_on_one_shard(tmp_path):
+    async with sharded(tmp_path, shared_order="topic") as shards:
+        members = [await shards.subscriber(n, GROUP) for n in (0, 1)]
+        publisher = await shards.connect(0)
+        for topic in numbered(8):
+            await publisher.deliver(b"t/" + topic, topic, topic, topic)
+        first, second = await gathered(shards, members, 24)
+        assert first
+        assert second
+        assert not set(first) & set(second)
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_members_that_come_and_go_over_crashes_get_each_qos2_message_once(tmp_path, seed):
+    chance = random.Random(seed)  # noqa: S311
+    async with sharded(tmp_path, 3) as shards:
+        names = [await shards.sleeper(n, (GROUP, 2)) for n in range(3)]
+        got = []
+        for turn in range(8):
+            await (await shards.connect(chance.randrange(3))).deliver(
+                b"t/a", *numbered(20, turn * 20), qos=2
+            )
+            member = await shards.connect(chance.choice(names))
+            await asyncio.sleep(chance.random() * 0.02)
+            if chance.random() < 0.5:
+                others = [one for one in shards if one is not member.broker]
+                await chance.choice(others).crash_and_restart()
+            got += [message.payload for message in await received(member)]
+            await member.disconnect()
+        members = [await shards.connect(name) for name in names]
+        got += together(await gathered(shards, members, 160 - len(got)))
+        assert sorted(got) == numbered(160)
+
+
+def test_shards_get_turns_by_their_members_and_only_storing_ones_for_a_durable_group():
+    table = SeatTable()
+    table.apply(0, Contents(seats=[(GROUP, Seat(1, True))]))
+    table.apply(2, Contents(seats=[(GROUP, Seat(3, True))]))
+    assert table.assignment(GROUP).slots == [0, 2, 2, 2]
+    table.apply(1, Contents(seats=[(GROUP, Seat(0, True, True, True))]))
+    assert table.assignment(GROUP).slots == [1]
+    table.apply(1, Contents(starts=True, silent=[2]))
+    assert table.assignment(GROUP).slots == [0]
+    table.apply(1, Contents(given_up=[0]))
+    assert (table.assignment(GROUP), table.seats, bool(table.by_filter)) == (None, {}, False)

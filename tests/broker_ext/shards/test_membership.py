@@ -1,0 +1,237 @@
+"""A shard and its log: trimming, a full log, a foreign one, restores, and a second process."""
+
+import asyncio
+import shutil
+from dataclasses import replace
+
+import nats
+import pytest
+
+from broker_ext.shards import writer
+from broker_ext.shards.position import read_position
+from broker_ext.shards.rows import POSITION
+from broker_ext.wire import Property, Puback
+from storage.api.errors import StoreUnusable
+from tests.broker_ext.shards.quick import _quick_timers, impatient, shards  # noqa: F401
+from tests.broker_ext.shards.rig import InProcessShard, sharded, until
+from tests.storage.harness import OnDisk
+
+# ruff: noqa: F811 - fixtures
+
+
+async def trimmed(shards, index, number):
+    """Wait until the log has lost a record."""
+
+    async def is_gone():
+        return await shards[index].member._stream.record(number) is None
+
+    await until(is_gone)
+
+
+async def retain(client, topic, payload):
+    client.publish(topic, payload, retain=True)
+    await client.next(Puback)
+
+
+def retained(shard):
+    return {topic: message.payload for topic, message in shard.core.retained.messages.items()}
+
+
+def resume_of(client):
+    return dict(client.connack.properties.all(Property.USER_PROPERTY)).get(b"resume")
+
+
+async def test_an_idle_broker_writes_nothing_and_its_log_is_trimmed(shards):
+    publisher = await shards.connect(0)
+    await publisher.deliver(b"t", bytes(50_000))
+    large = shards[0].member._writer.last
+    await publisher.deliver(b"t", b"last")
+    await trimmed(shards, 0, large)
+    await shards.settle()
+    await until(lambda: len({one.member._reader.at for one in shards}) == 1)
+    for one in shards:
+        await one.core.committer.drain()
+
+    def written():
+        return [(one.core.committer.batches, one.member._reader.at) for one in shards]
+
+    before = written()
+    await asyncio.sleep(0.3)  # several periods of each timer
+    assert written() == before
+    assert [state.state for state in shards[0].shard.states()] == ["up", "up"]
+
+
+@pytest.mark.promise("P11")
+@pytest.mark.usefixtures("impatient")
+async def test_a_dead_shard_pins_the_log_until_it_returns(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "STUCK_S", 0.2)
+    async with sharded(tmp_path, log_max_bytes=1 << 20) as shards:
+        name = await shards.sleeper(1, b"t")
+        watcher = await shards.subscriber(0, b"zero")
+        await shards[1].crash()
+        publisher = await shards.connect(0)
+        for number in range(20):
+            publisher.publish(b"t", bytes([number]) * 100_000)
+        await until(lambda: "kept for shard 1" in shards[0].shard.log_state().trouble)
+        await until(lambda: shards[0].shard.states()[1].state == "down")
+        assert len(await publisher.until_ping()) < 20
+        publisher.publish(b"zero", b"flows", 0)
+        assert await watcher.payloads(1) == [b"flows"]
+        await shards[1].start()
+        payloads = await (await shards.connect(name)).payloads(20)
+        assert [payload[0] for payload in payloads] == list(range(20))
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retained(shards):
+    name, publisher = await shards.sleeper(1, b"t"), await shards.connect(0)
+    await shards.sleeper(0, b"$share/g/t")
+    await retain(publisher, b"deleted", b"old")
+    await shards.settle()
+    with pytest.raises(ValueError, match="shard 1 is not down"):
+        await shards[0].shard.give_up(1)
+    await shards[1].crash()
+    await retain(publisher, b"t", b"missed")
+    missed = shards[0].member._writer.last
+    await retain(publisher, b"deleted", b"")
+    await until(lambda: shards[0].member.watch.is_down(1))
+    with pytest.raises(ValueError, match="restore it"):
+        await shards[0].shard.give_up(0)
+    await shards[0].shard.give_up(1)
+    await trimmed(shards, 0, missed)
+    await shards[1].start()
+    device = await shards.connect(name, version=5)
+    assert (device.connack.session_present, resume_of(device)) == (False, b"410 shard-given-up")
+    assert retained(shards[1]) == {b"t": b"missed"}
+    assert shards[1].member._effects.table.seats == shards[0].member._effects.table.seats != {}
+    assert not (await shards[0].member._stream.state()).given_up
+
+
+async def test_a_restored_shard_says_409_and_takes_the_retained(shards):
+    name, publisher = await shards.sleeper(1, b"t"), await shards.connect(0)
+    await shards[1].stop()
+    shards[1].backend.back_up()
+    await shards[1].start()
+    await retain(publisher, b"state", b"later")
+    later = shards[0].member._writer.last
+    await publisher.deliver(b"other", b"m")
+    await trimmed(shards, 0, later)
+    await shards[1].stop()
+    shards[1].backend.restore()
+    await shards[1].start()
+    device = await shards.connect(name, version=5)
+    assert (device.connack.session_present, resume_of(device)) == (True, b"409 generation-changed")
+    assert retained(shards[1]) == {b"state": b"later"}
+    await publisher.deliver(b"t", b"new")
+    assert await device.payloads(1) == [b"new"]
+
+
+async def test_all_shards_restored_begin_a_new_log_with_the_retained_of_shard_0(shards):
+    name, publisher = await shards.sleeper(1, b"$share/g/t"), await shards.connect(0)
+    await shards[1].stop()
+    await retain(publisher, b"state", b"of shard 0")
+    await shards[0].stop()
+    for one in shards:
+        one.backend.back_up()
+        one.backend.restore()
+    shards.nats.kill()
+    shutil.rmtree(shards.nats.folder)
+    await shards.nats.start()
+    await shards.start()
+    assert retained(shards[1]) == {b"state": b"of shard 0"}
+    await (await shards.connect(0)).deliver(b"t", b"new")
+    assert await (await shards.connect(name)).payloads(1) == [b"new"]
+
+
+async def test_a_missing_foreign_or_older_log_is_refused_and_the_own_one_still_works(shards):
+    name, folder = await shards.sleeper(1, b"t"), shards.nats.folder
+
+    async def use(log):
+        shards.nats.kill()
+        shards.nats.folder = folder.with_name(log)
+        await shards.nats.start()
+
+    await shards.stop()
+    shutil.copytree(folder, folder.with_name("older"))
+    await shards.start()
+    await (await shards.connect(0)).deliver(b"t", b"kept")
+    await shards.stop()
+    await use("older")
+    with pytest.raises(StoreUnusable, match="does not have record"):
+        await shards[1].start()
+    await use("foreign")
+    with pytest.raises(StoreUnusable, match="it is gone"):
+        await shards[1].start()
+    other = InProcessShard(None, None, shards=shards[0].settings.shards)
+    starting = asyncio.ensure_future(other.start())
+    await until(
+        lambda: hasattr(other, "shard") and other.shard._membership and other.member._log.id
+    )
+    with pytest.raises(StoreUnusable, match="not the log that this shard has read"):
+        await shards[1].start()
+    starting.cancel()
+    await asyncio.wait([starting])
+    await use("nats")
+    await shards.start()
+    assert await (await shards.connect(name)).payloads(1) == [b"kept"]
+
+
+async def test_swapped_stores_and_a_wrong_count_are_refused(shards, tmp_path):
+    await shards.stop()
+    swapped = InProcessShard(shards[0].backend, None, shards=shards[1].settings.shards)
+    with pytest.raises(StoreUnusable, match="its store is that of shard 0 of 2"):
+        await swapped.start()
+    (tmp_path / "third").mkdir()
+    of_three = replace(shards[0].settings.shards, count=3, index=2)
+    with pytest.raises(StoreUnusable, match="the log of 2 shards, not of 3"):
+        await InProcessShard(OnDisk("sqlite", tmp_path / "third"), None, shards=of_three).start()
+
+
+async def test_a_stream_that_deletes_by_itself_is_refused(shards):
+    await shards.stop()
+    client = await nats.connect(shards.nats.url)
+    manager = client.jsm()
+    await manager.update_stream((await manager.stream_info("SHARDS-0")).config, discard="old")
+    await client.close()
+    with pytest.raises(StoreUnusable, match="discard: new"):
+        await shards[0].start()
+
+
+async def test_a_second_process_of_a_shard_fences_the_first(shards, tmp_path):
+    await shards[1].stop()
+    shutil.copytree(tmp_path / "1", tmp_path / "twin")
+    await shards[1].start()
+    twin = InProcessShard(
+        OnDisk("sqlite", tmp_path / "twin"), None, shards=shards[1].settings.shards
+    )
+    await twin.start()
+    await until(lambda: shards[1].has_given_way)
+    await shards[1].crash()
+    await twin.stop()
+
+
+async def test_shards_that_stop_together_have_one_position(tmp_path):
+    async with sharded(tmp_path, 3, events=True) as shards:
+        for index in range(3):
+            await (await shards.connect(index)).deliver(b"t", b"m")
+        await shards.stop()
+        positions = []
+        for one in shards:
+            store = one.backend.start()
+            await store.open(now_ms=one.clock.now_ms())
+            positions.append((await read_position(store, {POSITION}))[0])
+            await store.close()
+        assert len({position.at for position in positions}) == 1
+        assert all(position.is_stopped for position in positions)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_running_shard_that_lags_slows_the_others(shards):
+    publisher = await shards.connect(0)
+    committer = shards[1].core.committer
+    committer.bytes_max = -1  # its store seems to be busy
+    await publisher.deliver(b"t", b"m")
+    await until(lambda: shards[0].member._writer.is_slowed)
+    assert shards[0].shard.states()[1].lag > 0
+    committer.bytes_max = 1 << 20
+    await until(lambda: not shards[0].member._writer.is_slowed)

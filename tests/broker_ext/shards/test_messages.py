@@ -1,0 +1,334 @@
+"""Clients of different shards see one broker."""
+
+import asyncio
+import os
+
+import pytest
+
+from broker_ext.shards import writer
+from broker_ext.shards.home import home_of
+from broker_ext.wire import (
+    Properties,
+    Property,
+    Puback,
+    Pubcomp,
+    Pubrec,
+    Pubrel,
+    Reason,
+    Suback,
+)
+from storage.encryption.keys import Key, Keyring
+from tests.broker_ext.mqtt import will
+from tests.broker_ext.shards.quick import _quick_timers, shards  # noqa: F401
+from tests.broker_ext.shards.rig import sharded, until
+
+# ruff: noqa: F811 - fixtures
+
+
+def numbered(count, prefix=b""):
+    return [prefix + b"%d" % number for number in range(count)]
+
+
+async def test_subscribers_of_all_shards_see_one_order(tmp_path):
+    async with sharded(tmp_path, 3) as shards:
+        watchers = [await shards.subscriber(n, b"t/#", clean=n == 1) for n in range(3)]
+        publishers = [await shards.connect(n) for n in range(3)]
+
+        async def publish(n):
+            for payload in numbered(10, b"%d-" % n):
+                await publishers[n].deliver(b"t/%d" % n, payload)
+
+        await asyncio.gather(*map(publish, range(3)))
+        first, *others = [await watcher.payloads(30) for watcher in watchers]
+        assert others == [first, first]
+        assert [payload for payload in first if payload[:1] == b"2"] == numbered(10, b"2-")
+
+
+@pytest.mark.promise("P1")
+async def test_an_acknowledged_message_survives_a_crash_before_any_commit(shards):
+    name = await shards.sleeper(1, b"t")
+    publisher = await shards.connect(0, clean=True)
+    await shards.settle()
+    for one in shards:
+        one.stop_committing()
+    await publisher.deliver(b"t", *numbered(5))
+    for one in shards:
+        await one.crash()
+    await shards.start()
+    device = await shards.connect(name)
+    assert device.connack.session_present
+    assert await device.payloads(5) == numbered(5)
+    await shards.settle()
+    await device.quiet()
+
+
+async def test_a_shard_that_was_down_catches_up_once(shards):
+    name = await shards.sleeper(1, b"t")
+    publisher = await shards.connect(0)
+    await publisher.deliver(b"t", b"before")
+    await shards.settle()
+    await shards[1].crash()
+    await publisher.deliver(b"t", b"meanwhile")
+    await shards[1].start()
+    await shards[1].crash_and_restart()
+    device = await shards.connect(name)
+    assert await device.payloads(2) == [b"before", b"meanwhile"]
+    await shards.settle()
+    await device.quiet()
+
+
+@pytest.mark.promise("P5")
+async def test_a_qos2_message_that_only_the_log_has_is_not_published_again(shards):
+    watcher = await shards.subscriber(1, (b"t", 2))
+    publisher = await shards.connect(0)
+    await shards.settle()
+    shards[0].stop_committing()
+    publisher.publish(b"t", b"once", 2, packet_id=7)
+    assert await watcher.payloads(1) == [b"once"]
+    await publisher.quiet()  # PUBREC waits for the commit of the packet id
+    await shards[0].crash_and_restart()
+    publisher = await shards.connect(publisher.client_id)
+    publisher.publish(b"t", b"once", 2, packet_id=7, dup=True)
+    await publisher.next(Pubrec)
+    publisher.send(Pubrel(7))
+    await publisher.next(Pubcomp)
+    await shards[0].crash_and_restart()
+    publisher = await shards.connect(publisher.client_id)
+    publisher.publish(b"t", b"new", 2, packet_id=7)
+    assert await watcher.payloads(1) == [b"new"]
+
+
+@pytest.mark.promise("P5")
+async def test_a_takeover_waits_for_the_packet_ids_in_the_log(shards):
+    watcher = await shards.subscriber(1, (b"t", 2))
+    first = await shards.connect(0)
+    shards.nats.freeze()
+    first.publish(b"t", b"once", 2, packet_id=7)
+    await first.quiet()
+    connecting = asyncio.ensure_future(shards.connect(first.client_id))
+    await first.closed()
+    shards.nats.thaw()
+    second = await connecting
+    second.publish(b"t", b"once", 2, packet_id=7, dup=True)
+    await second.next(Pubrec)
+    await second.deliver(b"t", b"next")
+    assert await watcher.payloads(2) == [b"once", b"next"]
+
+
+async def test_a_refusal_waits_for_the_acknowledgements_before_it(shards):
+    publisher = await shards.connect(0, version=5)
+    ids = [publisher.publish(topic) for topic in (b"t", b"$reserved", b"a/" * 200, b"t")]
+    answers = [await publisher.next(Puback) for _ in ids]
+    assert [answer.packet_id for answer in answers] == ids
+    invalid = Reason.TOPIC_NAME_INVALID
+    assert [answer.reason for answer in answers] == [0, invalid, invalid, 0]
+
+
+async def test_a_subscribe_gets_the_retained_message_that_another_shard_has_acknowledged(shards):
+    publisher, late = await shards.connect(0), await shards.connect(1, clean=True)
+    shards[1].core.committer.is_nearly_full = True  # so it does not read the log
+    shards[1].stop_committing()
+    for payload in (b"old", b"new"):
+        publisher.publish(b"state", payload, retain=True)
+        await publisher.next(Puback)
+    late.send_subscribe(b"state")
+    await late.quiet()
+    shards[1].core.committer.is_nearly_full = False
+    shards[1].store.heal()
+    await late.next(Suback)
+    (retained,) = await late.publishes(1)
+    assert (retained.payload, retained.retain) == (b"new", True)
+
+
+async def test_messages_larger_than_a_record_cross_between_others_and_a_crash(shards):
+    name = await shards.sleeper(1, b"t")
+    large = [os.urandom(700_000), os.urandom(900_000)]
+    publishers = [await shards.connect(n, clean=True) for n in (0, 1)]
+    reader = shards[1].member._reader
+    publishers[0].publish(b"t", large[0])
+    await until(lambda: reader.at > 3)
+    await publishers[1].deliver(b"t", large[1])
+    await publishers[0].next(Puback)
+    await shards[1].crash_and_restart()
+    device = await shards.connect(name)
+    assert sorted(await device.payloads(2)) == sorted(large)
+
+
+async def test_a_position_inside_another_shards_large_message_is_continued(shards):
+    name = await shards.sleeper(1, b"t")
+    large, publisher = os.urandom(700_000), await shards.connect(0, clean=True)
+    stream, sent = shards[0].member._stream, []
+    append = stream.append
+
+    def only_first_fragment(record, after):
+        sent.append(record)
+        if record == sent[0]:
+            append(record, after)
+
+    await shards.settle()
+    stream.append = only_first_fragment
+    publisher.publish(b"t", large)
+    await until(lambda: shards[1].member._reader.awaits_fragments(0))
+    await (await shards.connect(1, clean=True)).deliver(b"t", b"small")
+    await shards[1].core.committer.drain()
+    await shards[1].crash_and_restart()
+    stream.append = append
+    await publisher.next(Puback)
+    assert await (await shards.connect(name)).payloads(2) == [b"small", large]
+
+
+@pytest.mark.promise("P9")
+async def test_a_will_that_only_the_log_has_is_not_published_again(shards):
+    watcher = await shards.subscriber(1, b"w")
+    device = await shards.connect(0, will=will(b"w"))
+    await shards.settle()
+    shards[0].stop_committing()
+    await device.cut()
+    assert await watcher.payloads(1) == [b"gone"]
+    await shards[0].crash_and_restart()
+    shards[0].recover_wills()
+    await shards.settle()
+    await watcher.quiet()
+
+
+@pytest.mark.promise("P9")
+async def test_a_replayed_online_message_does_not_supersede_the_will_of_its_device(shards):
+    device = await shards.connect(0, will=will(b"state", b"offline", retain=True))
+    await shards.settle()
+    shards[0].stop_committing()
+    device.publish(b"state", b"online", retain=True)
+    await device.next(Puback)
+    await shards[0].crash_and_restart()
+    shards[0].recover_wills()
+    await shards.settle()
+    assert [one.core.retained.get(b"state").payload for one in shards] == [b"offline"] * 2
+
+
+@pytest.mark.promise("P18")
+async def test_a_replay_delivers_no_qos0_but_retains_it(shards):
+    name = await shards.sleeper(1, b"t")
+    await shards[1].crash()
+    publisher = await shards.connect(0)
+    publisher.publish(b"t", b"zero", 0, retain=True)
+    await publisher.deliver(b"t", b"one")
+    await shards[1].start()
+    assert await (await shards.connect(name)).payloads(1) == [b"one"]
+    assert shards[1].core.retained.get(b"t").payload == b"zero"
+
+
+async def test_an_expiry_holds_on_a_shard_with_another_broker_time(shards):
+    shards[1].clock.go_on_from(shards[1].clock.now_ms() + 3_600_000)
+    shards[1].core._follow_wall_clock()
+    watcher = await shards.subscriber(1, b"t", version=5)
+    publisher = await shards.connect(0, version=5)
+    publisher.publish(b"t", b"m", properties=Properties(((Property.MESSAGE_EXPIRY_INTERVAL, 60),)))
+    (message,) = await watcher.publishes(1)
+    assert message.properties.get(Property.MESSAGE_EXPIRY_INTERVAL) == 60
+
+
+@pytest.mark.promise("P11")
+async def test_without_nats_nothing_is_acknowledged_and_qos0_flows(shards, monkeypatch):
+    monkeypatch.setattr(writer, "STUCK_S", 0.2)
+    near, far = [await shards.subscriber(n, b"t") for n in (0, 1)]
+    publisher = await shards.connect(0, version=5)
+    shards.nats.kill()
+    publisher.publish(b"t", b"waits")
+    await until(lambda: shards[0].shard.log_state().trouble)
+    assert not shards[0].core.is_writing
+    publisher.publish(b"t", b"zero", 0)
+    assert await near.payloads(1) == [b"zero"]
+    assert await publisher.subscribe(b"new") == bytes([0x80])
+    await shards.nats.start()
+    await publisher.next(Puback)
+    assert await near.payloads(1) == await far.payloads(1) == [b"waits"]
+
+
+@pytest.mark.promise("P12")
+async def test_a_publisher_is_paused_while_too_much_waits_for_the_log(tmp_path):
+    async with sharded(tmp_path, commit_bytes_max=100_000) as shards:
+        name, publisher = await shards.sleeper(1, b"t"), await shards.connect(0)
+        shards.nats.freeze()
+        for _ in range(200):
+            publisher.publish(b"t", bytes(10_000))
+        await until(lambda: shards[0].session(publisher.client_id).peer.channel.paused)
+        assert shards[0].core.committer.reserved_bytes < 500_000
+        shards.nats.thaw()
+        for _ in range(200):
+            await publisher.next(Puback)
+        assert len(await (await shards.connect(name)).payloads(200)) == 200
+
+
+async def test_events_of_a_shard_reach_another_once_across_a_crash(tmp_path):
+    async with sharded(tmp_path, events=True) as shards:
+        name = shards.name_on(0)
+        backend = await shards.subscriber(1, b"$events/+/" + name)
+        await shards.settle()
+        shards[0].member._stream.append = lambda *_: None  # committed, and not in the log
+        await shards.connect(name)
+        await shards[0].crash_and_restart()
+        topics = [event.topic.split(b"/")[1] for event in await backend.publishes(2)]
+        assert topics == [b"connected", b"disconnected"]
+        await shards[0].crash_and_restart()
+        await shards.settle()
+        await backend.quiet()
+
+
+async def test_an_event_that_the_log_has_is_not_sent_again_from_its_row(tmp_path):
+    async with sharded(tmp_path, events=True) as shards:
+        name = shards.name_on(0)
+        backend = await shards.subscriber(1, b"$events/connected/" + name)
+        await shards.settle()
+        shards[0].member._reader.halt()  # so the row stays
+        await shards.connect(name)
+        assert len(await backend.publishes(1)) == 1
+        await shards[0].crash_and_restart()
+        await shards.settle()
+        await backend.quiet()
+
+
+async def test_records_are_encrypted_and_a_shard_without_the_key_waits_for_it(tmp_path):
+    old, new = Key("old", os.urandom(32)), Key("new", os.urandom(32))
+    async with sharded(tmp_path, keys=Keyring((old,))) as shards:
+        watcher = await shards.subscriber(1, b"secret/#")
+        shards[0].keys = Keyring((new, old))
+        await (await shards.connect(0)).deliver(b"secret/topic", b"secret payload")
+        await until(lambda: "cannot be read" in shards[1].shard.log_state().trouble)
+        stored = b"".join(file.read_bytes() for file in shards.nats.folder.rglob("*.blk"))
+        assert b"shards.0.log.0" in stored
+        assert b"secret" not in stored
+        shards[1].keys = shards[0].keys
+        assert await watcher.payloads(1) == [b"secret payload"]
+
+
+async def test_a_shard_serves_only_its_own_client_ids(shards):
+    stranger = await shards[0].dial()
+    assert (
+        await stranger.connect(shards.name_on(1), version=5)
+    ).reason == Reason.SERVER_UNAVAILABLE
+    for _ in range(5):
+        connack = (await shards[1].connect(b"", version=5)).connack
+        assert home_of(connack.properties.get(Property.ASSIGNED_CLIENT_IDENTIFIER), 2) == 1
+
+
+async def test_only_shard_0_has_followers(tmp_path):
+    previous = Properties(((Property.USER_PROPERTY, (b"previous-count", b"5")),))
+    async with sharded(tmp_path, history_filters=("t",)) as shards:
+        elsewhere = await shards.connect(1, version=5, clean=True)
+        await elsewhere.deliver(b"t", b"kept")
+        assert await elsewhere.subscribe(b"t", properties=previous) == bytes([0x83])
+        follower = await shards.connect(b"follower-7", version=5, clean=True)
+        assert await follower.subscribe(b"t", properties=previous) == bytes([1])
+        assert await follower.payloads(1) == [b"kept"]
+
+
+async def test_plugins_publish_and_retain_on_all_shards_but_sys_stays_local(shards):
+    watcher = await shards.subscriber(1, b"t", b"$SYS/#")
+    router = shards[0].core.router
+    await router.publish_and_wait(b"$SYS/load", b"local", 1)
+    assert await router.retain_and_wait(b"t", b"only retained", 1)
+    await router.publish_and_wait(b"t", b"everywhere", 1)
+    assert await watcher.payloads(1) == [b"everywhere"]
+    assert shards[1].core.retained.get(b"t").payload == b"only retained"
+    assert await router.retain_and_wait(b"t", b"", 0)
+    await shards.settle()
+    assert shards[1].core.retained.get(b"t") is None
