@@ -59,7 +59,7 @@ class Forwarder:
 
     async def listen(self, listener: str, host: str | None, port: int) -> None:
         """Forward the clients that connect to this address. Raises OSError."""
-        sockets = await (bind if self._shard is None else self._shard.bind)(host, port)
+        sockets = await (bind if self._shard is None else self._shard.bind_shared)(host, port)
         self._acceptors.append(Acceptor(sockets, partial(self._forward, listener)))
 
     async def _forward(self, listener: str, client: socket.socket) -> None:

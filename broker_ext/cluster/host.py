@@ -70,8 +70,8 @@ class ClientSource(Protocol):
 class HostShard(Protocol):
     """The sockets of a node that is one of the shards of its host."""
 
-    async def bind(self, host: str | None, port: int) -> list[socket.socket]:
-        """Bind the ports of a listener. Raises OSError."""
+    async def bind_shared(self, host: str | None, port: int) -> list[socket.socket]:
+        """Bind a listener's port together with the other shards. Raises OSError."""
         ...
 
     def listen(self, handler: PassedHandler) -> ClientSource:

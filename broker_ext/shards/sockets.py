@@ -41,15 +41,19 @@ class ShardSockets:
         data = Path(settings.data).expanduser().absolute()
         return cls(data, shards.index, shards.count, shards.port_step)
 
+    async def bind_shared(self, host: str | None, port: int) -> list[socket.socket]:
+        """Bind a listener's port together with the other shards. Raises OSError."""
+        return await bind(host, port, is_shared=True)
+
     async def bind(self, host: str | None, port: int) -> list[socket.socket]:
-        """Bind a listener's port together with the other shards, and this shard's own port.
+        """Bind the shared port and this shard's own. Only an owner does, so a proxy can find it.
 
         Raises OSError.
         """
         own_port = port + (self.index + 1) * self._port_step
         if own_port > PORT_MAX:
             raise OSError(errno.EINVAL, f"port_step gives shard {self.index} the port {own_port}")
-        sockets = await bind(host, port, is_shared=True)
+        sockets = await self.bind_shared(host, port)
         if port and self._port_step:
             try:
                 sockets += await bind(host, own_port)

@@ -83,11 +83,10 @@ class WebSocketStreams:
         while data := await self._reader.read(size):
             self._protocol.receive_data(data)
             frames = [one for one in self._protocol.events_received() if isinstance(one, Frame)]
-            if payload := b"".join(one.data for one in frames if one.opcode is Opcode.BINARY):
-                return payload
             if self._protocol.close_rcvd:
                 self._flush()
-                break
+            if payload := b"".join(one.data for one in frames if one.opcode is Opcode.BINARY):
+                return payload
         return b""
 
 

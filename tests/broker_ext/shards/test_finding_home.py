@@ -38,6 +38,7 @@ from tests.programs import HOST, free_port
 
 DEVICE = at_home_on(1)
 WATCHER = at_home_on(1, b"watcher")
+PROXIED = {"proxy_from": [HOST], "allow_anonymous": True}
 
 
 @pytest.fixture(autouse=True)
@@ -285,14 +286,17 @@ async def test_a_relay_ends_with_its_home_although_the_client_does_not_read(both
 
 
 async def test_a_certificate_names_the_user_for_the_acl_until_it_is_revoked(both, ca):
-    write("acl", "pattern readwrite devices/%u/#\n")
+    write("acl", "pattern readwrite devices/%u/#\nuser seven\ntopic read #\n")
     tls = ca.issue("seven")
     access = {"acl_file": "acl", "listeners": {"tls": MTLS | {"crl_file": "ca.crl"}}}
     async with both({"default": TCP, "tls": TLS}, access) as (other, home):
         client, local = await client_of(other, "tls", tls), await client_of(home, "tls", tls)
         await client.connect(DEVICE, user=b"eight")
         await local.connect(WATCHER)
-        assert await client.subscribe(b"devices/seven/a", b"devices/eight/a") == b"\x01\x80"
+        await local.subscribe(b"devices/#")
+        client.publish(b"devices/eight/a", b"denied", qos=0)
+        await client.deliver(b"devices/seven/a", b"allowed")
+        assert await local.payloads(1) == [b"allowed"]
         passed, real = view_of(home).ssl_object, view_of(home, WATCHER).ssl_object
         assert passed.getpeercert() == real.getpeercert()
         assert passed.getpeercert(binary_form=True) == real.getpeercert(binary_form=True)
@@ -315,18 +319,13 @@ async def test_the_home_gets_the_address_of_the_proxy_header(both):
         assert (view_of(home).remote_address, view_of(home).remote_port) == ("192.0.2.7", 4711)
 
 
-PROXIED = {"proxy_from": [HOST], "allow_anonymous": True}
-
-
 async def test_shards_share_a_port_and_have_one_of_their_own(monkeypatch):
-    ports = [free_port() for _ in range(3)]
-    while ports[-1] - ports[-2] != ports[-2] - ports[-3]:
-        ports.append(free_port())
-    shared, *own = ports[-3:]
-    listeners, step = {"default": {"bind": f"{HOST}:{shared}"}}, own[0] - shared
+    shared, *own = sorted(free_port() for _ in range(3))
+    steps = own[0] - shared, (own[1] - shared) // 2  # free ports are multiples of ten apart
+    listeners = {"default": {"bind": f"{HOST}:{shared}"}}
     async with (
-        neighbour(monkeypatch, sockets_of(0, port_step=step), listeners) as first,
-        neighbour(monkeypatch, sockets_of(1, port_step=step), listeners) as second,
+        neighbour(monkeypatch, sockets_of(0, port_step=steps[0]), listeners) as first,
+        neighbour(monkeypatch, sockets_of(1, port_step=steps[1]), listeners) as second,
     ):
         for port, broker in zip(own, (first, second), strict=True):
             broker.clients.append(await dial(port))
