@@ -10,7 +10,7 @@ from broker_ext.broker import Broker
 from broker_ext.shards.delivery import LogDelivery
 from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.outgoing import OutgoingEvents
-from broker_ext.shards.records import Contents, RecordCodec, RecordHeader
+from broker_ext.shards.records import LAST, Contents, RecordCodec, RecordHeader
 from broker_ext.shards.seats import SeatTable
 from broker_ext.shards.writer import LogWriter
 from storage.api import RETAINED, Advance, Outcome
@@ -29,7 +29,7 @@ class RecordEffects:
     joined: a bit for each shard that has written to the log.
     on_moved: is called after each record, with whether it has changed the seats.
     on_given_up: is called with a shard that is given up.
-    on_fenced: is called if another process writes for this shard.
+    on_fatal: is called with the reason why the shard cannot go on. Nothing may be committed then.
     """
 
     broker: Broker
@@ -42,17 +42,28 @@ class RecordEffects:
     joined: int = 0
     on_moved: Callable[[bool], None] = field(init=False)
     on_given_up: Callable[[int], None] = field(init=False)
-    on_fenced: Callable[[], None] = field(init=False)
+    on_fatal: Callable[[str], None] = field(init=False)
 
     def take(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
+        try:
+            self._take(number, header, contents)
+        except Exception:
+            # to go on would pass over the rest of the record; the next start reads it again
+            log.exception("record %d of the shared log could not be applied", number)
+            self.on_fatal("it has met an unexpected error")
+
+    def _take(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
         is_own = header.shard == self.codec.shard
         is_of_this_process = is_own and header.mark == self.codec.mark
         if is_own and not is_of_this_process and not self.delivery.is_replaying:
-            self.on_fenced()
+            self.on_fatal("another process writes for it")
             return
-        self.joined |= 1 << header.shard
+        if is_of_this_process and contents is None and header.flags & LAST:
+            self.on_fatal("it was given up in the middle of a large message")
+            return
         changed: set[bytes] = set()
         if contents is not None:
+            self.joined |= 1 << header.shard
             if contents.starts or contents.seats or contents.silent or contents.given_up:
                 changed = self.table.apply(header.shard, contents)
             self.delivery.route(number, contents)

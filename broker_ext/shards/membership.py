@@ -111,7 +111,7 @@ class LogMembership:
         self._trimmed_below = 0
         self._reported_trouble = ""
         self._used = time.process_time(), asyncio.get_running_loop().time()
-        effects.on_moved, effects.on_fenced = self._moved, self._fenced
+        effects.on_moved, effects.on_fatal = self._moved, self._end
 
     # ------------------------------------------------------------------------------ start
 
@@ -173,11 +173,10 @@ class LogMembership:
         first.contents.starts = True
         effects.groups.start(first.contents)
         await first.read_back()
-        await effects.outgoing.send_left()
         await self._wait_for_shards("to start on the new log", self._not_joined)
-        await self._broker.committer.barrier(fails_if_full=False)
-        if self._index in self._log.given_up:
-            await _patiently(lambda: stream.mark_given_up(self._index, is_given_up=False))
+        await effects.outgoing.send_left()
+        await self._broker.committer.barrier()
+        self._reader.may_use_reserve = False
         self._phase = "up"
         effects.groups.run()
         await self._beat()
@@ -306,9 +305,6 @@ class LogMembership:
         except LogGap as gap:
             self._end(f"the shared log cannot update it: {gap}")
 
-    def _fenced(self) -> None:
-        self._end("another process writes for it")
-
     def _end(self, why: str) -> None:
         log.critical("shard %d ends: %s", self._index, why)
         # the record that it has stopped at has had no effect, so nothing more may be committed
@@ -384,10 +380,13 @@ class LogMembership:
 
     async def _trim(self) -> None:
         """Delete this shard's records that no shard needs. Its last one is the fence, and stays."""
+        at = 0 if self._phase == "lost" else self._reader.at
         state = await self._connected.state()
-        if state.id != self._log.id:
-            self._end("the shared log was made anew")
+        if state.id != self._log.id or state.last < at:
+            self._end("the shared log was replaced")
             return
+        if self._index in state.given_up and self._phase == "up":
+            await self._connected.mark_given_up(self._index, is_given_up=False)
         self._log, self.watch.given_up = state, state.given_up
         self._reader.note_stored(state.last)
         below = min(self.watch.needed_from, self._writer.last or await self._connected.last_own())

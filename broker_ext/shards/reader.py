@@ -60,6 +60,8 @@ class LogReader:
     digest: the header of that record.
     known: the highest number of a record that is known to be there.
     problem: why the next record cannot be applied, "" = it can.
+    may_use_reserve: it reads although the disk is nearly full. A start has to, so that sessions can
+        fetch their backlogs.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class LogReader:
         self.at = self.known = 0
         self.digest = b""
         self.problem = ""
+        self.may_use_reserve = True
         self._stream = stream
         self._codec = codec
         self._committer = committer
@@ -125,7 +128,7 @@ class LogReader:
         """Take a record that the stream has pushed."""
         number = number_of(message)
         self.note_stored(number)
-        if number == self._read + 1 and self._is_running and self._committer.takes_reserved:
+        if number == self._read + 1 and self._is_running and self._has_capacity:
             await self._take(message.data)
         elif number > self._read:
             self._has_news.set()
@@ -173,9 +176,13 @@ class LogReader:
         await asyncio.sleep(RETRY_S)  # a new leader has not applied the record yet
         return []
 
-    async def _wait_for_capacity(self) -> None:
+    @property
+    def _has_capacity(self) -> bool:
         committer = self._committer
-        while not committer.takes_reserved:  # noqa: ASYNC110 - publishers wait for another limit
+        return committer.takes_reserved and (self.may_use_reserve or not committer.is_nearly_full)
+
+    async def _wait_for_capacity(self) -> None:
+        while not self._has_capacity:  # noqa: ASYNC110 - publishers wait for another limit
             await asyncio.sleep(NO_SPACE_AGAIN_S if self.is_stalled else CAPACITY_AGAIN_S)
 
     async def _take(self, record: bytes) -> None:

@@ -57,6 +57,8 @@ class Unwritten:
         """Return a future that is done when the shard has read the contents. It may be ignored."""
         if self._read_back is None:
             self._read_back = asyncio.get_running_loop().create_future()
+            if self.is_read_back:
+                self._read_back.set_result(None)
         return asyncio.shield(self._read_back)
 
     def finish(self) -> None:

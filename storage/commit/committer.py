@@ -610,10 +610,10 @@ class Committer:
 
     @property
     def takes_reserved(self) -> bool:
-        """Whether the store has capacity and space for messages, the reserved bytes aside."""
+        """Whether the store has capacity for messages, the reserved bytes aside."""
         waiting = self.waiting_bytes - self.reserved_bytes
         is_ahead = self.appended_bytes + waiting > self._pace.pause_at
-        return not (waiting > self.bytes_max or is_ahead or self.is_nearly_full)
+        return not (waiting > self.bytes_max or is_ahead)
 
     @property
     def has_spare_capacity(self) -> bool:

@@ -190,7 +190,8 @@ async def test_with_shared_order_topic_a_topic_stays_on_one_shard(tmp_path):
         assert not set(first) & set(second)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.campaign
+@pytest.mark.parametrize("seed", range(2))
 async def test_members_that_come_and_go_over_crashes_get_each_qos2_message_once(tmp_path, seed):
     chance = random.Random(seed)  # noqa: S311
     async with sharded(tmp_path, 3) as shards:

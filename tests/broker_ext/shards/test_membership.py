@@ -104,7 +104,7 @@ async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retai
     assert (device.connack.session_present, resume_of(device)) == (False, b"410 shard-given-up")
     assert retained(shards[1]) == {b"t": b"missed"}
     assert shards[1].member._effects.table.seats == shards[0].member._effects.table.seats != {}
-    assert not (await shards[0].member._stream.state()).given_up
+    await until(lambda: not shards[0].member.watch.given_up)
 
 
 async def test_a_restored_shard_says_409_and_takes_the_retained(shards):
@@ -235,3 +235,13 @@ async def test_a_running_shard_that_lags_slows_the_others(shards):
     assert shards[0].shard.states()[1].lag > 0
     committer.bytes_max = 1 << 20
     await until(lambda: not shards[0].member._writer.is_slowed)
+
+
+async def test_a_record_that_meets_a_bug_is_applied_by_the_next_process(shards):
+    name = await shards.sleeper(1, b"t")
+    await shards.settle()
+    shards[1].core.router.publish = None  # so it raises
+    await (await shards.connect(0)).deliver(b"t", b"kept")
+    await until(lambda: shards[1].has_given_way)
+    await shards[1].crash_and_restart()
+    assert await (await shards.connect(name)).payloads(1) == [b"kept"]
