@@ -164,7 +164,9 @@ class Supervisor:
 
     async def _wait(self, awaited: Awaitable[object], stop: asyncio.Event) -> None:
         """Wait for something, or for a signal. Raises ChildFailed."""
-        waits = [asyncio.ensure_future(awaited), asyncio.ensure_future(stop.wait())]
+        waits: list[asyncio.Future[Any]] = [
+            asyncio.ensure_future(one) for one in (awaited, stop.wait())
+        ]
         try:
             done, _ = await asyncio.wait(
                 [*waits, *self._keeping], return_when=asyncio.FIRST_COMPLETED

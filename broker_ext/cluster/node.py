@@ -203,8 +203,10 @@ class ClusterNode:
             node.heartbeat for node in replica.known() if node.heartbeat.version == VERSION
         ]
         nodes = {heartbeat.node: heartbeat.profile.options for heartbeat in heartbeats}
+        shards = broker.settings.shards
+        bytes_max = opened.bytes_max // (shards.count if shards else 1)  # as Broker.start does
         broker.settings, replica.profile.limits = inherit(
-            broker.settings, self.name, before, nodes, opened.bytes_max
+            broker.settings, self.name, before, nodes, bytes_max
         )
         self._tasks.spawn(self._keep_log())
 

@@ -3,7 +3,7 @@
 Rule 1. No child outlives the supervisor: Linux kills it when the thread that started it ends. So
         only the main thread starts children.
 Rule 2. A child that fails before it has served once has refused to start, and is not started again.
-        One that is killed has not failed.
+        A crash is a failure; SIGKILL and SIGTERM are not.
 Rule 3. A child stays in the process group, so the terminal's signals reach it. It starts with
         SIGINT and SIGHUP ignored, and handles what it wants to.
 """
@@ -33,6 +33,7 @@ LAST_WORDS_S: Final = 1.0
 RESTART: Final = os.EX_TEMPFAIL
 """The exit code of a child that wants to be started again."""
 
+_NO_FAILURE: Final = (0, RESTART, -signal.SIGKILL, -signal.SIGTERM)
 _PR_SET_PDEATHSIG: Final = 1
 
 log = logging.getLogger("amqtt_durable.supervisor")
@@ -100,11 +101,11 @@ class Child:
             if self._stopping.is_set():
                 return
             reason = self._reason or _ending(code)
-            if code > 0 and code != RESTART and not self.has_served.is_set():
+            if code not in _NO_FAILURE and not self.has_served.is_set():
                 raise ChildFailed(f"{self.name}: {reason}")
             if loop.time() - begun_s > STEADY_S:
                 pause_s = PAUSE_S_MIN
-            level = logging.INFO if code == RESTART else logging.ERROR
+            level = logging.INFO if code in (0, RESTART) else logging.ERROR
             log.log(level, "%s starts again in %.1f s: %s", self.name, pause_s, reason)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
@@ -133,12 +134,13 @@ class Child:
         launch = self._launch
         ours, theirs = socket.socketpair()
         with theirs:
+            end = theirs.fileno()
             try:
                 process = await asyncio.create_subprocess_exec(
                     *launch.command,
                     env=launch.environment,
-                    stdin=theirs if launch.channel == "stdin" else asyncio.subprocess.DEVNULL,
-                    stderr=theirs if launch.channel == "stderr" else None,
+                    stdin=end if launch.channel == "stdin" else asyncio.subprocess.DEVNULL,
+                    stderr=end if launch.channel == "stderr" else None,
                     pass_fds=launch.inherited,
                     preexec_fn=_tether(),
                 )

@@ -53,7 +53,7 @@ accounts {
   }
 }
 """)
-_LINE: Final = re.compile(r"(?:\[\d+\] )?\[(INF|WRN|ERR|FTL)\] (.*)")
+_LINE: Final = re.compile(r"(?:\[\d+\] )?\[(INF|WRN|ERR|FTL)\] ?(.*)")
 
 log = logging.getLogger("amqtt_durable.nats")
 

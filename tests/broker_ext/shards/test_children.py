@@ -38,6 +38,11 @@ async def test_a_child_that_fails_before_it_has_served_is_given_up_with_its_reas
         await shell("echo no disk; exit 1", []).keep()
 
 
+async def test_a_child_that_crashes_before_it_has_served_is_given_up():
+    with pytest.raises(ChildFailed, match=f"it was ended by signal {signal.SIGSEGV:d}"):
+        await shell("ulimit -c 0; kill -SEGV $$", []).keep()
+
+
 async def test_a_program_that_is_not_there_is_named():
     launch = Launch(("/no/such/program",), {}, "stdin", lambda line: (Report.NOTHING, line))
     with pytest.raises(ChildFailed, match="child: it cannot be started: No such file"):

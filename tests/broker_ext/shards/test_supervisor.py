@@ -8,6 +8,7 @@ import socket
 import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.parse import urljoin
 from urllib.request import urlopen
 
@@ -130,6 +131,12 @@ def resumes_and_is_acknowledged(broker, shard):
         return is_present
 
 
+def is_ready(broker):
+    with suppress(HTTPError), urlopen(urljoin(broker.page, "/health/ready")) as answer:  # noqa: S310
+        return json.load(answer)["ready"]
+    return False
+
+
 def entries(broker):
     return [json.loads(line) for line in broker.log.split("\n")[:-1]]
 
@@ -147,8 +154,7 @@ def test_a_life_of_the_supervisor(tmp_path):
             assert (data / "lock").read_text() == f"{broker.process.pid}\n"
             assert f"process {broker.process.pid}" in refusal(data, "--shards", "2")
             assert not any(resumes_and_is_acknowledged(broker, shard) for shard in (0, 1))
-            with urlopen(urljoin(broker.page, "/health/live")) as answer:  # noqa: S310 - ours
-                assert answer.status == 200
+            broker.wait_for(lambda: is_ready(broker))
             keeps_the_password_to_itself(broker)
             reloads_every_shard(broker)
             for child in (1, NATS):
@@ -167,6 +173,7 @@ def test_a_life_of_the_supervisor(tmp_path):
         assert broker.stop() == 0
         assert not any(map(is_running, pids))
         assert "ERROR" not in broker.log
+        assert "WARNING amqtt_durable.nats" not in broker.log
 
 
 def keeps_the_password_to_itself(broker):
