@@ -196,9 +196,9 @@ class Published(TypedDict):
     """A message was published.
 
     offset: The offset of the message in the history, or 0 if no persistent subscriber needs it.
-    has_subscribers: Whether any subscription matches the topic. With shards it is always true,
-        because a shard does not know the subscriptions of the others.
-    shard: The shard that took the message. The offset is of its history.
+    has_subscribers: Whether any subscription matches the topic.
+    shard: The shard that took the message. It knows nothing of the others' subscribers, so offset
+        is 0 and has_subscribers is true.
     """
 
     offset: int

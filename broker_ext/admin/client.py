@@ -63,13 +63,19 @@ def call(data: Path, name: str, *, timeout_s: float = ANSWER_S, **arguments: Any
         connection.close()
 
 
-def pages(data: Path, name: str, limit: int, **arguments: Any) -> tuple[list[dict[str, Any]], bool]:
-    """Return the first rows of a paged operation, and whether there are more."""
+def pages(data: Path, name: str, limit: int, **arguments: Any) -> dict[str, Any]:
+    """Return the first rows of a paged operation under its name, and whether there are ``more``.
+
+    If a page lacks a shard, the result has ``missing_shards``.
+    """
     found: list[dict[str, Any]] = []
+    missing: set[int] = set()
     after = ""
     while True:
         page = call(data, name, after=after, limit=min(limit - len(found), PAGE), **arguments)
         found += page[name]
+        missing.update(page.get("missing_shards", ()))
         after = page["next"]
         if not after or len(found) >= limit:
-            return found, bool(after)
+            listed = {name: found, "more": bool(after)}
+            return listed | {"missing_shards": sorted(missing)} if missing else listed

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
@@ -22,12 +23,13 @@ from broker_ext.admin.arguments import Operation, arguments_type, read_arguments
 from broker_ext.admin.bridges import bridges
 from broker_ext.admin.dates import with_dates
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.forwarding import ForwardedCall, Response, answer_forwarded, forward
 from broker_ext.admin.problems import problems
 from broker_ext.admin.publish import publish
 from broker_ext.admin.session_scan import session_counts
 from broker_ext.admin.trace import trace
 from broker_ext.broker import Broker
-from broker_ext.metrics.nodes import owner_of
+from broker_ext.metrics.nodes import Cluster, OwnerUnreachable, owner_of
 from storage.api.errors import StoreError, StoreUnavailable
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
@@ -90,6 +92,8 @@ WRITES: Final = frozenset(
 
 ON_STANDBY: Final = frozenset({"cluster", "cluster_move", "events", "rekey", "rekey_progress"})
 """Operations of a node that does not own the sessions. All others are for the owner."""
+NOT_FORWARDED: Final = ON_STANDBY - {"events"}
+"""The standby of a shard passes all other operations on. The events of clients are the owner's."""
 
 log = logging.getLogger("amqtt_durable.control")
 
@@ -169,6 +173,9 @@ class Operations:
         self.broker = broker
         self.clock = broker.clock
         self._signatures = Signatures(self.by_name)
+        self._nodes_of_shard = None if broker.settings.shards is None else broker.cluster
+        if self._nodes_of_shard is not None:
+            self._nodes_of_shard.answerer = partial(answer_forwarded, self._answer_standby)
 
     @property
     def timeline(self) -> Timeline:
@@ -180,6 +187,16 @@ class Operations:
         return BrokerScrapes(self.broker)
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
+        is_for_owner = name in self.by_name and name not in NOT_FORWARDED
+        if self._nodes_of_shard is not None and is_for_owner and not self.broker.is_loaded:
+            return await _ask_owner(self._nodes_of_shard, name, body, caller)
+        return await self._answer_here(name, body, caller)
+
+    async def _answer_standby(self, call: ForwardedCall) -> Response:
+        caller = Caller(f"node {call.node}", call.may_write)
+        return await self._answer_here(call.name, call.body, caller)
+
+    async def _answer_here(self, name: str, body: bytes, caller: Caller) -> Response:
         if not self.broker.is_loaded and name in self.by_name and name not in ON_STANDBY:
             return error(421, _where_to_ask(self.broker))
         try:
@@ -206,6 +223,19 @@ class Operations:
         except Exception:
             log.exception("%s failed", name)
             return error(500, "it failed; the broker's log says why")
+
+
+async def _ask_owner(nodes: Cluster, name: str, body: bytes, caller: Caller) -> Response:
+    """Pass a call on to the owner of a shard."""
+    owner = owner_of(nodes.nodes())
+    if owner in {"", nodes.name}:
+        return error(421, "no node owns the sessions now; try again")
+    try:
+        return await forward(nodes, ForwardedCall(name, body, nodes.name, caller.may_write))
+    except OwnerUnreachable as failure:
+        if failure.was_asked and name in WRITES:
+            return error(503, f"node {owner} has not answered, but may have carried it out")
+        return error(421, f"node {owner} owns the sessions, and does not answer this node")
 
 
 def _where_to_ask(standby: Broker) -> str:

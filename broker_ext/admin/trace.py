@@ -116,8 +116,8 @@ async def trace(
 
 async def _trace_with_copies(broker: Broker, topic: bytes, at_ms: int, limit: int) -> answers.Trace:
     """Trace the newest message of a topic on a shard, and each group's newest private copy."""
-    groups = broker.groups.groups.items()
-    prefixes = [private_prefix(name) for name, group in groups if matches(group.filter, topic)]
+    filters = {name: name.split(b"/", 2)[2] for name in broker.groups.groups}
+    prefixes = [private_prefix(name) for name in filters if matches(filters[name], topic)]
     traces: list[answers.Trace] = []
     refusals: list[OperationRefused] = []
     for prefix in (b"", *prefixes):

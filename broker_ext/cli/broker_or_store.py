@@ -10,16 +10,19 @@ from typing import Any, Concatenate, ParamSpec, Self
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoBroker
 from broker_ext.cli.options import StoreOptions, at_store
+from broker_ext.cli.printing import missing_shards, warn_if_incomplete
 
 P = ParamSpec("P")
 
 
 class BrokerOrStore:
-    """The target of a command. Without a broker, the first operation opens the store."""
+    """The target of a command. Without a broker, the first operation opens the store, or
+    those of all shards."""
 
     def __init__(self, store: StoreOptions) -> None:
         self._store = store
         self._offline: Any = None
+        self._missing: set[int] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -37,12 +40,19 @@ class BrokerOrStore:
         """Carry out one operation. Raises CannotOperate."""
         if self._offline is None:
             try:
-                return call(self._store.data, name, **arguments)
+                return self._checked(call(self._store.data, name, **arguments))
             except NoBroker:
-                from broker_ext.cli.offline_store import OfflineStore  # noqa: PLC0415 - most of the broker
+                from broker_ext.cli.stopped_shards import open_stopped  # noqa: PLC0415 - most of the broker
 
-                self._offline = OfflineStore(self._store)
+                self._offline = open_stopped(self._store)
         return self._offline.ask(name, arguments)
+
+    def _checked(self, result: Any) -> Any:
+        """Warn once of each shard that is missing."""
+        if missing := missing_shards(result) - self._missing:
+            self._missing |= missing
+            warn_if_incomplete(result)
+        return result
 
 
 def at_broker_or_store(

@@ -10,9 +10,9 @@ from typing import Annotated, Any, Final
 import typer
 
 from broker_ext.admin.client import call
-from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption
-from broker_ext.cli.printing import print_json, readable
+from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
+from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, ShardOption
+from broker_ext.cli.printing import print_json, readable, warn_if_incomplete
 from broker_ext.cli.tables import print_table
 
 app = typer.Typer()
@@ -34,20 +34,29 @@ def show_cluster(
             help="With --move: put NODE's stricter limits in force. This may delete messages.",
         ),
     ] = False,
+    shard: ShardOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """List the nodes of a cluster, and the servers of its log.
 
     Any node can be asked. behind: records that a node has not applied. With --move the owner closes
     its connections gracefully, and NODE takes over. Exits with 1 if no node owns the sessions.
+    Each shard has its own owner, so --move needs --shard if there are shards.
     """
     if apply_limits and move is None:
         raise typer.BadParameter("--apply-limits needs --move")
-    found = call(data, "cluster") if move is None else _move(data, move, apply_limits)
+    where: dict[str, Any] = {} if shard is None else {"shard": shard}
+    if move is None:
+        found = call(data, "cluster", **where)
+    else:
+        found = _move(data, move, apply_limits, where)
+    warn_if_incomplete(found)
     if as_json:
         print_json(found)
     else:
-        columns = ("node", "role", "behind", "address", "trouble")
+        columns = ["node", "role", "behind", "address", "trouble"]
+        if any("shard" in node for node in found["nodes"]):
+            columns.insert(1, "shard")
         print_table(
             columns, [[readable(str(node[name])) for name in columns] for node in found["nodes"]]
         )
@@ -55,7 +64,8 @@ def show_cluster(
             for line in filter(
                 None, [node.get("forwarding_trouble"), *node.get("differences", ())]
             ):
-                typer.echo(readable(f"{node['node']}: {line}"))
+                of_shard = f", shard {node['shard']}" if "shard" in node else ""
+                typer.echo(readable(f"{node['node']}{of_shard}: {line}"))
         typer.echo()
         servers = [(readable(server["name"]), server["state"]) for server in found["servers"]]
         print_table(("NATS server", "state"), servers or [("none answers", "")])
@@ -63,13 +73,17 @@ def show_cluster(
         raise typer.Exit(1)
 
 
-def _move(data: Path, node: str, apply_limits: bool) -> dict[str, Any]:
-    """Wait until another node owns the sessions. Raises CannotOperate."""
-    call(data, "cluster_move", node=node, apply_limits=apply_limits)
+def _move(data: Path, node: str, apply_limits: bool, where: dict[str, Any]) -> dict[str, Any]:
+    """Wait until another node owns the sessions. Raises CannotOperate.
+
+    where: The argument that names a shard, if there is one.
+    """
+    call(data, "cluster_move", node=node, apply_limits=apply_limits, **where)
     end_s = time.monotonic() + MOVE_S
     while time.monotonic() < end_s:
-        with suppress(NoBroker, NoAnswer):  # the node that is asked may be the one that restarts
-            found: dict[str, Any] = call(data, "cluster")
+        # The node that is asked may be the one that restarts. A supervisor then refuses with 503.
+        with suppress(NoBroker, NoAnswer, OperationRefused):
+            found: dict[str, Any] = call(data, "cluster", **where)
             if found["owner"] == node:
                 return found
         time.sleep(LOOK_S)

@@ -12,12 +12,14 @@ from typing import Any, Final
 
 import typer
 
+from broker_ext.admin.all_shards.processes import rekey_total
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate, NoBroker
 from broker_ext.admin.rekey import Rekeying
 from broker_ext.cli.maintenance import as_one_line, show_step
 from broker_ext.cli.offline_store import open_offline
 from broker_ext.cli.options import StoreOptions
+from broker_ext.cli.stopped_shards import stores_of_shards
 from storage.encryption.keys import add_key
 
 POLL_S: Final = 0.5
@@ -42,7 +44,9 @@ def rekey(store: StoreOptions, *, as_json: bool, seal_topics: bool = False) -> N
         done = call(store.data, "rekey", seal_topics=seal_topics)
     except NoBroker:
         with as_one_line("stop the broker first"):
-            done = asyncio.run(_rekey_here(store, seal_topics=seal_topics))
+            stores = stores_of_shards(store) or [store]
+            each = [asyncio.run(_rekey_here(one, seal_topics=seal_topics)) for one in stores]
+        done = rekey_total(each) | {"rows": sum(one["rows"] for one in each)}
     else:
         if any(store.keys):
             typer.echo("a broker is running, and uses its own keys", err=True)

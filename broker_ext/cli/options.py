@@ -20,6 +20,10 @@ DEFAULT_DATA = Path("amqtt-durable-data")
 DataOption = Annotated[Path, typer.Option("--data", help="Data directory.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 LimitOption = Annotated[int, typer.Option(min=1, help="Maximum number of rows.")]
+ShardOption = Annotated[
+    int | None,
+    typer.Option("--shard", min=0, metavar="N", help="With shards: this one.", show_default=False),
+]
 KeyFileOption = Annotated[
     Path | None,
     typer.Option(help="Key file of an encrypted store (see `keygen`).", show_default=False),

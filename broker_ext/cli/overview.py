@@ -17,8 +17,10 @@ from broker_ext.cli.printing import (
     history_line,
     listing,
     loss_lines,
+    missing_shards,
     print_json,
     readable,
+    warn_if_incomplete,
 )
 from broker_ext.cli.tables import print_wrapped
 
@@ -46,6 +48,7 @@ def top(
 def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None:
     """Show the history's size, losses, and who is at risk."""
     found, losses = call(data, "history"), call(data, "losses")
+    warn_if_incomplete(found, losses)
     if as_json:
         print_json({**found, "losses": losses})
         return
@@ -70,7 +73,7 @@ def retained(
         return
     if not topic_filter:
         raise typer.BadParameter("name a FILTER with --delete; '#' is for all")
-    found, _ = pages(data, "retained", EVERY, topic_filter=topic_filter)
+    found = pages(data, "retained", EVERY, topic_filter=topic_filter)["retained"]
     deleted = sum(call(data, "retained_delete", topic=one["topic"])["deleted"] for one in found)
     typer.echo(f"{deleted} retained message{'' if deleted == 1 else 's'} deleted")
 
@@ -97,8 +100,12 @@ def events(
     which: dict[str, Any] = {"client_id": client_id, "kind": kind, "limit": limit}
     wait_s = int(ANSWER_S) if follow else 0
     after = 0
+    missing: set[int] = set()
     while True:
         found = call(data, "events", after=after, wait_s=wait_s, **which)
+        if missing_shards(found) != missing:
+            missing = missing_shards(found)
+            warn_if_incomplete(found)
         for event in found["events"]:
             typer.echo(json.dumps(event) if as_json else event_line(event))
         after = found["next"]
@@ -131,6 +138,7 @@ def figures(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> Non
     writing: False while the store cannot write. waiting_bytes: not committed yet.
     """
     found = call(data, "figures")
+    warn_if_incomplete(found)
     if as_json:
         print_json(found)
         return

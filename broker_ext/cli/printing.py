@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -101,12 +101,31 @@ def _and_others(loss: dict[str, Any]) -> str:
 
 def event_line(found: dict[str, Any]) -> str:
     """Describe an event with its time."""
-    return f"{date(found['at_ms'])}  {escaped(found['text'])}"
+    where = f"Shard {found['shard']}: " if "shard" in found and not found["client_id"] else ""
+    return f"{date(found['at_ms'])}  {where}{escaped(found['text'])}"
 
 
 def escaped(sentence: str) -> str:
     """Escape the control characters of names within a sentence."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in sentence)
+
+
+def missing_shards(result: Any) -> set[int]:
+    """Return the shards whose part a result lacks. A list has them in its rows."""
+    parts = result if isinstance(result, list) else [result]
+    return {shard for part in parts for shard in part.get("missing_shards", ())}
+
+
+def missing_line(shards: Collection[int]) -> str:
+    """Say that a result lacks the part of some shards."""
+    numbers = ", ".join(map(str, sorted(shards)))
+    return f"incomplete: no answer from shard{'' if len(shards) == 1 else 's'} {numbers}"
+
+
+def warn_if_incomplete(*results: Any) -> None:
+    """Print a line on stderr if any of some results lacks the part of a shard."""
+    if missing := {shard for result in results for shard in missing_shards(result)}:
+        typer.echo(f"amqtt-durable: {missing_line(missing)}; see `amqtt-durable shards`", err=True)
 
 
 def print_json(found: object) -> None:
@@ -130,10 +149,11 @@ def listing(
     **arguments: object,
 ) -> None:
     """Print up to ``limit`` rows of an operation that answers in pages."""
-    found, more = pages(data, operation, limit, **arguments)
+    found = pages(data, operation, limit, **arguments)
+    warn_if_incomplete(found)
     if as_json:
-        print_json({operation: found, "more": more})
+        print_json(found)
         return
-    print_table(heads, [cells_of(row) for row in found])
-    if more:
+    print_table(heads, [cells_of(row) for row in found[operation]])
+    if found["more"]:
         typer.echo(f"and more; `--limit` is {limit}")

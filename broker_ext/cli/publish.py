@@ -69,6 +69,8 @@ def publish(  # noqa: PLR0913 - each is an option
     )
     if as_json:
         print_json(result)
+    elif "shard" in result:  # which does not know what the others have stored
+        typer.echo("published")
     elif result["offset"]:
         typer.echo(f"published, and stored at offset {result['offset']}")
     elif result["has_subscribers"]:

@@ -146,6 +146,8 @@ def print_session(session: dict[str, Any]) -> None:
     print_sessions([session])
     typer.echo(f"\nuser           {readable(session['user']) or '-'}")
     typer.echo(f"address        {readable(session['address']) or '-'}")
+    if "shard" in session:
+        typer.echo(f"shard          {session['shard']}")
     if session["kind"] == "durable":
         _print_details(session)
     _print_events(session["events"])

@@ -16,7 +16,7 @@ from broker_ext.cli import session_views as views
 from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
 from broker_ext.cli.compat import UnmaskOption
 from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, LimitOption, duration
-from broker_ext.cli.printing import print_json, readable
+from broker_ext.cli.printing import print_json, readable, warn_if_incomplete
 
 app = typer.Typer()
 
@@ -54,12 +54,13 @@ def sessions(
         _print_counts(data, as_json=as_json)
         return
     limit = limit or (1000 if as_json else 100)
-    found, more = pages(data, "sessions", limit, search=search, user=user, state=state)
+    found = pages(data, "sessions", limit, search=search, user=user, state=state)
+    warn_if_incomplete(found)
     if as_json:
-        print_json({"sessions": found, "more": more})
+        print_json(found)
         return
-    views.print_sessions(found)
-    if more:
+    views.print_sessions(found["sessions"])
+    if found["more"]:
         typer.echo(f"and more; `--limit` is {limit}")
 
 
@@ -67,6 +68,7 @@ def _print_counts(data: Path, *, as_json: bool) -> None:
     counts = call(data, "session_counts")
     while counts["is_counting"]:
         counts = call(data, "session_counts")
+    warn_if_incomplete(counts)
     if as_json:
         print_json(counts)
     else:
@@ -108,6 +110,7 @@ def problems(
     MQTT 5 with Clean Start 0 and no session expiry.
     """
     found = call(data, "problems", limit=limit)
+    warn_if_incomplete(found)
     if as_json:
         print_json(found)
     else:

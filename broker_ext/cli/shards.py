@@ -2,6 +2,94 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Annotated, Any, Final
+
 import typer
 
+from broker_ext.admin.client import call
+from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption
+from broker_ext.cli.printing import escaped, lasting, print_json, readable, size
+from broker_ext.cli.tables import print_table, print_wrapped
+
 app = typer.Typer()
+
+COLUMNS: Final = ("shard", "state", "connections", "load", "lag", "node")
+
+
+@app.command()
+def shards(
+    data: DataOption = DEFAULT_DATA,
+    give_up: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            metavar="SHARD",
+            help="Stop keeping the log for a shard that is down. Its sessions may be reset.",
+        ),
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the state, load and lag of each shard.
+
+    load: the share of one core. lag: records of the shared log that a shard has not read. Exits
+    with 1 if a shard is not up, or if the log takes no messages.
+    """
+    if give_up is not None:
+        done = call(data, "shard_give_up", shard=give_up)
+        if as_json:
+            print_json(done)
+        else:
+            typer.echo(f"shard {give_up} is given up: the log is no longer kept for it")
+        return
+    report = call(data, "shards")
+    rows = report["shards"]
+    if as_json:
+        print_json(report)
+    else:
+        heads = columns(report)
+        print_table(
+            heads, [cells(row)[: len(heads)] for row in rows], [list(notes(row)) for row in rows]
+        )
+        print_wrapped(log_line(report["log"]))
+    if report["log"]["trouble"] or not all(map(is_well, rows)):
+        raise typer.Exit(1)
+
+
+def columns(report: dict[str, Any]) -> tuple[str, ...]:
+    """Return the headings of the table. Only a cluster has the last one."""
+    return COLUMNS if any(row["node"] for row in report["shards"]) else COLUMNS[:-1]
+
+
+def is_well(row: dict[str, Any]) -> bool:
+    """Return whether a shard is up and answers."""
+    return row["state"] == "up" and not row["trouble"]
+
+
+def cells(row: dict[str, Any]) -> tuple[str, ...]:
+    """Return the cells of a shard's row, for COLUMNS."""
+    is_running = row["state"] not in {"down", "given-up"}
+    return (
+        str(row["number"]),
+        row["state"],
+        f"{row['connections']:,}" if is_running else "-",
+        f"{row['load']:.0%}" if is_running else "-",
+        f"{row['lag']:,} ({lasting(row['lag_s'] * 1000)})" if row["lag"] else "0",
+        readable(row["node"]) or "-",
+    )
+
+
+def notes(row: dict[str, Any]) -> Iterator[str]:
+    """Yield what is wrong with a shard."""
+    if row["trouble"]:
+        yield f"Shard {row['number']} cannot be asked: {escaped(row['trouble'])}."
+    if row["pins_log"]:
+        yield f"Shard {row['number']} pins the shared log."
+
+
+def log_line(log: dict[str, Any]) -> str:
+    """Describe the shared log."""
+    line = "shared log"
+    if log["bytes_max"]:
+        line += f" {size(log['bytes'])} of {size(log['bytes_max'])}"
+    return f"{line}: NOTHING IS ACKNOWLEDGED: {escaped(log['trouble'])}" if log["trouble"] else line

@@ -12,8 +12,16 @@ from rich.live import Live
 from rich.text import Text
 
 from broker_ext.admin.client import call
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.cli import session_views as views
-from broker_ext.cli.printing import history_line, loss_lines, queue_line
+from broker_ext.cli import shards as shard_views
+from broker_ext.cli.printing import (
+    history_line,
+    loss_lines,
+    missing_line,
+    missing_shards,
+    queue_line,
+)
 from broker_ext.cli.tables import Table, wrapped
 
 ROWS_MAX: Final = 100
@@ -42,13 +50,15 @@ class _MetricsSample:
         self.at_s = time.monotonic()
         self.connections: int = found["connections"]
         self.counts: dict[str, Any] = found["counts"]
+        self.missing = missing_shards(found)
 
     def flow(self, name: str, before: _MetricsSample | None) -> str:
-        """Describe a counter: its rate since an earlier sample, or its total without one."""
-        if before is None:
+        """Describe a counter: its rate since an earlier sample, or its total without one
+        of the same shards."""
+        if before is None or before.missing != self.missing:
             return f"{self.counts[name]:,} {name}"
         seconds = self.at_s - before.at_s
-        count = self.counts[name] - before.counts[name]
+        count = max(self.counts[name] - before.counts[name], 0)  # a shard may have restarted
         return f"{count / seconds:,.0f} {name} a second"
 
 
@@ -60,7 +70,7 @@ def _frame(
         for text, style in _summary(data, now, before)
         for line in wrapped(text, console.width, more="  ")
     ]
-    lines.append(Text())
+    lines += [Text(), *_shard_lines(data, console.width)]
     limit = min(max(console.height - len(lines) - 1, 1), ROWS_MAX)
     sessions = call(data, "sessions", limit=limit)["sessions"]
     rows = [views.cells(session) for session in sessions]
@@ -70,6 +80,23 @@ def _frame(
         style = "red" if views.is_at_risk(session) else "yellow" if session["problems"] else ""
         lines += [Text(line, style) for line in table.lines(cells, views.notes(session))]
     return Group(*lines)
+
+
+def _shard_lines(data: Path, width: int) -> list[Text]:
+    """Return the table of shards and an empty line, or nothing if the broker has no shards."""
+    try:
+        report = call(data, "shards")
+    except OperationRefused:
+        return []
+    heads = shard_views.columns(report)
+    rows = [shard_views.cells(row)[: len(heads)] for row in report["shards"]]
+    table = Table(heads, rows, width)
+    lines = [Text(line, "bold") for line in table.heading()]
+    for row, cells in zip(report["shards"], rows, strict=True):
+        style = "" if shard_views.is_well(row) and not row["pins_log"] else "red"
+        lines += [Text(line, style) for line in table.lines(cells, list(shard_views.notes(row)))]
+    log = report["log"]
+    return [*lines, Text(shard_views.log_line(log), "red" if log["trouble"] else ""), Text()]
 
 
 def _summary(
@@ -85,6 +112,8 @@ def _summary(
     dead = sum(queue["dead"] for queue in queues)
     if dead:
         flow.append(f"{dead:,} dead letter{'' if dead == 1 else 's'}")
+    if now.missing:
+        yield missing_line(now.missing), "red"
     yield history_line(call(data, "history"), losses), ""
     yield ", ".join(flow), ""
     yield views.counts_line(call(data, "session_counts")), ""

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
 from broker_ext.admin.client import call
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, LimitOption, moment
-from broker_ext.cli.printing import date, print_json, readable
+from broker_ext.cli.options import (
+    DEFAULT_DATA,
+    DataOption,
+    JsonOption,
+    LimitOption,
+    ShardOption,
+    moment,
+)
+from broker_ext.cli.printing import date, print_json, readable, warn_if_incomplete
 from broker_ext.cli.tables import print_table
 
 app = typer.Typer()
@@ -29,6 +36,7 @@ def trace(
             help="The newest at that time: 2026-05-17T08:30, or 2h (ago).",
         ),
     ] = None,
+    shard: ShardOption = None,
     data: DataOption = DEFAULT_DATA,
     limit: LimitOption = 100,
     as_json: JsonOption = False,
@@ -36,16 +44,19 @@ def trace(
     """Show what became of a message for each subscriber.
 
     Takes the newest message of TOPIC, or the one at OFFSET. OFFSET alone is enough while the
-    message is stored.
+    message is stored. Each shard has its own offsets.
     """
     topic, offset = ("", int(what)) if what.isdecimal() and not offset else (what, offset)
-    found = call(data, "trace", topic=topic, offset=offset, at_ms=at or 0, limit=limit)
+    where: dict[str, Any] = {} if shard is None else {"shard": shard}
+    found = call(data, "trace", topic=topic, offset=offset, at_ms=at or 0, limit=limit, **where)
+    warn_if_incomplete(found)
     if as_json:
         print_json(found)
         return
-    message = found["message"]
-    stored = f", stored {date(message['stored_ms'])}" if "stored_ms" in message else ", deleted"
-    typer.echo(f"message {message['offset']} of {readable(message['topic'])}{stored}")
+    for message in found.get("messages", [found["message"]]):
+        stored = f", stored {date(message['stored_ms'])}" if "stored_ms" in message else ", deleted"
+        which = f"message {message['offset']} of {readable(message['topic'])}"
+        typer.echo(f"{_shard_of(message)}{which}{stored}")
     counts = [
         f"{count:,} {LABELS.get(outcome, outcome)}" for outcome, count in found["counts"].items()
     ]
@@ -53,9 +64,17 @@ def trace(
     print_table(
         ("subscriber", "outcome", "why"),
         [
-            (readable(r["client_id"]), LABELS.get(r["outcome"], r["outcome"]), r["why"])
+            (
+                readable(r["client_id"]),
+                LABELS.get(r["outcome"], r["outcome"]),
+                _shard_of(r) + r["why"],
+            )
             for r in found["subscribers"]
         ],
     )
     if found["more"]:
         typer.echo(f"and more; `--limit` is {limit}")
+
+
+def _shard_of(row: dict[str, Any]) -> str:
+    return f"shard {row['shard']}: " if "shard" in row else ""

@@ -19,16 +19,16 @@ import msgspec
 
 from broker_ext.access.client_tls import client_context
 from broker_ext.broker import Broker
-from broker_ext.cluster import address, transfer
+from broker_ext.cluster import address, questions, transfer
 from broker_ext.cluster.forwarded import serve_tunnel
 from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.cluster.host import HostLifecycle, HostListeners, HostShard
 from broker_ext.cluster.node_options import differences, inherit, options_of
-from broker_ext.cluster.peers import PeerListener, Purpose
+from broker_ext.cluster.peers import Handler, PeerListener, Purpose
 from broker_ext.config.cluster import ClusterSettings, host_and_port
 from broker_ext.config.settings import Settings
 from broker_ext.config.validation import BindAddress
-from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, ServerState, changes
+from broker_ext.metrics.nodes import BEHIND_MAX, Answerer, NodeState, ServerState, changes
 from broker_ext.sessions.peer import NODE_LOST
 from storage.api import Opened
 from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
@@ -92,6 +92,7 @@ class ClusterNode:
         self, settings: ClusterSettings, lifecycle: HostLifecycle, *, must_sync: bool
     ) -> None:
         self.name = settings.name
+        self.answerer: Answerer | None = None
         self._settings = settings
         self._lifecycle = lifecycle
         self._must_sync = must_sync
@@ -217,13 +218,13 @@ class ClusterNode:
     def serve(self, listeners: HostListeners) -> None:
         """Take the clients of other nodes, and send snapshots to those that need one."""
         listeners.reference = self._settings.server_reference
-        self._peers.open(
-            self._replica.key,
-            {
-                Purpose.TUNNEL: partial(serve_tunnel, listeners),
-                Purpose.SNAPSHOT: transfer.SnapshotSender(self._replica.disk.directory).send,
-            },
-        )
+        handlers: dict[int, Handler] = {
+            Purpose.TUNNEL: partial(serve_tunnel, listeners),
+            Purpose.SNAPSHOT: transfer.SnapshotSender(self._replica.disk.directory).send,
+        }
+        if self.answerer is not None:
+            handlers[Purpose.QUESTION] = partial(questions.answer, self.answerer)
+        self._peers.open(self._replica.key, handlers)
         log.info("node %s owns the sessions", self.name)
 
     async def _keep_log(self) -> None:
@@ -302,6 +303,9 @@ class ClusterNode:
 
     async def move(self, node: str, *, apply_limits: bool = False) -> None:
         await self._replica.move(node, applies_limits=apply_limits)
+
+    async def ask_owner(self, question: bytes) -> bytes:
+        return await questions.ask(self._replica.others.owner(), question)
 
     async def _watch(self) -> None:
         before = [one for one in self.nodes() if one.node == self.name]

@@ -42,6 +42,7 @@ class Purpose(IntEnum):
 
     TUNNEL = 1
     SNAPSHOT = 2
+    QUESTION = 3
 
 
 async def dial(

@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
 BEHIND_MAX: Final = 10_000
 """How many records a standby may be behind. A busy owner writes so many in some ten seconds."""
+
+Answerer: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+"""Answers the question of another node. Raises ConnectionError if it cannot be read."""
+
+
+class OwnerUnreachable(Exception):
+    """The owner has not answered a question.
+
+    was_asked: The question may have reached the owner.
+    """
+
+    def __init__(self, *, was_asked: bool) -> None:
+        super().__init__("the owner has not answered")
+        self.was_asked = was_asked
 
 
 class NodeState(NamedTuple):
@@ -48,9 +62,11 @@ class Cluster(Protocol):
     """What a broker knows of its cluster.
 
     name: The name of this node.
+    answerer: Answers other nodes while this one is the owner. Set it before the node takes over.
     """
 
     name: str
+    answerer: Answerer | None
 
     @property
     def trouble(self) -> str:
@@ -71,6 +87,10 @@ class Cluster(Protocol):
         apply_limits: Whether the limits of that node apply even where they are stricter.
         Raises StoreUnavailable.
         """
+        ...
+
+    async def ask_owner(self, question: bytes) -> bytes:
+        """Return what the owner's ``answerer`` says. Raises OwnerUnreachable."""
         ...
 
 

@@ -19,10 +19,10 @@ async def on_any_shard(name: str, shards: ShardSet, given: Result) -> Any:
 
 
 async def publish(shards: ShardSet, given: Result) -> Result:
-    """Publish through any shard, which knows only its own subscribers."""
+    """Publish through any shard."""
     shard = await shards.any_up()
     published: Result = await shards.ask(shard, "publish", given)
-    return published | {"has_subscribers": True, "shard": shard}
+    return published | {"shard": shard}
 
 
 async def trace(shards: ShardSet, given: Result) -> Result:

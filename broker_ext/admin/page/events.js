@@ -5,7 +5,7 @@ import { time } from "./format.js";
 
 const SHOWN = 6;
 
-export const EventLine = ({ at_ms, text }) => html`<time>${time(at_ms)}</time> <bdi>${text}</bdi>`;
+export const EventLine = ({ at_ms, text, shard, client_id }) => html`<time>${time(at_ms)}</time> ${shard >= 0 && !client_id && `Shard ${shard}: `}<bdi>${text}</bdi>`;
 
 export function Events({ events }) {
   const [isLong, setIsLong] = useState(false);

@@ -11,14 +11,16 @@ const problems = ({ trouble, forwarding_trouble, differences }) => [
 
 export function Nodes({ node: own, nodes, servers }) {
   const late = servers.filter((one) => !KEEPING_UP.has(one.state));
+  const hasShards = nodes.some((one) => "shard" in one);
   return html`
     <section aria-labelledby="nodes">
       <h2 id="nodes">Nodes</h2>
       <table>
-        <thead><tr><th scope="col">Node</th><th scope="col">Role</th><th scope="col">Behind</th><th scope="col">Failover</th></tr></thead>
+        <thead><tr><th scope="col">Node</th>${hasShards && html`<th scope="col">Shard</th>`}<th scope="col">Role</th><th scope="col">Behind</th><th scope="col">Failover</th></tr></thead>
         <tbody>${nodes.map((one) => html`
-          <tr key=${one.node}>
+          <tr key="${one.node}/${one.shard}">
             <th scope="row">${one.node}${one.node === own && html` <span class="soft">this one</span>`}</th>
+            ${hasShards && html`<td data-label="shard">${one.shard}</td>`}
             <td class=${{ owner: "here", away: "loss" }[one.role] ?? ""}>${one.role === "away" ? "offline" : one.role}</td>
             <td>${one.behind > 0 && plural(one.behind, "record")}</td>
             <td class=${problems(one) ? "loss" : "soft"}>${problems(one) || (one.role === "standby" && "can take over")}</td>

@@ -13,6 +13,7 @@ import { Publish } from "./publish.js";
 import { Retained } from "./retained.js";
 import { Session } from "./session.js";
 import { Sessions } from "./sessions.js";
+import { Shards } from "./shards.js";
 import { Sinks } from "./sinks.js";
 import { Status } from "./status.js";
 import { Trace } from "./trace.js";
@@ -66,7 +67,7 @@ function Page() {
   const [state, setState] = useState({});
   const [isReachable, setIsReachable] = useState(true);
   const [kind, name, offset] = useHash();
-  const isStandby = state.cluster && !state.history;
+  const isStandby = state.cluster && !state.history && !state.shards;
   useEffect(() => {
     watch((update) => {
       setIsReachable(update !== null);
@@ -81,6 +82,7 @@ function Page() {
     <main class=${isReachable ? "" : "stale"}>
       <${Status} ...${state} isReachable=${isReachable} />
       ${state.hour && state.history && html`<${Hour} ...${state.hour} size=${state.history.bytes} />`}
+      ${state.shards && html`<${Shards} ...${state.shards} />`}
       ${state.problems && html`<${Problems} ...${state.problems} now=${state.at_ms} />`}
       ${state.sessions && html`<${Sessions} first=${state.sessions} counts=${state.session_counts} at_ms=${state.looked_ms.sessions} now=${state.at_ms} />`}
       ${state.queues && html`<${Sinks} queues=${state.queues} at_ms=${state.looked_ms.queues} now=${state.at_ms} />`}
@@ -89,7 +91,7 @@ function Page() {
       ${state.cluster && html`<${Nodes} ...${state.cluster} />`}
       ${state.figures?.retained > 0 && html`<${Retained} total=${state.figures.retained} now=${state.at_ms} />`}
       ${state.at_ms && !isStandby && html`<${Publish} />`}
-      ${state.at_ms && !isStandby && html`<${Trace} asked=${kind === "message" ? name : ""} offset=${offset} />`}
+      ${state.at_ms && !isStandby && html`<${Trace} asked=${kind === "message" ? name : ""} offset=${offset} shards=${state.shards?.shards.length ?? 0} />`}
       ${state.queues && html`<${DeadLetters} queues=${state.queues} now=${state.at_ms} />`}
       ${state.events && html`<${Events} ...${state.events} />`}
     </main>

@@ -4,7 +4,8 @@ import { html, useState } from "./vendor/preact.js";
 import { ask } from "./api.js";
 import { count } from "./format.js";
 
-function Outcome({ topic, offset, has_subscribers }) {
+function Outcome({ topic, offset, has_subscribers, shard }) {
+  if (shard >= 0) return html`Published. <a href="#message/${encodeURIComponent(topic)}">Trace it</a>`;
   if (offset > 0) {
     return html`Published, and stored at offset ${count(offset)}. <a href="#message/${encodeURIComponent(topic)}?${offset}">Trace it</a>`;
   }

@@ -4,6 +4,7 @@ import { html } from "./vendor/preact.js";
 import { Age } from "./age.js";
 import { count, duration, plural, size } from "./format.js";
 import { headlines } from "./problems.js";
+import { Missing, shardTroubles } from "./shards.js";
 
 function link(id, queues) {
   if (queues.some((one) => one.queue === id)) return "#sinks";
@@ -26,20 +27,22 @@ function* troubles({ history, losses: { last, next, near_limit: near }, queues }
   }
 }
 
-export function Status({ history, losses, problems, queues = [], cluster, figures, at_ms: now, isReachable }) {
+export function Status({ history, losses, problems, queues = [], cluster, shards, figures, at_ms: now, isReachable }) {
   if (!isReachable) return html`<section class="need"><p class="verdict loss" role="status">The broker is not responding.</p></section>`;
-  if (cluster && !history) {
+  const ofShards = shards ? [...shardTroubles(shards)] : [];
+  if (ofShards.length > 0 && !history) return html`<section class="need"><p class="verdict loss" role="status">${ofShards[0]}</p></section>`;
+  if (cluster && !history && !shards) {
     const sentence = cluster.owner ? `Standby. ${cluster.owner} owns the sessions.` : "No node owns the sessions.";
     return html`<section class="need"><p class="verdict ${cluster.owner ? "" : "loss"}" role="status">${sentence}</p></section>`;
   }
   if (!history || (!losses && history.writing)) return html`<section class="need"><p class="verdict" role="status">Loading ...</p></section>`;
-  const losing = [...troubles({ history, queues, losses: losses ?? { last: {}, next: {} } }, now)];
+  const losing = [...ofShards, ...troubles({ history, queues: queues ?? [], losses: losses ?? { last: {}, next: {} } }, now)];
   const [worst, ...others] = [
     ...losing.map((text) => ({ text, tone: "loss" })),
     ...(problems ? headlines(problems) : []).map((text) => ({ text, tone: "warning" })),
   ];
   const share = history.bytes_max ? Math.min(history.bytes / history.bytes_max, 1) : 0;
-  const dead = queues.reduce((sum, queue) => sum + queue.dead, 0);
+  const dead = (queues ?? []).reduce((sum, queue) => sum + queue.dead, 0);
   const dropped = Object.values(losses?.dropped ?? {}).reduce((sum, messages) => sum + messages, 0);
   const facts = [
     worst && losing.length === 0 && "No backlog is at risk",
@@ -56,6 +59,7 @@ export function Status({ history, losses, problems, queues = [], cluster, figure
         <p class="verdict ${worst?.tone ?? ""}">${worst?.text ?? "No backlog is at risk."}</p>
         ${others.map(({ text, tone }) => html`<p class="also ${tone}">${text}</p>`)}
       </div>
+      <${Missing} shards=${history.missing_shards ?? []} />
       <meter value=${share} max="1" aria-label="History against max_bytes">${Math.round(share * 100)} %</meter>
       <p class="facts">${facts.map((fact) => html`<span>${fact}</span>`)}</p>
       ${losses && html`<${Age} what="Backlogs" at_ms=${losses.counted_ms} now=${now} />`}

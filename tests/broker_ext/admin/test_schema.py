@@ -3,6 +3,7 @@
 import jsonschema
 
 from broker_ext.admin.operations import OPERATIONS
+from tests.broker_ext.admin.all_shards.fleet import FakeShard, states_of
 from tests.broker_ext.admin.test_cluster import FakeCluster
 from tests.broker_ext.admin.test_control import controlled, post
 from tests.broker_ext.admin.test_listener import admin_listener_of
@@ -12,6 +13,7 @@ ARGUMENTS = {
     "session": {"client_id": "online"},
     "trace": {"topic": "a"},
     "cluster_move": {"node": "site-1"},
+    "shard_give_up": {"shard": 1},
     "kick": {"client_id": "online"},
     "publish": {"topic": "a", "payload": "1", "user_properties": [["k", "v"]]},
     "retained_delete": {"topic": "r"},
@@ -35,6 +37,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
         await dead_letter(broker, topic)
     await broker.connect(b"forgetful", version=5, expiry=0)
     broker.core.cluster = FakeCluster()
+    broker.core.shard = FakeShard(0, states_of("up", "down"))
     async with admin_listener_of(broker, tmp_path) as operator:
         _, document = await operator.ask("GET", "/openapi.json")
         components = document["components"]

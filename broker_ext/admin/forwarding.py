@@ -1,0 +1,48 @@
+"""Passes an operation from the standby of a shard to its owner.
+
+The owners of shards are spread over the hosts, so no host could show all shards otherwise. A broker
+without shards refers the caller to the owner instead.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeAlias
+
+import msgspec
+
+from broker_ext.metrics.nodes import Cluster
+
+Response: TypeAlias = tuple[int, dict[str, Any]]
+"""An HTTP status, and a body."""
+
+
+class ForwardedCall(msgspec.Struct, frozen=True):
+    """A call of an operation, as it travels between nodes.
+
+    node: The standby that was asked.
+    may_write: Whether its caller may change something.
+    """
+
+    name: str
+    body: bytes
+    node: str
+    may_write: bool
+
+
+async def forward(cluster: Cluster, call: ForwardedCall) -> Response:
+    """Return the owner's response. Raises OwnerUnreachable."""
+    status, body = json.loads(await cluster.ask_owner(msgspec.msgpack.encode(call)))
+    return status, body
+
+
+async def answer_forwarded(
+    carry_out: Callable[[ForwardedCall], Awaitable[Response]], question: bytes
+) -> bytes:
+    """Answer what ``forward`` has sent. Raises ConnectionError if it is something else."""
+    try:
+        call = msgspec.msgpack.decode(question, type=ForwardedCall)
+    except msgspec.DecodeError:
+        raise ConnectionError("its question is not understood") from None
+    return json.dumps(await carry_out(call)).encode()

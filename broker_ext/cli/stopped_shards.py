@@ -1,0 +1,80 @@
+"""The stores of shards that no broker serves, opened by the command line."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Any
+
+from broker_ext.admin.all_shards.operations import MERGES
+from broker_ext.admin.all_shards.shard_set import ShardSet
+from broker_ext.cli.maintenance import as_one_line
+from broker_ext.cli.offline_store import OfflineStore
+from broker_ext.cli.options import StoreOptions
+from broker_ext.shards.directory import check_layout, read_manifest, shard_directory
+from storage.system.clock import SystemClock
+
+
+def stores_of_shards(store: StoreOptions) -> list[StoreOptions]:
+    """Return the store of each shard, or [] if there are no shards. Raises CannotOperate."""
+    with as_one_line():
+        manifest = read_manifest(store.data)
+        if manifest is None:
+            return []
+        check_layout(store.data, manifest.count)
+    directories = (shard_directory(store.data, index) for index in range(manifest.count))
+    return [store._replace(data=directory) for directory in directories]
+
+
+class _StoreLink:
+    """The ``ShardLink`` to an open store.
+
+    thread: The store has an event loop of its own, which cannot run within the caller's.
+    """
+
+    def __init__(self, store: OfflineStore, thread: ThreadPoolExecutor) -> None:
+        self._store = store
+        self._thread = thread
+
+    async def call(self, name: str, arguments: Mapping[str, Any]) -> Any:
+        return await asyncio.wrap_future(self._thread.submit(self._store.ask, name, {**arguments}))
+
+
+class StoppedShards:
+    """Answers in the place of a supervisor. All stores are opened before any is changed."""
+
+    def __init__(self, stores: list[StoreOptions]) -> None:
+        """Raises CannotOperate."""
+        links: list[_StoreLink] = []
+        with ExitStack() as opened:
+            thread = opened.enter_context(ThreadPoolExecutor(1))
+            for options in stores:
+                store = thread.submit(OfflineStore, options).result()
+                opened.callback(_close, store, thread)
+                links.append(_StoreLink(store, thread))
+            self._opened = opened.pop_all()
+        self._shards = ShardSet(links, SystemClock())
+
+    def ask(self, name: str, arguments: dict[str, Any]) -> Any:
+        """Carry out one operation. Raises CannotOperate."""
+
+        async def answer() -> Any:
+            return await MERGES[name](self._shards, arguments)
+
+        return asyncio.run(answer())
+
+    def close(self) -> None:
+        """Write everything, and let go of the directories."""
+        self._opened.close()
+
+
+def _close(store: OfflineStore, thread: ThreadPoolExecutor) -> None:
+    thread.submit(store.close).result()
+
+
+def open_stopped(store: StoreOptions) -> OfflineStore | StoppedShards:
+    """Open the store of a directory, or those of its shards. Raises CannotOperate."""
+    stores = stores_of_shards(store)
+    return StoppedShards(stores) if stores else OfflineStore(store)

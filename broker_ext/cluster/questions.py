@@ -1,0 +1,63 @@
+"""A question of a standby to the owner, and its answer, over a connection between nodes.
+
+    both ways   u32 length (big-endian), bytes
+
+The caller closes the connection. ``broker_ext.admin.forwarding`` gives the bytes their meaning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from broker_ext.cluster.peers import Purpose, dial
+from broker_ext.metrics.nodes import Answerer, OwnerUnreachable
+from storage.log.heartbeats import Heartbeat
+
+QUESTION_BYTES_MAX: Final = 1 << 20
+"""More than a request of the admin API may have."""
+ANSWER_BYTES_MAX: Final = 1 << 28
+ANSWER_S: Final = 15.0
+"""How long a question and its answer may take. It is less than the supervisor waits."""
+_LENGTH_BYTES: Final = 4
+
+
+async def ask(owner: Heartbeat | None, question: bytes) -> bytes:
+    """Return the owner's answer. Raises OwnerUnreachable."""
+    if owner is None:
+        raise OwnerUnreachable(was_asked=False)
+    try:
+        reader, writer = await dial(owner, Purpose.QUESTION)
+    except OSError as error:
+        raise OwnerUnreachable(was_asked=False) from error
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            writer.write(_framed(question))
+            return await _read(reader, ANSWER_BYTES_MAX)
+    except (OSError, EOFError) as error:
+        raise OwnerUnreachable(was_asked=True) from error
+    finally:
+        writer.transport.abort()
+
+
+async def answer(
+    answerer: Answerer, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    """Answer the question of one connection. Raises OSError, EOFError."""
+    async with asyncio.timeout(ANSWER_S):
+        question = await _read(reader, QUESTION_BYTES_MAX)
+    answered = await answerer(question)  # a change is never cancelled half-way
+    async with asyncio.timeout(ANSWER_S):
+        writer.write(_framed(answered))
+        await reader.read(1)  # closing first would discard what is not sent yet
+
+
+def _framed(content: bytes) -> bytes:
+    return len(content).to_bytes(_LENGTH_BYTES) + content
+
+
+async def _read(reader: asyncio.StreamReader, bytes_max: int) -> bytes:
+    length = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
+    if length > bytes_max:
+        raise ConnectionError("it sends too much")
+    return await reader.readexactly(length)

@@ -1,0 +1,89 @@
+"""The commands, the metrics and the health of a real `serve --shards`."""
+
+import json
+import os
+import signal
+import urllib.error
+import urllib.request
+
+import paho.mqtt.client as mqtt
+import pytest
+from typer.testing import CliRunner
+
+from broker_ext.admin.client import call
+from broker_ext.cli import app
+from tests.broker_ext.shards.served import client_id_on, served
+from tests.programs import HOST
+
+COUNT = 3
+GROUP = "$share/workers/jobs/#"
+
+
+def subscribe_and_leave(broker, client_id, topic_filter):
+    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id, clean_session=False)
+    granted = []
+    client.on_subscribe = lambda *_: granted.append(True)
+    client.connect(HOST, broker.port)
+    client.subscribe(topic_filter, 1)
+    broker.wait_for(lambda: client.loop(0.05) == 0 and granted)
+    client.disconnect()
+    broker.wait_for(lambda: not call(broker.data, "session", client_id=client_id)["connected"])
+
+
+def get(url):
+    try:
+        with urllib.request.urlopen(url, timeout=60) as response:  # noqa: S310 - the test's broker
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as refusal:
+        with refusal:
+            return refusal.code, refusal.read().decode()
+
+
+@pytest.mark.campaign
+def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
+    data, keys = tmp_path / "data", str(tmp_path / "keys")
+
+    def command(*arguments):
+        return CliRunner().invoke(app, [*arguments, "--data", str(data)])
+
+    def shards():
+        return call(data, "shards")["shards"]
+
+    assert CliRunner().invoke(app, ["keygen", keys]).exit_code == 0
+    devices = [client_id_on(shard, COUNT) for shard in range(COUNT)]
+    with served(data, COUNT, "--admin", f"{HOST}:0", "--key-file", keys) as broker:
+        for device in devices:
+            subscribe_and_leave(broker, device, "jobs/1")
+        subscribe_and_leave(broker, client_id_on(1, COUNT, "worker"), GROUP)
+        assert command("publish", "jobs/1", "go", "--retain").stdout == "published\n"
+        broker.wait_for(lambda: call(data, "trace", topic="jobs/1")["counts"] == {"waits": 4})
+        printed = {
+            line: command(*line.split(), "--json").stdout
+            for line in ("sessions", "groups", "trace jobs/1", "events", "retained", "history")
+        }
+        assert not [line for line, text in printed.items() if "$shard" in text or "shard/" in text]
+        rows = json.loads(printed["sessions"])["sessions"]
+        assert {row["client_id"]: row["waits"] for row in rows}.items() >= {
+            (device, 1) for device in devices
+        }
+        assert [row["name"] for row in json.loads(printed["groups"])["groups"]] == [GROUP]
+        assert GROUP in printed["trace jobs/1"]
+        assert command("retained", "#", "--delete").stdout == "1 retained message deleted\n"
+        broker.wait_for(lambda: call(data, "figures")["retained"] == 0)
+        assert "no other key is needed" in command("rekey").stdout
+        broker.wait_for(lambda: get(f"{broker.page}/health/ready")[0] == 200)
+
+        os.kill(broker.pid(2), signal.SIGSTOP)
+        try:
+            assert "no answer from shard 2" in command("sessions").stderr
+            assert command("publish", "jobs/1", "again").exit_code == 0
+            broker.wait_for(lambda: shards()[2]["state"] == "down" and shards()[2]["lag"])
+            status, report = get(f"{broker.page}/health/ready")
+            assert (status, "shard 2 is down" in report) == (503, True)
+            assert 'amqtt_durable_shard_up{shard="2"} 0.0' in get(f"{broker.page}/metrics")[1]
+        finally:
+            os.kill(broker.pid(2), signal.SIGCONT)
+        broker.wait_for(lambda: command("shards").exit_code == 0)
+        broker.wait_for(lambda: call(data, "session", client_id=devices[2])["waits"] == 2)
+        assert broker.stop() == 0
+    assert command("forget", "--user", "", "--key-file", keys).stdout == "4 sessions deleted\n"
