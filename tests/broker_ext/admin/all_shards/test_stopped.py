@@ -36,9 +36,9 @@ async def test_a_command_covers_the_stores_of_all_shards_and_makes_none(tmp_path
     letters = json.loads((await command(tmp_path, "outbox", "dead-letters", "--json")).stdout)
     assert [one["id"] for one in letters] == [NUMBERS_PER_SHARD * shard + 1 for shard in range(3)]
     assert "t/2" in (await command(tmp_path, "outbox", "show", str(letters[2]["id"]))).stdout
-    assert (await command(tmp_path, "forget", id_on(1).decode())).stdout == "1 session deleted\n"
     assigned = await command(tmp_path, "assign", "--all", "--to", "alice")
-    assert assigned.stdout == "2 sessions assigned to alice\n"
+    assert assigned.stdout == "3 sessions assigned to alice\n"
+    assert (await command(tmp_path, "forget", id_on(1).decode())).stdout == "1 session deleted\n"
     assert set(tmp_path.iterdir()) == before
 
 
