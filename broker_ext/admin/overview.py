@@ -156,11 +156,6 @@ async def retained(
 
 async def retained_delete(broker: Broker, *, topic: str) -> answers.Deleted:
     """Delete the retained message of a topic."""
-    if broker.committer.failing_since is not None:
+    if not broker.is_writing:
         raise StoreUnavailable("the store cannot write")
-    deleted = broker.retained.keep(name_of(topic), b"", 0)
-    if deleted:
-        written = asyncio.Event()
-        broker.committer.after(written.set)
-        await written.wait()
-    return {"deleted": deleted}
+    return {"deleted": await broker.router.retain_and_wait(name_of(topic), b"", 0)}

@@ -488,5 +488,5 @@ def test_what_reads_is_known() -> None:
     assert OPERATIONS.keys() - WRITES == {
         *("sessions", "session", "trace", "events", "groups", "figures", "retained"),
         *("history", "hour", "cluster", "losses", "problems", "session_counts", "bridges"),
-        *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit"),
+        *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "shards"),
     }
