@@ -7,6 +7,7 @@ import signal
 import ssl
 import subprocess
 from contextlib import contextmanager, suppress
+from functools import partial
 from zlib import crc32
 
 import pytest
@@ -121,33 +122,37 @@ async def test_owners_spread_and_haproxy_follows_them_through_a_failover(tmp_pat
             host.start()
         balancer.start("haproxy", (HAPROXY, "-db", "-f", "haproxy.cfg"))
 
+        servers = {first.name: "host-1", second.name: "host-2"}
+
         async def are_spread():
-            return await owners(second, 2) == [first.name, second.name]
+            return set(await owners(second, 2)) == servers.keys()
 
-        async def goes(client_id, route):
-            async def look():
-                return (await route_of(balancer, client_id)).startswith(route)
-
-            await until(look)
+        async def goes_to_the_owner(client_id, shard):
+            route, found = await route_of(balancer, client_id), await owners(second, 2)
+            return found and route == f"shard-{shard}/{servers.get(found[shard])}"
 
         await until(are_spread)
-        await first.logs("shard 1 starts again in 0.1 s: it has asked for that")
-        assert "listening on" in second.log()
+        await first.logs("it has asked for that")
+        await second.logs("listening on")
         devices = [client_id_on(shard, 2) for shard in (0, 1)]
-        await goes(devices[0], "shard-0/host-1")
-        await goes(devices[1], "shard-1/host-2")
-        await goes("", "any/")
         followers = (f"follower-{number}" for number in range(9))
-        await goes(next(one for one in followers if crc32(one.encode()) % 2), "shard-0/host-1")
+        follower = next(one for one in followers if crc32(one.encode()) % 2)
+        for client_id, shard in ((devices[0], 0), (devices[1], 1), (follower, 0)):
+            await until(partial(goes_to_the_owner, client_id, shard))
+        assert (await until(partial(route_of, balancer, ""))).startswith("any/")
 
         trusting = ssl.create_default_context(cafile=first.folder / "proxy-ca.pem")
         header = b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n"
-        assert await visit(first, devices[0], port=8884, tls=trusting, first=header) is None
+        as_proxy = partial(visit, first, devices[0], port=8884, tls=trusting, first=header)
+        assert await as_proxy() is None
+        await until(lambda: "handshake_failed address='192.0.2.1" in first.log() + second.log())
         trusting.load_cert_chain(balancer.folder / "haproxy.pem")
-        assert await visit(first, devices[0], port=8884, tls=trusting, first=header)
-        await first.logs("192.0.2.1")
+        assert await until(as_proxy)
 
         await first.stop(signal.SIGKILL)
-        await goes(devices[0], "shard-0/host-2")
-        assert [await visit(second, device) for device in devices] == [True, True]
+        del servers[first.name]
+        for shard, device in enumerate(devices):
+            await until(partial(goes_to_the_owner, device, shard))
+        created = re.findall(r"client='(device-\d+)'.* session='new'", first.log() + second.log())
+        assert sorted(created) == sorted(devices), "each session has resumed ever since"
         assert await second.stop() == 0
