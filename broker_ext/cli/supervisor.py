@@ -114,8 +114,7 @@ class Supervisor:
 
         server = _patiently(lambda: LocalNats(self._data / NATS), StoreLocked, DYING_S)
         held.enter_context(closing(server))
-        must_sync = self._settings.durability == "fsync"
-        self._nats = Child("nats-server", server.launch(self._program, must_sync=must_sync))
+        self._nats = Child("nats-server", server.launch(self._program))
         return server.url
 
     def _shard(self, index: int, servers: Sequence[str]) -> Child:

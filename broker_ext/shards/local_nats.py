@@ -37,7 +37,8 @@ logtime: false
 
 jetstream {
   store_dir: $store
-  sync_interval: $sync
+  # Also with durability os: a shard whose store has a record that the log lost cannot start.
+  sync_interval: always
   # The stream has the limit. By default a disk that has filled up would refuse the stream.
   max_file_store: 1024TB
 }
@@ -91,17 +92,13 @@ class LocalNats:
         self._password = f"p{secrets.token_hex(24)}"  # with a digit first, NATS reads a number
         self.url = f"nats://{USER}:{self._password}@{HOST}:{self._port}"
 
-    def launch(self, program: str, *, must_sync: bool) -> Launch:
-        """Write the configuration, and return how the server is started. Raises OSError.
-
-        must_sync: what the server acknowledges is on its disk.
-        """
+    def launch(self, program: str) -> Launch:
+        """Write the configuration, and return how the server is started. Raises OSError."""
         file = self._directory.absolute() / "nats.conf"
         config = _CONFIG.substitute(
             host=HOST,
             port=self._port,
             store=json.dumps(str(file.parent), ensure_ascii=False),
-            sync="always" if must_sync else '"2m"',
             question=json.dumps(QUESTION),
             user=USER,
             password=f"${_PASSWORD}",

@@ -131,7 +131,7 @@ async def test_owners_spread_and_haproxy_follows_them_through_a_failover(tmp_pat
             route, found = await route_of(balancer, client_id), await owners(second, 2)
             return found and route == f"shard-{shard}/{servers.get(found[shard])}"
 
-        await until(are_spread)
+        await until(are_spread, within_s=100)
         await first.logs("it has asked for that")
         await second.logs("listening on")
         devices = [client_id_on(shard, 2) for shard in (0, 1)]
