@@ -2,6 +2,45 @@
 
 from __future__ import annotations
 
+import shlex
+from pathlib import Path
+from typing import Annotated
+
 import typer
 
+from broker_ext.cli.options import StoreOptions, at_store
+
 app = typer.Typer()
+
+
+@app.command()
+@at_store
+def split(
+    store: StoreOptions,
+    target: Annotated[
+        Path, typer.Argument(metavar="TARGET", help="A new directory for the shards.")
+    ],
+    shards: Annotated[int, typer.Option(metavar="N", help="How many shards to make.")],
+) -> None:
+    """Split a stopped store into shards, or shards into a multiple of them.
+
+    Sessions resume with their backlogs. --data stays as it is. No broker starts on TARGET before it
+    is complete; after a crash, run the command again.
+    """
+    from broker_ext.cli import maintenance  # noqa: PLC0415 - not for `--help`
+    from broker_ext.shards.splitting import directories  # noqa: PLC0415
+
+    with maintenance.as_one_line(maintenance.STOP_IT):
+        made = directories.split(
+            store.data, target, shards, keyring=store.keys.read(), step=maintenance.show_step
+        )
+    typer.echo(f"split {store.data} into {shards} shards in {target}")
+    for index, shard in enumerate(made):
+        typer.echo(f"  shard {index}: {shard.sessions} sessions")
+    for reason in dict.fromkeys(shard.mints for shard in made if shard.mints):
+        typer.echo(f"{reason}: {maintenance.NEW_GENERATION}")
+    typer.echo(f"{store.data} is unchanged: serve only one of the two")
+    flags = f"--data {shlex.quote(str(target))} --shards {shards}"
+    if made[0].kind != "sqlite":
+        flags += f" --store {made[0].kind}"
+    typer.echo(f"start the broker as before, but with: {flags}")

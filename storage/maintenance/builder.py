@@ -104,6 +104,12 @@ class Builder:
             self.ends.messages += block.count
             self.defer(partial(self._history.put_block, first=first, raw=raw), len(raw))
 
+    def append_block(self, raw: bytes) -> None:
+        """Add a block of new entries, which begins behind the head. Raises Damage."""
+        first = self.ends.head + 1
+        self.encoded_block(first, raw)
+        self.ends.head = self.ends.watermark = self._covered
+
     def _cover(self, last: int, stored_ms: int) -> None:
         """Say that the entries between the last block and ``last`` were deleted."""
         first = self._covered + 1

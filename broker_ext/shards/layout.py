@@ -1,0 +1,67 @@
+"""A directory of shards, for commands that work on its files.
+
+While `split` or `restore` fills a directory, its ``shards.json`` names that command and is no
+manifest. So no broker starts there until one rename puts the real manifest in its place.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from broker_ext.shards.directory import (
+    MANIFEST,
+    Label,
+    Manifest,
+    check_layout,
+    read_label,
+    read_manifest,
+    shard_directory,
+)
+from storage.api.errors import StoreUnusable
+from storage.disk.identity import read_json
+from storage.disk.ownership import open_own
+from storage.system.files import write_file
+
+
+def mark_unfinished(data: Path, command: str) -> None:
+    """Keep brokers out of a directory until its manifest is written. Raises OSError."""
+    write_file(data / MANIFEST, f"{json.dumps({'unfinished': command})}\n", create=open_own)
+
+
+def is_unfinished(data: Path, command: str) -> bool:
+    """Return whether a command has begun to fill a directory, and has not finished."""
+    try:
+        return read_json(data / MANIFEST) == {"unfinished": command}
+    except (OSError, ValueError):
+        return False
+
+
+def label_of(manifest: Manifest, index: int) -> Label:
+    """Return the label that one shard of a broker has."""
+    return Label(manifest.id, index, manifest.count)
+
+
+def describe(label: Label) -> str:
+    """Name a shard, for an error."""
+    return f"shard {label.index} of {label.count} of the broker {label.id}"
+
+
+def shards_in(data: Path) -> list[Path]:
+    """Return the directories of the shards, none if there are no shards.
+
+    Raises StoreUnusable if one is missing, or in the place of another.
+    """
+    manifest = read_manifest(data)
+    if manifest is None:
+        return []
+    check_layout(data, manifest.count)
+    return [shard_directory(data, index) for index in range(manifest.count)]
+
+
+def must_not_be_sharded(data: Path, advice: str) -> None:
+    """Raise StoreUnusable for a directory of shards, and for that of one shard."""
+    if (manifest := read_manifest(data)) is not None:
+        raise StoreUnusable(str(data), f"it holds {manifest.count} shards: {advice}")
+    if (label := read_label(data)) is not None:
+        raise StoreUnusable(str(data), f"it is {describe(label)}: {advice}")

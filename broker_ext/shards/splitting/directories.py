@@ -1,0 +1,198 @@
+"""The steps of a split.
+
+    1. Lock the source and the target, and mark the target as unfinished (``layout``).
+    2. Copy each store of the source to TARGET/splitting/, and check it.
+    3. Build and check the store of each new shard.
+    4. Write the labels, and then the manifest. Now a broker can start.
+
+The source is only read. After a kill the split starts over; after an error it empties the target.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from broker_ext.config.shards import SHARDS_MAX
+from broker_ext.shards.directory import MANIFEST, read_label, shard_directory, write_layout
+from broker_ext.shards.layout import describe, is_unfinished, mark_unfinished, shards_in
+from broker_ext.shards.splitting.placement import Placement
+from broker_ext.shards.splitting.portion import Portion
+from broker_ext.shards.splitting.source import SourceStore, copy_source, locked_unchanged
+from storage.api.errors import StoreCorrupt, StoreUnusable
+from storage.disk.identity import Sidecar, mint
+from storage.encryption.keys import Keyring
+from storage.engine.check import check
+from storage.engine.records import records
+from storage.maintenance.files import (
+    Kind,
+    Step,
+    database_file,
+    kind_in,
+    locked,
+    make_directory_for,
+    must_not_be_a_backup,
+    open_database,
+    opened_with,
+    put_rows,
+    sidecar_file,
+    silent,
+)
+from storage.rows.kv import ReadTxn, Space
+from storage.rows.meta import read_identity
+from storage.system.files import make_directory, sync_directory, sync_file
+
+WORKSPACE: Final = "splitting"
+_HARMLESS: Final = frozenset({"lock", "lost+found", f"{MANIFEST}.new"})
+"""What an empty target may hold."""
+
+
+class NewShard(NamedTuple):
+    """A shard that a split has made.
+
+    sessions: how many it has.
+    mints: why its sessions resume unchecked, as they would in the source. "" = they are checked.
+    """
+
+    directory: Path
+    kind: Kind
+    sessions: int
+    mints: str
+
+
+def split(
+    data: Path, target: Path, count: int, *, keyring: Keyring | None = None, step: Step = silent
+) -> list[NewShard]:
+    """Divide the store or the shards in ``data`` among ``count`` new shards in ``target``.
+
+    Raises StoreLocked if a broker serves either directory, another StoreError, OSError.
+    """
+    shards = shards_in(data)
+    directories = shards or [data]
+    _must_be_possible(data, directories, count)
+    if target.resolve().is_relative_to(data.resolve()):
+        raise StoreUnusable(str(target), f"it is inside {data}, which stays as it is")
+    with ExitStack() as held:
+        for directory in (data, *shards):
+            held.enter_context(locked_unchanged(directory))
+        _must_be_empty(target)
+        if not target.exists():
+            make_directory(target.absolute().parent, 0o777)
+            make_directory_for(data, target)
+        held.enter_context(locked(target))
+        _must_be_empty(target)  # another split may have finished before the lock
+        mark_unfinished(target, "split")
+        _remove_stores(target)
+        try:
+            made = _fill(target, directories, count, keyring, step)
+        except Exception:
+            _remove_stores(target)
+            (target / MANIFEST).unlink()
+            raise
+        write_layout(target, count)
+    return made
+
+
+def _must_be_possible(data: Path, directories: Sequence[Path], count: int) -> None:
+    if (label := read_label(data)) is not None:
+        reason = f"it is only {describe(label)}: name the directory that has all shards"
+        raise StoreUnusable(str(data), reason)
+    for directory in directories:
+        kind_in(directory)
+        must_not_be_a_backup(directory)
+    before = len(directories)
+    if count % before or not before < count <= SHARDS_MAX:
+        has = "it has no shards" if before == 1 else f"it has {before} shards"
+        wanted = "a number" if before == 1 else f"a multiple of {before}"
+        reason = f"{has}, so --shards must be {wanted} from {2 * before} to {SHARDS_MAX}"
+        raise StoreUnusable(str(data), f"{reason}, not {count}")
+
+
+def _must_be_empty(target: Path) -> None:
+    if not target.exists() or is_unfinished(target, "split"):
+        return
+    if not target.is_dir() or any(path.name not in _HARMLESS for path in target.iterdir()):
+        raise StoreUnusable(str(target), "it is not an empty directory: name a new one")
+
+
+def _remove_stores(target: Path) -> None:
+    """Remove what a split has written to a directory that it has marked."""
+    shards = (shard_directory(target, index) for index in range(SHARDS_MAX))
+    for directory in (target / WORKSPACE, *shards):
+        if directory.exists():
+            shutil.rmtree(directory)
+    sync_directory(target)
+
+
+def _fill(
+    target: Path, directories: Sequence[Path], count: int, keyring: Keyring | None, step: Step
+) -> list[NewShard]:
+    workspace = target / WORKSPACE
+    make_directory_for(target, workspace)
+    sources = [
+        copy_source(directory, shard_directory(workspace, index), keyring, step)
+        for index, directory in enumerate(directories)
+    ]
+    _must_be_level(sources)
+    made: dict[int, NewShard] = {}
+    for first, source in enumerate(sources):
+        placement = Placement(first, len(sources), count)
+        with source.opened() as database:
+            database.read(partial(_must_be_at_home, source, placement))
+            for index in placement.indexes:
+                step(f"building shard {index}")
+                directory = shard_directory(target, index)
+                made[index] = database.read(partial(_build, source, placement, index, directory))
+        shutil.rmtree(source.file.parent)
+    workspace.rmdir()
+    return [made[index] for index in range(count)]
+
+
+def _must_be_level(sources: Sequence[SourceStore]) -> None:
+    """Refuse shards that may not have stored all of their log: the new shards get a new one."""
+    positions = [source.position for source in sources]
+    if len({one and (one.log_id, one.at, one.digest) for one in positions}) > 1:
+        numbers = ", ".join(str(one.at if one else 0) for one in positions)
+        finding = f"its shards have stopped at different records of the shared log ({numbers})"
+    elif killed := [str(one.index) for one in positions if one and not one.is_stopped]:
+        # a record is acknowledged before any shard has committed it
+        finding = f"not all shards have stopped in good order (shard {', '.join(killed)})"
+    else:
+        return
+    advice = "start the broker, stop its publishers, stop it with SIGTERM, and split again"
+    raise StoreUnusable(str(sources[0].directory.parent), f"{finding}: {advice}")
+
+
+def _must_be_at_home(source: SourceStore, placement: Placement, txn: ReadTxn) -> None:
+    """Refuse a store that was put into the directory of another shard."""
+    for record in records(txn, (packed_id for packed_id, _ in txn.scan(Space.CONSUMER))):
+        if placement.is_foreign(record.client_id):
+            reason = f"its session {record.client_id[:100]!r} belongs to another shard"
+            raise StoreUnusable(str(source.directory), reason)
+
+
+def _build(
+    source: SourceStore, placement: Placement, index: int, directory: Path, txn: ReadTxn
+) -> NewShard:
+    """Make the data directory of one new shard."""
+    identity = read_identity(txn)
+    if source.mints or index != placement.first:  # else two shards would give out one position
+        identity = mint(identity)
+    make_directory_for(directory.parent, directory)
+    file = database_file(directory, source.kind)
+    with closing(open_database(file, source.kind, create=True)) as database:
+        database.write(partial(put_rows, Space.META, source.key_rows))
+        target = opened_with(source.keyring, database, directory)
+        portion = Portion(txn, target, identity, placement, index, rebinds=not source.mints)
+        portion.build()
+        if violations := target.read(check):
+            reason = f"shard {index} cannot be made of it: {violations[0]}"
+            raise StoreCorrupt(str(source.directory), reason)
+        database.sync()
+    sync_file(file)
+    Sidecar.of(identity, portion.head, file).write(sidecar_file(directory, source.kind))
+    return NewShard(directory, source.kind, portion.sessions, source.mints)

@@ -1,0 +1,276 @@
+"""Builds the store of one new shard from a sound store (storage.maintenance.builder).
+
+| what | which new shard gets it |
+|---|---|
+| a client's session, wills, losses, dead letters, unpublished events | the client's home |
+| retained messages, marks, the timeline, the filters of receipts | each |
+| a message of the history | each that has a consumer who needs it, under the same offset |
+| groups | see ``groups`` |
+| the position in the shared log, the members on other shards | none: the log will be new |
+| all else, such as sinks, bridges, their outbox and ``history_filters`` | the first |
+
+Nothing is deleted by an operation of the store, so there are no losses, events or receipts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+
+from broker_ext.events.presence import JOURNAL
+from broker_ext.routing.private import private_filter
+from broker_ext.shards.rows import MEMBERS, POSITION
+from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
+from broker_ext.shards.splitting.placement import Placement
+from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, Will
+from storage.api.outbox import SESSIONS
+from storage.api.reports import REPORT, REPORTING, SessionDeleted, decode_report
+from storage.engine import losses, marks
+from storage.engine.filter_state import NO_LOSS, FilterState, needs, start_of
+from storage.engine.journal import ConsumerProgress, Journal
+from storage.engine.records import progress_of, rows_of, subscriptions_of
+from storage.maintenance.builder import Builder
+from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow
+from storage.outbox.tables import Tables
+from storage.rows.blocks import Block, encode_block, number_of
+from storage.rows.kv import U64, Database, ReadTxn, Space, WriteTxn
+from storage.rows.meta import (
+    Identity,
+    read_ends,
+    read_headroom,
+    read_identity,
+    read_timeline,
+    write_headroom,
+    write_timeline,
+)
+from storage.rows.records import ConsumerRow, decode_will
+from storage.topics.filters import Filters, matches
+
+
+class Portion:
+    """One new shard, while it is built. Call ``build`` once.
+
+    source: a transaction of the store that is split.
+    target: the empty database of the shard.
+    identity: that of the new database.
+    rebinds: positions of the source's generation are bound to the new one. False = the source would
+        have got a new generation, too.
+    """
+
+    def __init__(
+        self,
+        source: ReadTxn,
+        target: Database,
+        identity: Identity,
+        placement: Placement,
+        index: int,
+        *,
+        rebinds: bool,
+    ) -> None:
+        self._source = source
+        self._placement = placement
+        self._index = index
+        self._ends = read_ends(source)
+        self._journal = Journal().follow(source, self._ends)
+        self._groups = divide_groups(source, self._journal, placement)
+        self._builder = Builder(target, identity, self._ends)
+        self._generation = identity.generation
+        self._rebound = read_identity(source).generation if rebinds else ""
+        self._starts: Filters[int] = Filters()
+        """Filter -> the offset above which a consumer of this shard needs its messages."""
+        self._in_flight: set[int] = set()
+        self._lenders: set[int] = set()
+        self.sessions = 0
+        """How many sessions the shard has got."""
+
+    @property
+    def head(self) -> int:
+        """The last offset of the new store."""
+        return self._builder.ends.head
+
+    def build(self) -> None:
+        """Write all rows. Raises StoreError."""
+        self._consumers()
+        for group in self._groups:
+            if group.is_on(self._index):
+                self._group(group)
+        self._retained()
+        self._wills()
+        for lost in losses.read(self._source):
+            if self._is_here(lost.client_id):
+                self._builder.defer(partial(losses.add, lost=lost), losses.FILTERS_BYTES_MAX)
+        self._outbox()
+        self._builder.defer(partial(write_timeline, read_timeline(self._source)))
+        if headroom := read_headroom(self._source):
+            self._builder.defer(partial(write_headroom, headroom))
+        self._history()
+
+    def _is_here(self, name: bytes) -> bool:
+        return self._placement.of_name(name) == self._index
+
+    # ------------------------------------------------------------------------------ consumers
+
+    def _consumers(self) -> None:
+        source, placement = self._source, self._placement
+        for key, raw in source.scan(Space.CONSUMER):
+            record = ConsumerRow.unpack(int.from_bytes(key, "big"), raw)
+            name = record.client_id
+            if name.startswith(GROUP):
+                continue
+            if name == REPORTING or placement.of_record(record) == self._index:
+                progress = progress_of(source, self._journal, record)
+                self._add(record, progress, subscriptions_of(source, record.id))
+                self._retained_copies(record.id)
+                self.sessions += name[:1] != b"\0"
+
+    def _group(self, group: DividedGroup) -> None:
+        record, subs = group.record_on(self._index, self._ends.head)
+        progress = ConsumerProgress.of(record)
+        progress.claims = {claim.number: claim for claim in group.claims.get(self._index, ())}
+        self._add(record, progress, subs)
+
+    def _add(
+        self, record: ConsumerRow, progress: ConsumerProgress, subs: Sequence[Subscription]
+    ) -> None:
+        """Add a consumer, and note which messages it needs."""
+        consumer = record.consumer
+        if consumer.generation == self._rebound:
+            consumer = replace(consumer, generation=self._generation)
+        claims = sorted(progress.claims.values())
+        self._builder.consumer(consumer, subs, claims, {}, progress.inbound)
+        self._in_flight.update(progress.in_flight())
+        for sub in filter(needs, subs):
+            # the readers of history_filters keep their own positions, which may be any
+            start = 0 if record.client_id == HISTORY_CLIENT_ID else start_of(sub, record.cursor)
+            self._starts[sub.filter] = min(start, self._starts.get(sub.filter, start))
+
+    def _retained_copies(self, consumer_id: int) -> None:
+        """Copy them as rows, so that a large payload stays stored once (engine.retained_copies)."""
+        builder = self._builder
+        for number, raw in rows_of(self._source, Space.HELD, consumer_id):
+            key = U64.pack(consumer_id) + number
+            builder.row(Space.HELD, key, raw)
+            if lender := number_of(raw):
+                builder.row(Space.LENT, U64.pack(lender) + key, b"")
+                self._lenders.add(lender)
+
+    def _retained(self) -> None:
+        """Add the retained messages, and the replaced ones whose payloads copies still need."""
+        for key, raw in self._source.scan(Space.RETAINED):
+            self._builder.row(Space.RETAINED, key, raw)
+        for key in map(U64.pack, sorted(self._lenders)):
+            if (replaced := self._source.get(Space.LENT, key)) is not None:
+                self._builder.row(Space.LENT, key, replaced)
+
+    # ------------------------------------------------------------------------ single messages
+
+    def _wills(self) -> None:
+        for key, raw in self._source.scan(Space.WILL):
+            will = decode_will(key, raw)
+            if will.client_id == JOURNAL:
+                self._connections(will)
+            elif will.client_id not in {POSITION, MEMBERS} and self._is_here(_subject_of(will)):
+                self._builder.row(Space.WILL, key, raw)
+
+    def _connections(self, row: Will) -> None:
+        """Add a row of the journal of connections, without those that began on other shards."""
+        changes = msgspec.msgpack.decode(row.message.payload, type=dict[bytes, bytes | None])
+        own = {key: name for key, name in changes.items() if name is None or self._is_here(name)}
+        message = row.message._replace(payload=msgspec.msgpack.encode(own))
+        self._builder.will(replace(row, message=message))
+
+    def _outbox(self) -> None:
+        """A dead letter of a session or a group goes where it can be reissued."""
+        source, builder, first = self._source, self._builder, self._placement.first
+        names = source.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX)
+        queues = {int.from_bytes(raw, "big"): key[1:] for key, raw in names}
+        if self._index == first:
+            builder.defer(partial(self._make_queues, queues))  # empty ones too
+            for key, raw in source.scan(Space.AUDIT):
+                builder.row(Space.AUDIT, key, raw)
+        heirs = {group.record.client_id: group.heir for group in self._groups}
+        for key, raw in source.scan(Space.OUTBOX):
+            row, index = MessageRow.unpack(int.from_bytes(key, "big"), raw), first
+            if queues[row.queue] == SESSIONS:
+                index = heirs.get(row.destination, self._placement.of_name(row.destination))
+            if index == self._index:
+                builder.message(row, queues[row.queue], source.get(Space.OUTBOX_BODY, key))
+
+    def _make_queues(self, queues: dict[int, bytes], txn: WriteTxn) -> None:
+        tables = Tables(txn, self._builder.ends)
+        for number, name in queues.items():
+            tables.make(number, name)
+        tables.close()
+
+    # -------------------------------------------------------------------------------- history
+
+    def _history(self) -> None:
+        builder = self._builder
+        for topic, offset in marks.losses(self._source):
+            builder.lose(topic, offset)
+        for block in self._blocks():
+            self._keep_needed(block)
+        inherited = [group for group in self._groups if group.heir == self._index]
+        for group in inherited:
+            self._append_backlog(group)
+        # what was left out above is no loss to anybody here, whatever its marks say
+        states = [FilterState.unpack(raw) for _, raw in self._source.scan(Space.FILTER)]
+        known = {state.filter: state.lost for state in states}
+        for group in inherited:
+            if group.followed is not None:
+                known[private_filter(group.name)] = known[group.followed.filter]
+        known = dict.fromkeys(self._starts, NO_LOSS) | known
+        builder.finish(known=known, deleted={state.filter: state.deleted for state in states})
+
+    def _blocks(self) -> Iterator[Block]:
+        for key, raw in self._source.scan(Space.HISTORY):
+            yield Block(int.from_bytes(key, "big"), raw)
+
+    def _keep_needed(self, block: Block) -> None:
+        """Add the entries of a block that are needed here. The others leave marks, as they do in
+        compaction."""
+        offsets = block.offsets
+        kept = {at for at, offset in enumerate(offsets) if offset in self._in_flight}
+        for topic, positions in block.positions().items():
+            if starts := self._starts.match(topic):
+                start = min(starts)
+                kept.update(at for at in positions if offsets[at] > start)
+        if kept:
+            self._builder.encoded_block(block.first, block.keeping(sorted(kept)))
+        going = [at for at in range(block.count) if at not in kept]
+        for topic, offset in block.last_promised(going).items():
+            self._builder.lose(topic, offset)
+
+    def _append_backlog(self, group: DividedGroup) -> None:
+        """Append the private copies of what a group is owed. They keep their age."""
+        wanted = group.uncopied
+        if wanted is None:
+            return
+        for block in self._blocks():
+            if block.last <= wanted.from_offset:
+                continue
+            owed = [
+                at
+                for topic, positions in block.positions().items()
+                if matches(wanted.filter, topic)
+                for at in positions
+                if block.offsets[at] > wanted.from_offset and block.is_promised(at)
+            ]
+            numbered = enumerate(block.entries(sorted(owed)), self.head + 1)
+            copies = [group.private_copy(entry, offset) for offset, entry in numbered]
+            while copies:
+                raw, taken = encode_block(copies, 0, block.stored_ms)
+                self._builder.append_block(raw)
+                del copies[:taken]
+
+
+def _subject_of(will: Will) -> bytes:
+    """Return the client that a will, or a report that is stored as one, is about."""
+    if will.client_id == REPORT:
+        report = decode_report(will.message.payload)
+        if isinstance(report, SessionDeleted):
+            return report.client_id
+    return will.client_id

@@ -1,0 +1,161 @@
+"""A store of the source. Its files are copied, and only the copy is opened: opening a database
+changes its files, and so does an upgrade."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from broker_ext.shards.rows import POSITION, LogPosition
+from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnusable
+from storage.disk.identity import Sidecar, changed
+from storage.disk.ownership import open_own, open_regular
+from storage.encryption.database import key_rows, unlock, with_encryption
+from storage.encryption.keys import Keyring
+from storage.engine.batch import will
+from storage.engine.check import check
+from storage.maintenance.files import (
+    Kind,
+    Step,
+    database_file,
+    identity_of,
+    kind_in,
+    locked,
+    make_directory_for,
+    open_database,
+)
+from storage.maintenance.inspect import read_sidecar
+from storage.rows.kv import Database, ReadTxn
+from storage.rows.meta import Identity, MetaDamaged, read_applied
+from storage.upgrade.convert import convert, open_old
+
+
+@contextmanager
+def locked_unchanged(directory: Path) -> Iterator[None]:
+    """Lock a data directory without writing a pid to it. Raises StoreLocked, OSError."""
+    file = directory / "lock"
+    if file.exists():
+        with os.fdopen(open_regular(file), "rb") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError:
+                pass  # the usual way names the holder
+            else:
+                yield
+                return
+    with locked(directory):
+        yield
+
+
+@dataclass(frozen=True, slots=True)
+class SourceStore:
+    """The sound copy of a store, in the current format.
+
+    directory: the data directory of the original.
+    file: the copy.
+    keyring: the keys of an encrypted store.
+    key_rows: the rows about these keys, which each new store needs.
+    mints: why the next start of the original would mint a generation, "" = it would not.
+    position: the place of a shard in the shared log. None = it has read nothing.
+    """
+
+    directory: Path
+    file: Path
+    kind: Kind
+    keyring: Keyring | None
+    key_rows: list[tuple[bytes, bytes]]
+    mints: str
+    position: LogPosition | None
+
+    @contextmanager
+    def opened(self) -> Iterator[Database]:
+        """Open the copy, with its keys."""
+        with closing(open_database(self.file, self.kind)) as database:
+            yield _unlocked(database, self.keyring, self.directory)
+
+
+def copy_source(directory: Path, scratch: Path, keyring: Keyring | None, step: Step) -> SourceStore:
+    """Copy a store whose lock is held to the new directory ``scratch``, upgrade and check it.
+
+    Raises StoreError, OSError.
+    """
+    kind = kind_in(directory)
+    original, file = database_file(directory, kind), database_file(scratch, kind)
+    step(f"copying {original}")
+    make_directory_for(scratch.parent, scratch)
+    _copy_file(original, file)
+    if (wal := original.with_name(f"{original.name}-wal")).exists():
+        _copy_file(wal, scratch / wal.name)
+    try:
+        _upgrade_if_old(file, kind, keyring, directory, step)
+        with closing(open_database(file, kind)) as database:
+            identity, ends = identity_of(database, directory)
+            unlocked = _unlocked(database, keyring, directory)
+            step(f"checking {original}")
+            unlocked.read(_must_be_fit)
+            position = unlocked.read(_position)
+            keys = database.read(key_rows)
+    except MetaDamaged as error:
+        raise StoreCorrupt(str(directory), f"the database cannot be used: {error}") from error
+    except StoreUnusable as error:
+        error.path = str(directory)  # the operator does not know the copy
+        raise
+    sidecar, damage = read_sidecar(directory, kind)
+    mints = damage or changed(sidecar, Sidecar.of(identity, ends.head, original))
+    return SourceStore(directory, file, kind, keyring, keys, mints, position)
+
+
+def _copy_file(original: Path, copy: Path) -> None:
+    with original.open("rb") as reading, os.fdopen(open_own(copy), "wb") as writing:
+        shutil.copyfileobj(reading, writing, 1 << 20)
+
+
+def _upgrade_if_old(
+    file: Path, kind: Kind, keyring: Keyring | None, directory: Path, step: Step
+) -> None:
+    try:
+        open_database(file, kind).close()
+    except StoreOfOtherVersion:
+        upgraded = file.with_name("upgraded")
+        with open_old(file, kind) as old:
+            old.unlock(keyring, str(directory))
+            step(f"converting the copy from format {old.FORMAT}")
+            convert(old, upgraded, Identity(*old.identity), keyring=keyring, step=step)
+        for path in file.parent.glob(f"{file.name}*"):
+            path.unlink()
+        upgraded.rename(file)
+
+
+def _unlocked(database: Database, keyring: Keyring | None, directory: Path) -> Database:
+    """Raises SealKeyMissing also if no keys are given, other than ``files.opened_with``."""
+    keys = unlock(database, keyring, path=str(directory), is_readonly=True)
+    return with_encryption(database, keys)
+
+
+def _must_be_fit(txn: ReadTxn) -> None:
+    if read_applied(txn).sequence:  # other nodes may have more records
+        reason = "it belongs to a cluster: `backup` and `restore` it, and split the restored store"
+        raise StoreUnusable("", reason)
+    if violations := check(txn):
+        reason = (
+            f"it is damaged ({len(violations)} findings, the first: {violations[0]});"
+            " run `amqtt-durable check --repair` first"
+        )
+        raise StoreCorrupt("", reason)
+
+
+def _position(txn: ReadTxn) -> LogPosition | None:
+    row = will(txn, POSITION)
+    if row is None:
+        return None
+    try:
+        return msgspec.msgpack.decode(row.message.payload, type=LogPosition)
+    except msgspec.DecodeError as error:
+        raise StoreCorrupt("", "its position in the shared log cannot be read") from error

@@ -1,0 +1,100 @@
+"""Stopped stores and shards, for the tests of the commands that work on their files."""
+
+import asyncio
+from contextlib import asynccontextmanager, closing
+from itertools import count
+
+from typer.testing import CliRunner
+
+from broker_ext.cli import app
+from broker_ext.shards.home import home_of
+from storage import open_store
+from storage.encryption.keys import read_keys
+from storage.maintenance.files import database_file, kind_in, open_database
+from storage.rows.kv import Space
+from storage.rows.records import encode_will
+from tests.broker_ext.mqtt import running
+from tests.storage.engine.raw import Files
+
+DEVICES = [b"device-%d" % number for number in range(12)]
+
+
+def homed(index, shards, stem=b"client"):
+    """Return a client id that is at home on a shard."""
+    names = (b"%s-%d" % (stem, number) for number in count())
+    return next(name for name in names if home_of(name, shards) == index)
+
+
+async def command(*arguments, code=0):
+    """Run a command, and return all that it has printed."""
+    result = await asyncio.to_thread(CliRunner().invoke, app, list(map(str, arguments)))
+    assert result.exit_code == code, result.output or result.exception
+    assert result.exception is None or isinstance(result.exception, SystemExit)
+    return result.output
+
+
+def alone(directory, **options):
+    """Run a broker without shards on one store. It resets a session of another generation."""
+    options.setdefault("on_generation_change", "reset")
+    return running(Files(kind_in(directory), directory), **options)
+
+
+@asynccontextmanager
+async def opened(directory, keys=None):
+    """Yield a store, and what its opening has found."""
+    keyring = read_keys(file=keys) if keys else None
+    store = open_store(kind_in(directory), directory, keyring=keyring, durability="os")
+    found = await store.open(now_ms=1)
+    try:
+        yield store, found
+    finally:
+        await store.close()
+
+
+async def entries(store):
+    """Return the whole history."""
+    found = await store.read(0, lambda _: 2, entries_max=100_000, bytes_max=1 << 30)
+    assert found.through == found.head
+    return [entry for entry, _ in found.entries]
+
+
+def files_of(directory):
+    """Return the content of every file below a directory."""
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def put_row(directory, space, key, raw):
+    kind = kind_in(directory)
+    with closing(open_database(database_file(directory, kind), kind)) as database:
+        database.write(lambda txn: txn.put(space, key, raw))
+
+
+def put_will(directory, will):
+    put_row(directory, Space.WILL, will.incarnation, encode_will(will))
+
+
+async def write_fleet(directory, kind="sqlite"):
+    """Leave DEVICES offline. Each is owed a command of its own between two for all."""
+    async with running(Files(kind, directory)) as broker:
+        for name in DEVICES:
+            await broker.sleeper(name, b"cmd/" + name, b"cmd/all")
+        backend = await broker.connect(b"backend", clean=True)
+        await backend.deliver(b"cmd/all", b"first")
+        for name in DEVICES:
+            await backend.deliver(b"cmd/" + name, name)
+        await backend.deliver(b"cmd/all", b"last")
+
+
+async def must_resume(data, shards, *, only=None, **options):
+    """Each device of ``write_fleet`` gets its backlog from the store of its home."""
+    for index in range(shards) if only is None else [only]:
+        async with alone(data / f"shard-{index}", **options) as broker:
+            own = [name for name in DEVICES if home_of(name, shards) == index]
+            assert own
+            assert {one.client_id for one in await broker.store.consumers()} == set(own)
+            for name in own:
+                device = await broker.connect(name)
+                assert device.connack.session_present
+                assert await device.payloads(3) == [b"first", name, b"last"]
+                await device.quiet()
+            assert not broker.core.losses.recent
