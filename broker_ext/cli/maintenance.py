@@ -1,7 +1,8 @@
 """The commands `backup`, `restore`, `upgrade`, `migrate` and `check`.
 
-storage.maintenance does the work. Results go to stdout. On a terminal, stderr shows the steps. If
-something cannot be done, CannotOperate has one line that says what to do.
+storage.maintenance does the work, for each shard if there are some. Results go to stdout. On a
+terminal, stderr shows the steps. If something cannot be done, CannotOperate has one line that says
+what to do.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import contextlib
 import json
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -22,6 +23,9 @@ import typer
 
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.options import StoreOptions
+from broker_ext.shards.backups import back_up_shards, restore_shard, restore_shards, shard_at
+from broker_ext.shards.directory import LABEL, read_manifest, shard_directory
+from broker_ext.shards.layout import must_not_be_sharded, shards_in
 from storage.api.errors import (
     StoreError,
     StoreLocked,
@@ -62,36 +66,42 @@ FORMER_ROWS = dict.fromkeys(("topic", "topic_name", "topic_index", "mark_order")
 
 
 def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
-    """Copy the store to ``target``. Returns whether the copy is sound."""
-    with as_one_line():
-        manifest, violations = back_up(
-            store.data,
-            target,
+    """Copy the store, or all shards, to ``target``. Returns whether the copy is sound."""
+
+    def copy(data: Path, to: Path) -> tuple[Manifest, list[str]]:
+        return back_up(
+            data,
+            to,
             now_ms=int(time.time() * 1000),
             is_checked=is_checked,
             keyring=store.keys.read(),
             step=show_step,
             summarize_old=summarize,
+            beside=list(data.glob(LABEL)),
         )
-    checked = "not checked" if manifest.violations < 0 else "damaged" if violations else "sound"
-    typer.echo(
-        f"backed up the {manifest.kind} store of {store.data} to {target}: {_content(manifest)}; "
-        f"the copy is {checked}"
-    )
-    _list(violations)
-    if violations:
+
+    with as_one_line():
+        shards = shards_in(store.data)
+        copies = back_up_shards(store.data, target, copy) if shards else [copy(store.data, target)]
+    for data, (manifest, violations) in zip(shards or [store.data], copies, strict=True):
+        checked = "not checked" if manifest.violations < 0 else "damaged" if violations else "sound"
+        typer.echo(
+            f"backed up the {manifest.kind} store of {data} to {target}: {_content(manifest)}; "
+            f"the copy is {checked}"
+        )
+        _list(violations)
+    is_damaged = any(violations for _, violations in copies)
+    if is_damaged:
         typer.echo("what is damaged in the copy is damaged in the store: see `check --repair`")
-    return not violations
+    return not is_damaged
 
 
 def restore(source: Path, data: Path, *, is_forced: bool) -> None:
-    """Put a backup in place."""
+    """Put a backup in place: that of a store, of all shards, or of one shard."""
     with as_one_line(STOP_IT):
-        keep_in = _aside(data, "replaced") if is_forced else None
-        manifest, kept = restore_backup(
-            source, data, keep_in=keep_in, step=show_step, renew_old=renew
-        )
-    typer.echo(f"restored the {manifest.kind} store to {data}: {_content(manifest)}")
+        restored, kept = _restore(source, data, _aside(data, "replaced") if is_forced else None)
+    for directory, manifest in restored.items():
+        typer.echo(f"restored the {manifest.kind} store to {directory}: {_content(manifest)}")
     if kept is not None:
         typer.echo(f"what was there is kept in {kept}")
     typer.echo(
@@ -101,8 +111,43 @@ def restore(source: Path, data: Path, *, is_forced: bool) -> None:
     typer.echo(NEW_GENERATION)
 
 
+def _restore(
+    source: Path, data: Path, keep_in: Path | None
+) -> tuple[dict[Path, Manifest], Path | None]:
+    """Returns the manifest of each directory that is restored, and where the old files are."""
+    if (label := shard_at(data)) is not None:
+        manifest, kept = restore_shard(source, data, label, keep_in=keep_in, step=show_step)
+    elif read_manifest(source) is not None:
+        manifests, kept = restore_shards(source, data, keep_in=keep_in, step=show_step)
+        return {shard_directory(data, index): one for index, one in enumerate(manifests)}, kept
+    else:
+        Manifest.read(source)
+        must_not_be_sharded(source, "--data must name that shard's directory, as DATA/shard-N")
+        must_not_be_sharded(data, "restore this backup to another directory, and `split` that")
+        manifest, kept = restore_backup(
+            source, data, keep_in=keep_in, step=show_step, renew_old=renew
+        )
+    return {data: manifest}, kept
+
+
+@contextlib.contextmanager
+def _stopped_shards(store: StoreOptions, if_locked: str) -> Iterator[list[StoreOptions]]:
+    """Return the stores of the shards, none without shards, and keep their broker from starting."""
+    with contextlib.ExitStack() as held:
+        with as_one_line(if_locked):
+            if shards := shards_in(store.data):
+                held.enter_context(locked(store.data))
+        yield [store._replace(data=shard) for shard in shards]
+
+
 def upgrade(store: StoreOptions) -> bool:
-    """Upgrade a store of an earlier release. Returns whether it was one."""
+    """Upgrade a store of an earlier release, or all shards. Returns whether there was one."""
+    with _stopped_shards(store, STOP_IT) as shards:
+        upgraded = [_upgrade(one) for one in shards or [store]]
+    return any(upgraded)
+
+
+def _upgrade(store: StoreOptions) -> bool:
     with as_one_line(STOP_IT):
         kind = kind_in(store.data)
         with locked(store.data):
@@ -115,7 +160,20 @@ def upgrade(store: StoreOptions) -> bool:
 
 
 def migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | None) -> None:
-    """Move a store to the other kind of database."""
+    """Move a store, or all shards, to the other kind of database."""
+    if to_data is not None:
+        with as_one_line():
+            must_not_be_sharded(store.data, "shards are migrated in place, without --to-data")
+            must_not_be_sharded(to_data, "name another directory with --to-data")
+    with _stopped_shards(store, STOP_IT) as shards:
+        # an interrupted migration has left shards of both kinds
+        left = [one for one in shards if database_file(one.data, source).exists()]
+        for one in left or shards or [store]:
+            _migrate(one, source, target, to_data)
+    typer.echo(f"configure `store: {target}` before the next start")
+
+
+def _migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | None) -> None:
     data = store.data
     with as_one_line(STOP_IT):
         run = partial(
@@ -131,28 +189,51 @@ def migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | Non
         try:
             rows, kept = run()
         except StoreOfOtherVersion:
-            upgrade(store)
+            _upgrade(store)
             rows, kept = run()
     typer.echo(f"migrated {rows} rows from {source} to {target} in {to_data or data}; it is sound")
     if kept is not None:
         typer.echo(f"the {source} files are kept in {kept}")
     else:
         typer.echo(f"the {source} store in {data} is still there: serve only one of them")
-    typer.echo(f"configure `store: {target}` before the next start")
 
 
 def check(store: StoreOptions, *, is_repaired: bool, as_json: bool) -> bool:
-    """Check the store, and repair it if asked to. Returns whether it is sound now."""
+    """Check the store or all shards, and repair if asked to. Returns whether all is sound now."""
+    advice = STOP_IT if is_repaired else f"{STOP_IT}, or take a backup of it and check that"
+    check_one = partial(_check, advice=advice, is_repaired=is_repaired, as_json=as_json)
+    with _stopped_shards(store, advice) as shards:
+        fields = _check_shards(store.data, shards, check_one) if shards else check_one(store)
+    if as_json:
+        typer.echo(json.dumps(fields, indent=1))
+    return bool(fields["is_sound"])
+
+
+def _check_shards(
+    data: Path, shards: list[StoreOptions], check_one: Callable[[StoreOptions], dict[str, Any]]
+) -> dict[str, Any]:
+    """Check each shard. One that cannot be checked does not keep the others from it."""
+    found = []
+    for shard in shards:
+        try:
+            found.append(check_one(shard))
+        except CannotOperate as error:
+            typer.echo(f"amqtt-durable: {error}", err=True)
+            found.append({"path": str(shard.data), "is_sound": False, "error": str(error)})
+    return {"path": str(data), "is_sound": all(one["is_sound"] for one in found), "shards": found}
+
+
+def _check(store: StoreOptions, *, advice: str, is_repaired: bool, as_json: bool) -> dict[str, Any]:
+    """Check one store. Returns the fields of --json; without it, prints and has only is_sound."""
     done: Repaired | None = None
     kept: Path | None = None
-    advice = STOP_IT if is_repaired else f"{STOP_IT}, or take a backup of it and check that"
     with as_one_line(advice):
         found, counts = run_in_child(store.data, partial(_inspect, store, counts=as_json))
         if is_repaired and found.violations:
             found, done, kept = run_in_child(store.data, partial(_repair, store))
         is_sound = done is not None or not found.violations
         if as_json:
-            fields = asdict(found) | {
+            return asdict(found) | {
                 "path": str(store.data),
                 "rows": found.rows and found.rows | FORMER_ROWS,
                 "figures": counts,
@@ -160,14 +241,12 @@ def check(store: StoreOptions, *, is_repaired: bool, as_json: bool) -> bool:
                 "is_sound": is_sound,
                 "repaired": done and _repair_fields(store, found, done, kept),
             }
-            typer.echo(json.dumps(fields, indent=1))
-            return is_sound
     _print_findings(store.data, found)
     if done is not None:
         _print_repair(done, kept)
     elif found.violations:
         typer.echo("`--repair` sets aside what is damaged; a backup has all of it")
-    return is_sound
+    return {"is_sound": is_sound}
 
 
 def _inspect(

@@ -31,6 +31,7 @@ from broker_ext.mosquitto.translate import translate
 from broker_ext.mosquitto.translation import DroppedDirective
 from broker_ext.mosquitto.volumes import HINT, IN_THE_IMAGE, Volumes
 from broker_ext.mosquitto.writing import must_be_empty, write_store
+from broker_ext.shards.layout import must_not_be_sharded
 from storage.api import UNCLAIMED
 from storage.maintenance.files import Kind
 from storage.system.files import make_directory, write_file
@@ -88,6 +89,7 @@ class Import:
         self._output = output
         self._is_dry = is_dry
         with _reported():
+            must_not_be_sharded(store.data, "import to a new directory, and `split` that")
             directives = read_conf(conf, Volumes.parse(volumes))
             self.translation = translate(directives, is_version_1=is_version_1, output=output)
         if volumes:

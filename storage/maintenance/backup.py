@@ -17,8 +17,8 @@ import json
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -45,7 +45,7 @@ from storage.maintenance.files import (
     silent,
 )
 from storage.rows.meta import FORMAT, Identity
-from storage.system.files import make_directory, sync_directory, sync_file
+from storage.system.files import make_directory, sync_directory, sync_file, write_file
 
 MANIFEST_VERSION: Final = 2
 """Version 1 had no field "version", and with store format 12 neither "file" nor "boot"."""
@@ -117,27 +117,23 @@ def back_up(
     keyring: Keyring | None = None,
     step: Step = silent,
     summarize_old: Callable[[Path, Kind], Summary] | None = None,
+    beside: Sequence[Path] = (),
 ) -> tuple[Manifest, list[str]]:
     """Copy the database in ``data`` to a new directory, as it was at one moment.
 
     keyring: of an encrypted database, so that the check sees what is in it; it is copied as it is.
     summarize_old: for a database of an older format (storage.upgrade.backups), which is copied
         without a check. None = refuse one.
+    beside: small files that the backup has, too.
     Returns the manifest, and what the check found in the copy.
     Raises StoreUnusable (nothing there, or something at the target), StoreUnavailable, OSError.
     """
     kind = kind_in(data)
-    target = target.absolute()
-    if os.path.ismount(target):
-        raise StoreUnusable(str(target), "it is a file system of its own: name a directory in it")
-    if target.exists() and (not target.is_dir() or any(target.iterdir())):
-        raise StoreUnusable(str(target), "it is not an empty directory: name a new one")
-    building = target.with_name(f".{target.name}{INCOMING}")
-    shutil.rmtree(building, ignore_errors=True)  # of a backup that was killed
-    make_directory(building)
-    copy = database_file(building, kind)
     violations: list[str] = []
-    try:
+    with building_backup(target) as building:
+        copy = database_file(building, kind)
+        for file in beside:
+            write_file(building / file.name, file.read_bytes())
         step("copying")
         (_copy_lmdb if kind == "lmdb" else _copy_sqlite)(database_file(data, kind), copy)
         try:
@@ -172,12 +168,30 @@ def back_up(
         text = json.dumps(asdict(manifest), indent=1)
         (building / MANIFEST).write_text(f"{text}\n", encoding="utf-8")
         sync_file(building / MANIFEST)
+    return manifest, violations
+
+
+@contextmanager
+def building_backup(target: Path) -> Iterator[Path]:
+    """Return an empty directory for synced files. It becomes ``target`` if the block succeeds.
+
+    Raises StoreUnusable if something is at the target, OSError.
+    """
+    target = target.absolute()
+    if os.path.ismount(target):
+        raise StoreUnusable(str(target), "it is a file system of its own: name a directory in it")
+    if target.exists() and (not target.is_dir() or any(target.iterdir())):
+        raise StoreUnusable(str(target), "it is not an empty directory: name a new one")
+    building = target.with_name(f".{target.name}{INCOMING}")
+    shutil.rmtree(building, ignore_errors=True)  # of a backup that was killed
+    make_directory(building)
+    try:
+        yield building
         sync_directory(building)
         building.rename(target)
     finally:
         shutil.rmtree(building, ignore_errors=True)
     sync_directory(target.parent)
-    return manifest, violations
 
 
 def _copy_lmdb(source: Path, copy: Path) -> None:

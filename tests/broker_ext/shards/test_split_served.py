@@ -1,0 +1,137 @@
+"""Stores of release 0.2.0 are split, and their devices return to `serve --shards`."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from contextlib import asynccontextmanager, closing
+
+import pytest
+
+from broker_ext.wire import Publish
+from tests.broker_ext.cli import processes
+from tests.broker_ext.cluster.nodes import ROOT
+from tests.broker_ext.shards.served import served
+from tests.broker_ext.shards.stores import command, files_of, homed
+from tests.releases import traffic
+from tests.releases.test_stores import Fixture
+from tests.remote import Remote
+
+pytestmark = pytest.mark.campaign
+
+RELEASE = "ea253c7"
+WORKERS = b"$share/workers/jobs"
+MEMBERS = [homed(index, 4, b"worker") for index in (1, 2, 3)]
+
+
+class ShardedFixture(Fixture):
+    async def _is_listening(self):
+        log = (self.folder / "log").read_text()
+        assert self._process.poll() is None, log
+        return "listening on" in log
+
+
+async def test_clients_resume_in_the_middle_of_their_exchanges(tmp_path):
+    site, shards = ShardedFixture(tmp_path, "13-lmdb-topics"), tmp_path / "shards"
+    await command("split", "--data", site.data, "--key-file", site.keys, "--shards", 4, shards)
+    site.data = shards
+    async with site.serving(shards=4, on_generation_change="reset"):
+        await traffic.come_back(site, site.packet_ids)
+
+
+@pytest.fixture
+def released(tmp_path):
+    """Starts the code of the release, as ``processes.serving`` wants it."""
+    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
+    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", RELEASE]):
+        pytest.skip(f"it needs commit {RELEASE} of the git history")
+    archive = subprocess.check_output([*git, "archive", RELEASE, "broker_ext", "storage"])
+    subprocess.run(["tar", "x"], cwd=tmp_path, input=archive, check=True)
+
+    def start(*arguments, out, err):
+        program = [sys.executable, "-c", "from broker_ext.cli import main; main()", *arguments]
+        return subprocess.Popen(program, cwd=tmp_path, stdout=out, stderr=err)
+
+    return start
+
+
+class Devices:
+    """Offline devices and members of a group, and what was acknowledged for them."""
+
+    def __init__(self, number):
+        self.owed = {b"device-%d" % index: [] for index in range(number)}
+        self.jobs = []
+
+    async def subscribe(self, site):
+        for name in self.owed:
+            await site.sleeper(name, (b"cmd/" + name, 2), b"cmd/all", version=5)
+        for name in MEMBERS:
+            await site.sleeper(name, (WORKERS, 2), version=5)
+
+    async def publish(self, site, label):
+        backend = await site.connect(b"backend", clean=True)
+        await backend.deliver(b"cmd/all", label)
+        for name, owed in self.owed.items():
+            own = [b"%s %s %d" % (label, name, number) for number in range(10)]
+            await backend.deliver(b"cmd/" + name, *own, qos=2)
+            owed += [label, *own]
+        jobs = [b"%s %d" % (label, number) for number in range(150)]
+        await backend.deliver(b"jobs", *jobs, qos=2)
+        self.jobs += jobs
+        await backend.disconnect()
+
+    async def must_resume(self, site, *, is_checked):
+        """Everything comes once and in order, up to a last message that is published now."""
+        await (await site.connect(b"backend", clean=True)).deliver(b"cmd/all", b"end")
+        for name, owed in self.owed.items():
+            device = await site.resume(name, version=5)
+            assert (b"409" not in repr(device.connack.properties.pairs).encode()) == is_checked
+            assert await device.payloads(len(owed) + 1) == [*owed, b"end"]
+            device.abort()
+        # the members return one by one, so the backlog has to find the only one that is there
+        member = await site.resume(MEMBERS[-1], version=5)
+        got = await member.publishes(len(self.jobs))
+        assert Counter(one.payload for one in got) == Counter(self.jobs)
+        assert {one.topic for one in got} == {b"jobs"}
+        for other in [member, *[await site.resume(name, version=5) for name in MEMBERS[:-1]]]:
+            assert not [one for one in await other.until_ping() if type(one) is Publish]
+
+
+@asynccontextmanager
+async def serving(data, shards):
+    """Run shards, which end by SIGTERM."""
+    with served(data, shards) as broker, closing(Remote(broker.port)) as site:
+        yield site
+        site.close()
+        assert await asyncio.to_thread(broker.stop) == 0, broker.log
+
+
+async def test_a_fleet_keeps_its_backlogs_through_splits_and_a_restore(tmp_path, released, long):
+    old, two, four, backup = (tmp_path / name for name in ("old", "two", "four", "backup"))
+    devices = Devices(2000 if long else 100)
+    with (
+        processes.serving("--data", str(old), "--bind", "127.0.0.1:0", start=released) as broker,
+        closing(Remote(broker.port)) as site,
+    ):
+        await devices.subscribe(site)
+        await devices.publish(site, b"released")
+    before = files_of(old)
+    await command("split", "--data", old, "--shards", 2, two)
+    assert files_of(old) == before
+
+    async with serving(two, 2) as site:
+        await devices.publish(site, b"sharded")
+        await site.sleeper(homed(0, 2, b"barrier"), b"committed")
+        await site.sleeper(homed(1, 2, b"barrier"), b"committed")
+        await command("backup", "--data", two, backup)
+        assert "is in use" in await command("split", "--data", two, "--shards", 4, four, code=1)
+    await command("split", "--data", two, "--shards", 4, four)
+    async with serving(four, 4) as site:
+        await devices.must_resume(site, is_checked=True)
+    await command("check", "--data", four)
+
+    await command("restore", backup, "--data", two, "--force")
+    async with serving(two, 2) as site:
+        await devices.must_resume(site, is_checked=False)
