@@ -72,7 +72,8 @@ class Health:
     def _store(self) -> Check:
         committer = self._broker.committer
         if committer.failing_since is None and not self._broker.is_writing:
-            return Check("store", "failing", "the log of the cluster takes no records")
+            log = "the log of the cluster" if self._broker.shard is None else "the shared log"
+            return Check("store", "failing", f"{log} takes no records")
         if committer.failing_since is None and committer.is_nearly_full:
             # still ready: the devices that fetch their backlogs free the space
             return Check("store", "warning", "the disk is nearly full: publishers wait")

@@ -15,7 +15,7 @@ from broker_ext.cli import app
 from tests.broker_ext.shards.served import client_id_on, served
 from tests.programs import HOST
 
-COUNT = 3
+COUNT = 2
 GROUP = "$share/workers/jobs/#"
 
 
@@ -56,7 +56,7 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
             subscribe_and_leave(broker, device, "jobs/1")
         subscribe_and_leave(broker, client_id_on(1, COUNT, "worker"), GROUP)
         assert command("publish", "jobs/1", "go", "--retain").stdout == "published\n"
-        broker.wait_for(lambda: call(data, "trace", topic="jobs/1")["counts"] == {"waits": 4})
+        broker.wait_for(lambda: call(data, "trace", topic="jobs/1")["counts"] == {"waits": 3})
         printed = {
             line: command(*line.split(), "--json").stdout
             for line in ("sessions", "groups", "trace jobs/1", "events", "retained", "history")
@@ -73,17 +73,17 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
         assert "no other key is needed" in command("rekey").stdout
         broker.wait_for(lambda: get(f"{broker.page}/health/ready")[0] == 200)
 
-        os.kill(broker.pid(2), signal.SIGSTOP)
+        os.kill(broker.pid(1), signal.SIGSTOP)
         try:
-            assert "no answer from shard 2" in command("sessions").stderr
+            assert "no answer from shard 1" in command("sessions").stderr
             assert command("publish", "jobs/1", "again").exit_code == 0
-            broker.wait_for(lambda: shards()[2]["state"] == "down" and shards()[2]["lag"])
+            broker.wait_for(lambda: shards()[1]["state"] == "down" and shards()[1]["lag"])
             status, report = get(f"{broker.page}/health/ready")
-            assert (status, "shard 2 is down" in report) == (503, True)
-            assert 'amqtt_durable_shard_up{shard="2"} 0.0' in get(f"{broker.page}/metrics")[1]
+            assert (status, "shard 1 is down" in report) == (503, True)
+            assert 'amqtt_durable_shard_up{shard="1"} 0.0' in get(f"{broker.page}/metrics")[1]
         finally:
-            os.kill(broker.pid(2), signal.SIGCONT)
+            os.kill(broker.pid(1), signal.SIGCONT)
         broker.wait_for(lambda: command("shards").exit_code == 0)
-        broker.wait_for(lambda: call(data, "session", client_id=devices[2])["waits"] == 2)
+        broker.wait_for(lambda: call(data, "session", client_id=devices[1])["waits"] == 2)
         assert broker.stop() == 0
-    assert command("forget", "--user", "", "--key-file", keys).stdout == "4 sessions deleted\n"
+    assert command("forget", "--user", "", "--key-file", keys).stdout == "3 sessions deleted\n"
