@@ -30,6 +30,7 @@ SECTIONS: Final = {
         "gateway",
         "sealing",
         "cluster",
+        "shards",
         "embedding",
         "history",
     ),

@@ -7,6 +7,7 @@ caller; if the keep alive runs out meanwhile, the follower reconnects and resume
 from __future__ import annotations
 
 import asyncio
+import secrets
 import selectors
 import threading
 from collections.abc import Iterable
@@ -42,7 +43,11 @@ class _BaseFollower:
         if not names or not all(valid_filter(name.encode()) for name in names):
             raise ValueError("filters must be at least one valid topic filter")
         if client is None:
-            client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTProtocolVersion.MQTTv5)
+            # a broker with shards knows a follower by the begin of its client id
+            client_id = f"follower{secrets.token_hex(7)}"
+            client = Client(
+                CallbackAPIVersion.VERSION2, client_id, protocol=MQTTProtocolVersion.MQTTv5
+            )
         if client.protocol != MQTTProtocolVersion.MQTTv5:
             raise ValueError("a follower needs a client with protocol=MQTTv5")
         start = None if position is None else Position(position[0], int(position[1]))

@@ -22,6 +22,7 @@ from broker_ext.history.resume import (
 )
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.events import Events
+from broker_ext.routing.private import PRIVATE
 from broker_ext.wire import ReasonString
 from storage.api import LOSSES_MAX, LostBacklog, RecordLoss, Snapshot, Subscription
 from storage.api.errors import DatabaseGenerationChanged, EntryDamaged, ResumeHistoryUnavailable
@@ -153,7 +154,9 @@ class Losses:
         self._metrics.gaps += 1
         self._metrics.drop(DropReason.RETENTION, lost.messages)
         filters = [topic_filter for topic_filter, _ in lost.filters]
-        why = f"{lost.reason} takes the oldest {lost.messages} messages queued for {filters}"
+        is_private = any(topic_filter.startswith(PRIVATE) for topic_filter in filters)
+        queued_for = "a shared subscription" if is_private else filters
+        why = f"{lost.reason} takes the oldest {lost.messages} messages queued for {queued_for}"
         self.events.add("capped", why=why)
         self.events.add("skipped", lost.client_id, why=f"{lost.messages} messages are dropped")
         self.record(lost)

@@ -18,7 +18,7 @@ from broker_ext.sessions.groups import Groups
 from broker_ext.shards.dates import expiry_ms
 from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, Contents, LoggedMessage
-from broker_ext.shards.seats import Assignment, SeatTable
+from broker_ext.shards.seats import GroupAssignment, SeatTable
 from storage.api import RETAINED
 from storage.topics.filters import matches, unshared
 
@@ -95,7 +95,7 @@ class LogDelivery:
         elif flags & RETAINED:
             self._router.retained.keep(topic, payload, qos, origin, expires_ms, properties)
 
-    def _assign(self, assignment: Assignment, turn: int, message: LoggedMessage) -> None:
+    def _assign(self, assignment: GroupAssignment, turn: int, message: LoggedMessage) -> None:
         name, prefix, slots = assignment
         if slots[turn % len(slots)] != self._index:
             return

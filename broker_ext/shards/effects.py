@@ -12,7 +12,7 @@ from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.outgoing import OutgoingEvents
 from broker_ext.shards.records import LAST, Contents, RecordCodec, RecordHeader
 from broker_ext.shards.seats import SeatTable
-from broker_ext.shards.writer import LogWriter
+from broker_ext.shards.writer import SharedLogWriter
 from storage.api import RETAINED, Advance, Outcome
 
 log = logging.getLogger("amqtt_durable.shards")
@@ -34,7 +34,7 @@ class RecordEffects:
 
     broker: Broker
     codec: RecordCodec
-    writer: LogWriter
+    writer: SharedLogWriter
     table: SeatTable
     groups: ShardGroups
     delivery: LogDelivery

@@ -23,7 +23,7 @@ from broker_ext.sessions.groups.member import GroupDelivery
 from broker_ext.shards.dates import logged
 from broker_ext.shards.records import Contents, LoggedMessage, Seat
 from broker_ext.shards.seats import NO_SEAT, SeatTable
-from broker_ext.shards.writer import LogWriter, Unwritten
+from broker_ext.shards.writer import SharedLogWriter, Unwritten
 from storage.api.errors import StoreError
 from storage.system.tasks import Tasks
 
@@ -39,7 +39,9 @@ class ShardGroups:
     index: the number of this shard.
     """
 
-    def __init__(self, groups: Groups, table: SeatTable, writer: LogWriter, index: int) -> None:
+    def __init__(
+        self, groups: Groups, table: SeatTable, writer: SharedLogWriter, index: int
+    ) -> None:
         self._groups = groups
         self._committer = groups.committer
         self._table = table

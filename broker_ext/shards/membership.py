@@ -31,12 +31,12 @@ from broker_ext.shards.bypass import Bypass
 from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.heartbeats import HEARTBEAT_S, Phase, ShardHeartbeat, ShardWatch
 from broker_ext.shards.position import PositionKeeper, read_position
-from broker_ext.shards.reader import LogGap, LogReader
+from broker_ext.shards.reader import LogGap, SharedLogReader
 from broker_ext.shards.records import HEADER_BYTES
 from broker_ext.shards.rejoin import StateExchange
 from broker_ext.shards.rows import LogPosition
 from broker_ext.shards.seats import Seats, without_connections
-from broker_ext.shards.stream import SharedStream, StreamState
+from broker_ext.shards.stream import SharedStream, SharedStreamState
 from broker_ext.shards.subjects import SharedSubjects
 from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable, StoreUnusable
 from storage.log.login import Login
@@ -103,7 +103,7 @@ class LogMembership:
         self._tasks = Tasks(give_way)
         self._phase: Phase = "lost"
         self._stream: SharedStream | None = None
-        self._log = StreamState("", 0, 0, self._options.log_max_bytes, frozenset())
+        self._log = SharedStreamState("", 0, 0, self._options.log_max_bytes, frozenset())
         self._stored: LogPosition | None = None
         self._generation = broker.opened.log.generation
         """The generation that the position is written with."""
@@ -127,7 +127,7 @@ class LogMembership:
         self._stored = stored
         effects.table.replace(seats)
         stream = self._stream = _connect(broker.settings, self._index)
-        reader = self._reader = LogReader(stream, effects.codec, broker.committer, effects)
+        reader = self._reader = SharedLogReader(stream, effects.codec, broker.committer, effects)
         effects.on_given_up = reader.forget_fragments
         self._writer.on_stored = reader.note_stored
         self._exchange = StateExchange(stream, effects.codec, broker.retained, self._state)

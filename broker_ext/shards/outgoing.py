@@ -18,7 +18,7 @@ import msgspec
 from broker_ext.shards.dates import logged
 from broker_ext.shards.records import LoggedMessage
 from broker_ext.shards.rows import OUTGOING, row
-from broker_ext.shards.writer import MESSAGE_BYTES, LogWriter
+from broker_ext.shards.writer import MESSAGE_BYTES, SharedLogWriter
 from storage.api import DropWill, Entry, Outcome, StoreWill, WillHeader
 from storage.commit.committer import Committer
 from storage.rows.kv import U64
@@ -35,7 +35,7 @@ class OutgoingEvents:
     """
 
     def __init__(
-        self, committer: Committer, writer: LogWriter, wills: Iterable[WillHeader]
+        self, committer: Committer, writer: SharedLogWriter, wills: Iterable[WillHeader]
     ) -> None:
         self._committer = committer
         self._writer = writer

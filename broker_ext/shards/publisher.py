@@ -16,7 +16,7 @@ from broker_ext.sessions.client import Client
 from broker_ext.sessions.publisher import Publisher, encode_answer
 from broker_ext.shards.dates import shift_ms
 from broker_ext.shards.records import LoggedMessage
-from broker_ext.shards.writer import LogWriter, Unwritten
+from broker_ext.shards.writer import SharedLogWriter, Unwritten
 from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Publish, Reason
 from storage.api import RETAINED
 
@@ -33,7 +33,7 @@ class ShardPublisher(Publisher):
         self,
         client: Client,
         inbound: Iterable[int],
-        writer: LogWriter,
+        writer: SharedLogWriter,
         bypass: Callable[[LoggedMessage], None],
     ) -> None:
         super().__init__(client, inbound)

@@ -53,7 +53,7 @@ class RecordHandler(Protocol):
         ...
 
 
-class LogReader:
+class SharedLogReader:
     """One shard's position in the shared log.
 
     at: the last record that was applied.

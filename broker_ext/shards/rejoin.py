@@ -29,7 +29,7 @@ PAGE_BYTES: Final = 256 << 10
 ANSWER_S: Final = 10.0
 
 
-class _Question(msgspec.Struct):
+class _PageRequest(msgspec.Struct):
     """Asks for a page. It is packed as a record is, because it has a topic.
 
     nonce: the answer repeats it.
@@ -40,7 +40,7 @@ class _Question(msgspec.Struct):
     after: bytes | None
 
 
-class _Answer(msgspec.Struct):
+class _RetainedPage(msgspec.Struct):
     """A page of retained messages, in the order of their topics. An empty one is the last.
 
     position: that of the shard that answers, with the first page.
@@ -53,8 +53,8 @@ class _Answer(msgspec.Struct):
     seats: Seats = {}
 
 
-_QUESTION: Final = msgspec.msgpack.Decoder(_Question)
-_ANSWER: Final = msgspec.msgpack.Decoder(_Answer)
+_REQUEST: Final = msgspec.msgpack.Decoder(_PageRequest)
+_PAGE: Final = msgspec.msgpack.Decoder(_RetainedPage)
 
 
 class StateExchange:
@@ -83,12 +83,12 @@ class StateExchange:
         state = self._state()
         try:
             asker = read_header(message.data).shard
-            question = self._codec.unpack([message.data], _QUESTION)
+            question = self._codec.unpack([message.data], _REQUEST)
         except (ValueError, StoreError):  # the asker says that it gets no answer
             return
         if state is None:
             return
-        answer = _Answer(question.nonce, self._page(question.after))
+        answer = _RetainedPage(question.nonce, self._page(question.after))
         if question.after is None:
             answer.position, answer.seats = state
         for record in self._codec.pack(answer, self._stream.record_bytes_max):
@@ -132,8 +132,8 @@ class StateExchange:
             retained.keep(topic, b"", 0)
         return first.position, first.seats
 
-    async def _ask(self, shard: int, after: bytes | None) -> _Answer:
-        question = _Question(os.urandom(8), after)
+    async def _ask(self, shard: int, after: bytes | None) -> _RetainedPage:
+        question = _PageRequest(os.urandom(8), after)
         answers = self._answers = asyncio.Queue()
         (record,) = self._codec.pack(question, 1 << 20)
         self._stream.tell(self._stream.subjects.questions_to(shard), record)
@@ -145,7 +145,7 @@ class StateExchange:
                     flags = read_header(record).flags
                     records = [record] if flags & FIRST else [*records, record]
                     if flags & LAST:
-                        answer = self._codec.unpack(records, _ANSWER)
+                        answer = self._codec.unpack(records, _PAGE)
                         if answer.nonce == question.nonce:
                             return answer
         except (TimeoutError, ValueError, StoreError) as error:

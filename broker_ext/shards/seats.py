@@ -26,7 +26,7 @@ Seats: TypeAlias = dict[bytes, dict[int, Seat]]
 """Group -> shard -> its seat."""
 
 
-class Assignment(NamedTuple):
+class GroupAssignment(NamedTuple):
     """Where the messages of one group go.
 
     name: the group.
@@ -56,8 +56,8 @@ class SeatTable:
 
     def __init__(self) -> None:
         self.seats: Seats = {}
-        self.by_filter: Filters[dict[bytes, Assignment]] = Filters()
-        self._by_name: dict[bytes, Assignment] = {}
+        self.by_filter: Filters[dict[bytes, GroupAssignment]] = Filters()
+        self._by_name: dict[bytes, GroupAssignment] = {}
 
     def replace(self, seats: Seats) -> None:
         """Continue from a stored table."""
@@ -70,7 +70,7 @@ class SeatTable:
         """Return a shard's seat in a group."""
         return self.seats.get(name, {}).get(shard, NO_SEAT)
 
-    def assignment(self, name: bytes) -> Assignment | None:
+    def assignment(self, name: bytes) -> GroupAssignment | None:
         """Return where the messages of a group go, None = no shard has members."""
         return self._by_name.get(name)
 
@@ -117,7 +117,7 @@ class SeatTable:
             return
         groups = self.by_filter.get(topic_filter) or {}
         if slots := _slots(self.seats.get(name, {})):
-            groups[name] = self._by_name[name] = Assignment(name, private_prefix(name), slots)
+            groups[name] = self._by_name[name] = GroupAssignment(name, private_prefix(name), slots)
         else:
             groups.pop(name, None)
             self._by_name.pop(name, None)

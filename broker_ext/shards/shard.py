@@ -23,7 +23,7 @@ from broker_ext.shards.outgoing import OutgoingEvents
 from broker_ext.shards.publisher import ShardPublisher
 from broker_ext.shards.records import ONLY_RETAINED, RecordCodec
 from broker_ext.shards.seats import SeatTable
-from broker_ext.shards.writer import LogWriter, Unwritten
+from broker_ext.shards.writer import SharedLogWriter, Unwritten
 from storage.api import RETAINED, Entry, Will, WillHeader
 from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.encryption.keys import Keyring
@@ -62,7 +62,9 @@ class Shard:
         committer = self._committer = broker.committer
         self._boot = broker.opened.log.boot
         by_topic = broker.settings.shared_order == "topic"
-        writer = self._writer = LogWriter(self._codec, committer, self.count, by_topic=by_topic)
+        writer = self._writer = SharedLogWriter(
+            self._codec, committer, self.count, by_topic=by_topic
+        )
         table = SeatTable()
         groups = broker.groups.other_shards = ShardGroups(broker.groups, table, writer, self.index)
         delivery = LogDelivery(broker.router, broker.groups, table, groups, self.index)

@@ -56,7 +56,7 @@ Listener: TypeAlias = Callable[[Msg], Awaitable[None]]
 log = logging.getLogger("amqtt_durable.shards")
 
 
-class StreamState(NamedTuple):
+class SharedStreamState(NamedTuple):
     """The shared log, as the server that leads it says.
 
     id: a random name. A stream that is made anew has another one.
@@ -113,7 +113,7 @@ class SharedStream:
 
     async def prepare(
         self, count: int, bytes_max: int, *, must_sync: bool, may_create: bool
-    ) -> StreamState:
+    ) -> SharedStreamState:
         """Wait for NATS, however long that takes, and check the stream.
 
         count: how many shards there are.
@@ -290,16 +290,16 @@ class SharedStream:
             raise StoreUnavailable("JetStream: no leader")  # says a server that is cut off
         return answer
 
-    async def state(self) -> StreamState:
+    async def state(self) -> SharedStreamState:
         """Raises StoreUnavailable."""
         answer = await self._ask(self.subjects.info, {})
         config, state = answer["config"], answer["state"]
         log_id = config.get("metadata", {}).get(_ID, "")
         sizes = state["bytes"], config["max_bytes"]
-        return StreamState(log_id, state["last_seq"], *sizes, _given_up(config))
+        return SharedStreamState(log_id, state["last_seq"], *sizes, _given_up(config))
 
     async def mark_given_up(self, shard: int, *, is_given_up: bool) -> None:
-        """Change ``StreamState.given_up``. This works on a full log. Raises StoreUnavailable."""
+        """Change the shards that are given up, also of a full log. Raises StoreUnavailable."""
         config = (await self._ask(self.subjects.info, {}))["config"]
         shards = _given_up(config) | {shard} if is_given_up else _given_up(config) - {shard}
         config["metadata"][_GIVEN_UP] = " ".join(map(str, sorted(shards)))

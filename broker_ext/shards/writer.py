@@ -75,7 +75,7 @@ class Unwritten:
 _NOTHING: Final = Contents()
 
 
-class LogWriter:
+class SharedLogWriter:
     """The queue of one shard's contents. It sends nothing before ``start``.
 
     count: how many shards there are.
