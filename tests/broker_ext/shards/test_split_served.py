@@ -111,8 +111,9 @@ async def serving(data, shards):
 async def test_a_fleet_keeps_its_backlogs_through_splits_and_a_restore(tmp_path, released, long):
     old, two, four, backup = (tmp_path / name for name in ("old", "two", "four", "backup"))
     devices = Devices(2000 if long else 100)
+    quietly = "--bind", "127.0.0.1:0", "--log-level", "error"  # nobody reads the pipe of its log
     with (
-        processes.serving("--data", str(old), "--bind", "127.0.0.1:0", start=released) as broker,
+        processes.serving("--data", str(old), *quietly, start=released) as broker,
         closing(Remote(broker.port)) as site,
     ):
         await devices.subscribe(site)
@@ -123,8 +124,8 @@ async def test_a_fleet_keeps_its_backlogs_through_splits_and_a_restore(tmp_path,
 
     async with serving(two, 2) as site:
         await devices.publish(site, b"sharded")
-        await site.sleeper(homed(0, 2, b"barrier"), b"committed")
-        await site.sleeper(homed(1, 2, b"barrier"), b"committed")
+        for index in range(2):  # a SUBACK says that its shard has committed all of that
+            await site.sleeper(homed(index, 2, b"barrier"), b"committed")
         await command("backup", "--data", two, backup)
         assert "is in use" in await command("split", "--data", two, "--shards", 4, four, code=1)
     await command("split", "--data", two, "--shards", 4, four)
