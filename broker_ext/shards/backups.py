@@ -21,7 +21,7 @@ from broker_ext.shards.directory import (
     MANIFEST,
     NATS,
     Label,
-    Manifest,
+    ShardsManifest,
     read_label,
     read_manifest,
     shard_directory,
@@ -173,5 +173,5 @@ def _move_store(old: Path, new: Path) -> None:
         replace(sidecar, path=str(database_file(new, kind).resolve())).write(file)
 
 
-def _write(file: Path, content: Manifest | Label) -> None:
+def _write(file: Path, content: ShardsManifest | Label) -> None:
     write_file(file, msgspec.json.encode(content) + b"\n", create=open_own)

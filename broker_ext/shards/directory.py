@@ -34,7 +34,7 @@ _NO_CONTENT: Final = frozenset({"lost+found", "lock", f"{LABEL}.new"})
 """What a directory may have and still count as empty."""
 
 
-class Manifest(msgspec.Struct, frozen=True):
+class ShardsManifest(msgspec.Struct, frozen=True):
     """The content of ``shards.json``.
 
     id: a random name, which all shards of one broker have in their labels.
@@ -63,7 +63,7 @@ class _Versioned(msgspec.Struct, frozen=True):
     unfinished: str = ""
 
 
-T = TypeVar("T", Manifest, Label, _Versioned)
+T = TypeVar("T", ShardsManifest, Label, _Versioned)
 
 
 def shard_directory(data: Path, index: int) -> Path:
@@ -71,7 +71,7 @@ def shard_directory(data: Path, index: int) -> Path:
     return data / f"shard-{index}"
 
 
-def read_manifest(data: Path) -> Manifest | None:
+def read_manifest(data: Path) -> ShardsManifest | None:
     """Return the manifest, None = the directory has no shards. Raises StoreUnusable."""
     found = _read(data / MANIFEST, _Versioned)
     if found is not None and found.unfinished:
@@ -82,7 +82,7 @@ def read_manifest(data: Path) -> Manifest | None:
             f"{MANIFEST} has format {found.format}, and this release reads up to format {FORMAT}:"
             " upgrade amqtt-durable",
         )
-    return _read(data / MANIFEST, Manifest)
+    return _read(data / MANIFEST, ShardsManifest)
 
 
 def read_label(directory: Path) -> Label | None:
@@ -120,7 +120,7 @@ def check_directory(data: Path, shards: ShardSettings | None) -> None:
     _compare(data, label, Label(around.id if around else label.id, shards.index, shards.count))
 
 
-def check_layout(data: Path, count: int, *, is_replica: bool = False) -> Manifest | None:
+def check_layout(data: Path, count: int, *, is_replica: bool = False) -> ShardsManifest | None:
     """Refuse a data directory that is not for so many shards. Raises StoreUnusable.
 
     is_replica: the shards are nodes of a cluster.
@@ -202,7 +202,7 @@ def _refusal(directory: Path, reason: str) -> StoreUnusable:
     return StoreUnusable(str(directory), f"{reason}; nothing was changed")
 
 
-def prepare_layout(data: Path, count: int, *, is_replica: bool = False) -> Manifest:
+def prepare_layout(data: Path, count: int, *, is_replica: bool = False) -> ShardsManifest:
     """Check a data directory whose lock is held, and label the directories that are new.
 
     Raises StoreUnusable, OSError.
@@ -216,21 +216,21 @@ def prepare_layout(data: Path, count: int, *, is_replica: bool = False) -> Manif
     return manifest
 
 
-def write_layout(data: Path, count: int) -> Manifest:
+def write_layout(data: Path, count: int) -> ShardsManifest:
     """Label the directories of new shards. The manifest is written last. Raises OSError."""
-    manifest = Manifest(os.urandom(8).hex(), count)
+    manifest = ShardsManifest(os.urandom(8).hex(), count)
     for index in range(count):
         write_label(data, manifest, index)
     _write(data / MANIFEST, manifest)
     return manifest
 
 
-def write_label(data: Path, manifest: Manifest, index: int) -> None:
+def write_label(data: Path, manifest: ShardsManifest, index: int) -> None:
     """Label the directory of one shard, and create it if it is missing. Raises OSError."""
     directory = shard_directory(data, index)
     make_directory(directory)
     _write(directory / LABEL, Label(manifest.id, index, manifest.count))
 
 
-def _write(file: Path, content: Manifest | Label) -> None:
+def _write(file: Path, content: ShardsManifest | Label) -> None:
     write_file(file, f"{msgspec.json.encode(content).decode()}\n", create=open_own)

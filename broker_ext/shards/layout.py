@@ -12,7 +12,7 @@ from pathlib import Path
 from broker_ext.shards.directory import (
     MANIFEST,
     Label,
-    Manifest,
+    ShardsManifest,
     check_layout,
     read_label,
     read_manifest,
@@ -37,7 +37,7 @@ def is_unfinished(data: Path, command: str) -> bool:
         return False
 
 
-def label_of(manifest: Manifest, index: int) -> Label:
+def label_of(manifest: ShardsManifest, index: int) -> Label:
     """Return the label that one shard of a broker has."""
     return Label(manifest.id, index, manifest.count)
 
