@@ -1,10 +1,13 @@
 """Stopped stores and shards, for the tests of the commands that work on their files."""
 
 import asyncio
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, redirect_stderr, redirect_stdout
+from functools import cache, partial
+from io import StringIO
 from itertools import count
 
-from typer.testing import CliRunner
+import pytest
+from typer.main import get_command
 
 from broker_ext.cli import app
 from broker_ext.shards.home import home_of
@@ -18,6 +21,9 @@ from tests.storage.engine.raw import Files
 
 DEVICES = [b"device-%d" % number for number in range(12)]
 
+_commands = cache(partial(get_command, app))
+"""typer's CliRunner builds them for each call, which takes longer than most commands."""
+
 
 def homed(index, shards, stem=b"client"):
     """Return a client id that is at home on a shard."""
@@ -25,12 +31,18 @@ def homed(index, shards, stem=b"client"):
     return next(name for name in names if home_of(name, shards) == index)
 
 
+def _run(arguments):
+    said = StringIO()
+    with redirect_stdout(said), redirect_stderr(said), pytest.raises(SystemExit) as end:
+        _commands().main(arguments)
+    return end.value.code, said.getvalue()
+
+
 async def command(*arguments, code=0):
     """Run a command, and return all that it has printed."""
-    result = await asyncio.to_thread(CliRunner().invoke, app, list(map(str, arguments)))
-    assert result.exit_code == code, result.output or result.exception
-    assert result.exception is None or isinstance(result.exception, SystemExit)
-    return result.output
+    ended, said = await asyncio.to_thread(_run, list(map(str, arguments)))
+    assert ended == code, said
+    return said
 
 
 def alone(directory, **options):
