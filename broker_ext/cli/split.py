@@ -22,7 +22,7 @@ def split(
     ],
     shards: Annotated[int, typer.Option(metavar="N", help="How many shards to make.")],
 ) -> None:
-    """Split a stopped store into shards, or shards into a multiple of them.
+    """Split a stopped store into shards, or shards into more.
 
     Sessions resume with their backlogs. --data stays as it is. No broker starts on TARGET before it
     is complete; after a crash, run the command again.
