@@ -1,6 +1,6 @@
 """The process of one shard, and what the supervisor and it tell each other.
 
-Its stdin is a socket. The supervisor sends an ``Assignment`` through it, so that no secret of the
+Its stdin is a socket. The supervisor sends a ``ShardSetup`` through it, so that no secret of the
 configuration is in a file or a command line. The shard answers with lines: SERVES once it listens
 as an owner or a standby, FAILS and a reason before it exits, and systemd's heartbeat.
 """
@@ -31,7 +31,7 @@ FAILS: Final = "fails: "
 
 
 @dataclass(frozen=True, slots=True)
-class Assignment:
+class ShardSetup:
     """What a shard is to do.
 
     config: the configuration of amqtt's Broker.
@@ -45,16 +45,16 @@ class Assignment:
     logs_json: bool
 
 
-def launch(assignment: Assignment) -> Launch:
+def launch(setup: ShardSetup) -> Launch:
     """Return how the process of a shard is started. It imports from where this process does."""
     environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     environment["PYTHONPATH"] = os.pathsep.join(path or os.curdir for path in sys.path)
     return Launch(
-        (sys.executable, "-P", "-m", __name__, f"shard-{assignment.index}"),  # the name is for `ps`
+        (sys.executable, "-P", "-m", __name__, f"shard-{setup.index}"),  # the name is for `ps`
         environment,
         "stdin",
         _read,
-        given=pickle.dumps(assignment),
+        given=pickle.dumps(setup),
         silence_s_max=running.watchdog_s() or None,
     )
 
@@ -71,14 +71,12 @@ def main() -> None:
     with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - not a file
         os.dup2(nothing.fileno(), 0)
     with channel.makefile("rb") as received:
-        assignment: Assignment = pickle.load(received)  # noqa: S301 - from the parent process
-    running.set_up_logging(
-        assignment.log_level, as_json=assignment.logs_json, shard=assignment.index
-    )
+        setup: ShardSetup = pickle.load(received)  # noqa: S301 - from the parent process
+    running.set_up_logging(setup.log_level, as_json=setup.logs_json, shard=setup.index)
     tell = partial(_tell, channel)
     claim_process(Supervision(RESTART, partial(tell, SERVES)))
     try:
-        uvloop.run(_serve(assignment.config, tell))
+        uvloop.run(_serve(setup.config, tell))
     except CannotServe as error:
         tell(f"{FAILS}{error}")
         sys.exit(1)

@@ -119,8 +119,8 @@ class Supervisor:
 
     def _shard(self, index: int, servers: Sequence[str]) -> Child:
         config = shard_config(self._config, index, servers)
-        assignment = shard_process.Assignment(index, config, self._log_level, self._logs_json)
-        return Child(f"shard {index}", shard_process.launch(assignment))
+        setup = shard_process.ShardSetup(index, config, self._log_level, self._logs_json)
+        return Child(f"shard {index}", shard_process.launch(setup))
 
     async def _supervise(self) -> None:
         stop = running.stop_on_signals()

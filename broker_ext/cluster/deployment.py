@@ -49,6 +49,8 @@ tls {
   key_file: $nats_key
   ca_file: $nats_ca
   verify_and_map: true
+  # Seconds for a handshake. A node on a busy host would take a timeout for a refusal.
+  timeout: 10
 }
 
 # Routes always require a certificate from this CA, in both directions.

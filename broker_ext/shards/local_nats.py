@@ -34,6 +34,8 @@ _CONFIG: Final = Template("""\
 server_name: local
 listen: "$host:$port"
 logtime: false
+# Seconds for a login. Shards that start together on a busy machine may need more than 2.
+authorization { timeout: 30 }
 
 jetstream {
   store_dir: $store
