@@ -134,7 +134,9 @@ class Settings:
         None, "Replication to other nodes, with failover.", read=cluster_settings
     )
     shards: ShardsSection | None = _option(
-        None, "Number of processes that share the sessions, to use more cores.", read=shard_settings
+        None,
+        "Processes that share the sessions, to use more cores. A number is their `count`.",
+        read=shard_settings,
     )
 
     # What one client may do

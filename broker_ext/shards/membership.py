@@ -147,8 +147,10 @@ class LogMembership:
 
     @property
     def _is_restored(self) -> bool:
-        stored = self._stored
-        return stored is not None and stored.generation != self._broker.opened.log.generation
+        stored, opened = self._stored, self._broker.opened
+        if stored is None:  # a backup from before its first start, or a repair
+            return opened.minted not in {"", "created"}
+        return stored.generation != opened.log.generation
 
     @property
     def _connected(self) -> SharedStream:

@@ -40,7 +40,7 @@ class _PageRequest(msgspec.Struct):
     after: bytes | None
 
 
-class _RetainedPage(msgspec.Struct):
+class _PageAnswer(msgspec.Struct):
     """A page of retained messages, in the order of their topics. An empty one is the last.
 
     position: that of the shard that answers, with the first page.
@@ -54,7 +54,7 @@ class _RetainedPage(msgspec.Struct):
 
 
 _REQUEST: Final = msgspec.msgpack.Decoder(_PageRequest)
-_PAGE: Final = msgspec.msgpack.Decoder(_RetainedPage)
+_PAGE: Final = msgspec.msgpack.Decoder(_PageAnswer)
 
 
 class StateExchange:
@@ -88,7 +88,7 @@ class StateExchange:
             return
         if state is None:
             return
-        answer = _RetainedPage(question.nonce, self._page(question.after))
+        answer = _PageAnswer(question.nonce, self._page(question.after))
         if question.after is None:
             answer.position, answer.seats = state
         for record in self._codec.pack(answer, self._stream.record_bytes_max):
@@ -132,7 +132,7 @@ class StateExchange:
             retained.keep(topic, b"", 0)
         return first.position, first.seats
 
-    async def _ask(self, shard: int, after: bytes | None) -> _RetainedPage:
+    async def _ask(self, shard: int, after: bytes | None) -> _PageAnswer:
         question = _PageRequest(os.urandom(8), after)
         answers = self._answers = asyncio.Queue()
         (record,) = self._codec.pack(question, 1 << 20)
