@@ -1,0 +1,151 @@
+"""Persistent MQTT 3.1.1 clients over TLS that keep their side of QoS 1 and 2 across connections."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from itertools import count, cycle
+
+from broker_ext.cluster.deployment import MQTT_PORT
+from broker_ext.shards.home import home_of
+from broker_ext.wire import (
+    Connack,
+    Connect,
+    Decoder,
+    Pingreq,
+    Puback,
+    Pubcomp,
+    Publish,
+    Pubrec,
+    Pubrel,
+    Suback,
+    Subscribe,
+    SubscribeFilter,
+    encode,
+)
+
+VERSION = 4
+DUP = 0x08
+KEEP_ALIVE_S = 60
+SILENCE_S = 15
+"""After this long without a packet a client pings, and after as long again it dials anew."""
+RETRY_S = (0.5, 4)
+
+
+def id_on(shard, shards, prefix):
+    """A client id whose home is that shard."""
+    names = (f"{prefix}-{shard}-{number}" for number in count())
+    return next(name for name in names if home_of(name.encode(), shards) == shard)
+
+
+class Client:
+    """A session that subscribes once with QoS 2, and returns to any host when its connection ends.
+
+    received: the serials that it has handed to its application, in their order.
+    acknowledged: the serials of its own messages that got a PUBACK or PUBREC.
+    unfinished: packet id -> the PUBLISH or PUBREL that waits for its answer.
+    resets: how often the broker has answered Session Present 0 after the SUBACK.
+    """
+
+    def __init__(self, name, topic_filter):
+        self.name = name
+        self.topic_filter = topic_filter
+        self.received = []
+        self.acknowledged = []
+        self.unfinished = {}
+        self.resets = 0
+        self.is_subscribed = False
+        self.is_online = False
+        self._unreleased = set()
+        self._packet_ids = cycle(range(1, 65_536))
+        self._writer = None
+
+    def publish(self, topic, serial, qos):
+        """Send a message now, or with the next connection."""
+        packet = Publish(qos << 1, topic.encode(), next(self._packet_ids), b"%64d" % serial)
+        self.unfinished[packet.packet_id] = packet
+        if self.is_online:
+            self._send(packet)
+
+    async def run(self, hosts, chance):
+        while True:
+            await asyncio.sleep(chance.uniform(*RETRY_S))
+            with suppress(OSError):  # TimeoutError is one, too
+                await self._connection(chance.choice(hosts))
+
+    async def _connection(self, host):
+        async with asyncio.timeout(SILENCE_S):
+            reader, self._writer = await asyncio.open_connection(host.name, MQTT_PORT, ssl=host.tls)
+        decoder = Decoder(server=False)
+        try:
+            name = self.name.encode()
+            self._send(Connect(VERSION, name, False, KEEP_ALIVE_S, b"device", b"secret"))
+            while data := await self._read(reader):
+                for packet in decoder.feed(data):
+                    self._handle(packet)
+                if decoder.error is not None:
+                    raise decoder.error
+        finally:
+            self.is_online = False
+            self._writer.transport.abort()
+
+    async def _read(self, reader):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SILENCE_S):
+                return await reader.read(65_536)
+        if self.is_online:
+            self._send(Pingreq())
+        async with asyncio.timeout(SILENCE_S):
+            return await reader.read(65_536)
+
+    def _send(self, packet):
+        if not self._writer.is_closing():
+            self._writer.write(encode(packet, VERSION))
+
+    def _handle(self, packet):
+        match packet:
+            case Connack():
+                self._connected(packet)
+            case Suback():
+                if packet.reasons != b"\x02":
+                    raise ConnectionError  # the store cannot write now
+                self.is_subscribed = True
+            case Publish():
+                self._receive(packet)
+            case Pubrel():
+                self._unreleased.discard(packet.packet_id)
+                self._send(Pubcomp(packet.packet_id))
+            case Puback() | Pubrec() | Pubcomp():
+                self._answered(packet)
+
+    def _connected(self, connack):
+        if connack.reason:
+            raise ConnectionRefusedError(connack.reason)
+        if self.is_subscribed and not connack.session_present:
+            self.resets += 1
+            self.is_subscribed = False
+            self._unreleased.clear()
+        self.is_online = True
+        if not self.is_subscribed:
+            wanted = SubscribeFilter(self.topic_filter.encode(), 2)
+            self._send(Subscribe(next(self._packet_ids), (wanted,)))
+        for packet in self.unfinished.values():
+            is_publish = isinstance(packet, Publish)
+            self._send(packet._replace(flags=packet.flags | DUP) if is_publish else packet)
+
+    def _receive(self, packet):
+        if packet.qos < 2 or packet.packet_id not in self._unreleased:
+            self.received.append(int(packet.payload))
+        if packet.qos == 2:
+            self._unreleased.add(packet.packet_id)
+            self._send(Pubrec(packet.packet_id))
+        elif packet.qos == 1:
+            self._send(Puback(packet.packet_id))
+
+    def _answered(self, answer):
+        sent = self.unfinished.pop(answer.packet_id)
+        if isinstance(sent, Publish):
+            self.acknowledged.append(int(sent.payload))
+        if isinstance(answer, Pubrec):
+            self.unfinished[answer.packet_id] = Pubrel(answer.packet_id)
+            self._send(Pubrel(answer.packet_id))
