@@ -3,6 +3,7 @@
     python -m interop.bench fleet        a fleet's shapes beside Mosquitto, over TCP and TLS
     python -m interop.bench memory       what one more connection takes under load
     python -m interop.bench soak         memory and disk over 20 minutes of a fleet
+    python -m interop.bench shards       eight shards beside the unsharded broker, and their costs
     python -m interop.bench [brokers]    one pipelining publisher on every installed broker
     python -m interop.bench resume       what a resume costs, and pruning beside traffic
     python -m interop.bench store        the store alone: commits, entries, CPU

@@ -18,6 +18,7 @@ from interop.bench.comparing import cluster_goals, compare, goals, is_chosen, ov
 from interop.bench.fleet import compare as fleet
 from interop.bench.fleet import events, memory, soak
 from interop.bench.scenarios import FULL, TINY
+from interop.bench.shards import compare as shards
 
 _QUICK: Final = 1
 _REPEAT: Final = 3
@@ -40,6 +41,7 @@ def _arguments() -> argparse.Namespace:
             "soak",
             "brokers",
             "cluster",
+            "shards",
             "resume",
             "store",
             "outbox",
@@ -54,7 +56,9 @@ def _arguments() -> argparse.Namespace:
         "brokers: every broker that is installed (default); cluster: ours alone, and with "
         "another node; resume: what coming back and "
         "pruning cost; store: the store alone; outbox: claims and settlements; "
-        "webhook: deliveries of a sink; page: the same load with and without an open page",
+        "webhook: deliveries of a sink; page: the same load with and without an open page; "
+        "shards: beside the unsharded broker on the last of the stores, with --devices [250] and "
+        "a share of a core for each process, for --seconds [6]",
     )
     parser.add_argument("--stores", default="lmdb,sqlite", help="which of ours  [lmdb,sqlite]")
     parser.add_argument(
@@ -76,6 +80,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--devices", type=int, help="how many  [1000; outage 5000, soak 9000]")
     parser.add_argument("--seconds", type=float, help="length of a run  [3; memory 8, soak 1200]")
     parser.add_argument("--size", type=int, help="resume: entries of the largest history")
+    parser.add_argument("--shards", type=int, help="shards: how many  [8]")
+    parser.add_argument("--share", type=float, help="shards: of a core, for each process  [0.1]")
     parser.add_argument(
         "--mosquitto-sqlite",
         metavar="PLUGIN",
@@ -85,6 +91,11 @@ def _arguments() -> argparse.Namespace:
     arguments.repeat = _QUICK if arguments.quick or arguments.tiny else arguments.repeat
     if arguments.tiny:
         arguments.devices, arguments.seconds = 60, 0.2
+        arguments.shards, arguments.share = 2, 0.5
+    if arguments.shards is not None and arguments.shards < 2:
+        parser.error("--shards must be 2 or more")
+    if arguments.share is not None and not 0 < arguments.share <= 1:
+        parser.error("--share must be above 0, and 1 at most")
     arguments.stores = _words(arguments.stores)
     unknown = set(arguments.stores) - set(brokers.STORES)
     if unknown:
@@ -136,6 +147,17 @@ def _fleet(arguments: argparse.Namespace) -> tuple[list[str], Any]:
     return fleet.run(kinds, chosen, devices, seconds or fleet.SECONDS, arguments.repeat)
 
 
+def _shards(arguments: argparse.Namespace) -> tuple[list[str], Any]:
+    setup = shards.Setup(
+        arguments.shards or shards.SHARDS,
+        arguments.share or shards.SHARE,
+        arguments.devices or shards.DEVICES,
+        arguments.seconds or shards.SECONDS,
+    )
+    kind = brokers.kind_of_store(arguments.stores[-1], encrypted=arguments.sealed)
+    return shards.run(kind, setup, _words(arguments.scenarios))
+
+
 def main() -> None:
     arguments = _arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that processes are cleaned up
@@ -153,6 +175,8 @@ def main() -> None:
     elif arguments.what == "soak":
         devices, seconds = arguments.devices or soak.DEVICES, arguments.seconds or soak.SECONDS
         texts, figures = soak.run(arguments.stores, devices, seconds)
+    elif arguments.what == "shards":
+        texts, figures = _shards(arguments)
     elif arguments.what == "resume":
         texts, figures = resuming.run(
             arguments.stores,

@@ -193,11 +193,13 @@ def rss_bytes(pid: int) -> tuple[int, int]:
 class Broker:
     """A broker process on a data directory. start_s: until it answered a CONNECT."""
 
-    def __init__(self, kind: Kind, directory: Path, options: dict[str, Any] | None = None) -> None:
+    def __init__(
+        self, kind: Kind, directory: Path, options: dict[str, Any] | None = None, *, port: int = 0
+    ) -> None:
         self.kind = kind
-        self.port = free_port()
+        self.port = port or free_port()
         self.tls = _certify(directory / _PEM) if kind.tls else None
-        self._data = directory / "data"
+        self.data = directory / "data"
         self._log = directory / "broker.log"
         self._joined = directory / JOINED if kind.cluster else directory
         command = kind.command(directory, self.port, options or {})
@@ -211,20 +213,23 @@ class Broker:
                 stderr=log,
                 start_new_session=True,
             )
+        self.pid = self._process.pid
         try:
-            self._wait(began + START_S)
+            self.wait(self.port)
         except BaseException:
             self.kill()
             raise
         self.start_s = time.monotonic() - began
 
-    def _wait(self, end: float) -> None:
+    def wait(self, port: int, client_id: str = "probe") -> None:
+        """Wait until it accepts a client at a port. Raises Lost."""
+        end = time.monotonic() + START_S
         while True:
             if self._process.poll() is not None:
                 last = self._log.read_text(errors="replace")[-500:]
                 raise Lost(f"{self.kind.name} ended with {self._process.returncode}: {last}")
             try:
-                Link(self.port, "probe", clean=True, timeout_s=5, tls=self.tls).leave()
+                Link(port, client_id, clean=True, timeout_s=5, tls=self.tls).leave()
             except Lost:
                 if time.monotonic() > end:
                     raise Lost(f"{self.kind.name} does not listen") from None
@@ -250,7 +255,7 @@ class Broker:
 
     def disk_bytes(self) -> int:
         """What the files of our data directory take."""
-        return sum(file.stat().st_blocks * 512 for file in self._data.rglob("*"))
+        return sum(file.stat().st_blocks * 512 for file in self.data.rglob("*"))
 
     def kill(self) -> None:
         """SIGKILL, and whatever it has started."""

@@ -10,6 +10,9 @@ from typing import Any
 
 import pytest
 
+from broker_ext.shards.writer import SPACING_S
+from interop.bench.shards.costs import RECORDS_PER_S
+
 pytestmark = pytest.mark.campaign
 
 ROOT = Path(__file__).parents[2]
@@ -90,6 +93,17 @@ def test_soak(tmp_path):
     _, figures = bench(tmp_path, "soak", "--stores", "lmdb")
     last = figures["lmdb"][-1]
     assert min(last["returns"], last["memory MB"], last["disk MB"]) > 0
+
+
+def test_shards(tmp_path):
+    text, figures = bench(tmp_path, "shards", "--scenarios", "fanin")
+    assert all(found["per_s"] > 0 for found in figures["fanin direct"].values())
+    assert figures["fanin direct"]["2"]["helpers_us"] > 0
+    assert "2 shards" in text
+
+
+def test_the_prediction_for_shards_has_their_rate_of_records():
+    assert pytest.approx(1) == RECORDS_PER_S * SPACING_S
 
 
 def test_resume(tmp_path: Path) -> None:

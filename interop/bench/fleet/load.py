@@ -148,9 +148,14 @@ class Fleet:
         self.on_message: Callable[[int, float], None] = lambda *_: None
         self.on_answered: Callable[[Client], None] = lambda _: None
 
+    def port_of(self, client_id: str) -> int:
+        """Return the port that a client dials."""
+        del client_id
+        return self.port
+
     def dial(self, client_id: str = "") -> socket.socket:
         """Open a connection. Raises Lost if the broker does not resume a TLS session."""
-        connection = socket.create_connection((HOST, self.port), timeout=PATIENCE_S)
+        connection = socket.create_connection((HOST, self.port_of(client_id)), timeout=PATIENCE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self.tls is not None:
             session = self.tls_sessions.pop(client_id, None)

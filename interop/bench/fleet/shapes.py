@@ -18,7 +18,7 @@ WAKES_MAX: Final = 12_000
 """Each wake leaves a port of the loopback interface in TIME_WAIT."""
 
 
-def _reporting(fleet: Fleet, devices: int, *, retain: bool = False) -> Start:
+def reporting(fleet: Fleet, devices: int, *, retain: bool = False) -> Start:
     """Each device sends its next report when the last one has arrived."""
     publishers = fleet.connect("device", devices)
 
@@ -37,13 +37,13 @@ def _reporting(fleet: Fleet, devices: int, *, retain: bool = False) -> Start:
 def p2p(fleet: Fleet, devices: int) -> Start:
     """Each device has a topic and a subscriber of its own."""
     fleet.connect("reader", devices, "f/{n}/+")
-    return _reporting(fleet, devices)
+    return reporting(fleet, devices)
 
 
 def fanin(fleet: Fleet, devices: int) -> Start:
     """All devices report to five members of a shared subscription."""
     fleet.connect("backend", 5, "$share/g/f/#")
-    return _reporting(fleet, devices)
+    return reporting(fleet, devices)
 
 
 def fanout(fleet: Fleet, devices: int) -> Start:
@@ -63,11 +63,11 @@ def fanout(fleet: Fleet, devices: int) -> Start:
 def state(fleet: Fleet, devices: int) -> Start:
     """All devices report retained states to one backend."""
     fleet.connect("backend", 1, "f/#")
-    return _reporting(fleet, devices, retain=True)
+    return reporting(fleet, devices, retain=True)
 
 
-def wake(fleet: Fleet, devices: int) -> Start:
-    """Fifty at a time, devices resume, subscribe again, report once and disconnect."""
+def wake(fleet: Fleet, devices: int, awake_max: int = AWAKE) -> Start:
+    """Some at a time, devices resume, subscribe again, report once and disconnect."""
     (backend,) = fleet.connect("backend", 1, "f/+/up")
     for client in fleet.connect("device", devices, "f/{n}/cmd"):
         client.leave()
@@ -77,7 +77,7 @@ def wake(fleet: Fleet, devices: int) -> Start:
     awake: dict[Client, int] = {}
 
     def wake_more() -> None:
-        while fleet.is_running and asleep and len(awake) < AWAKE:
+        while fleet.is_running and asleep and len(awake) < awake_max:
             device = asleep.popleft()
             client = Client(fleet, f"device{device}", f"f/{device}/cmd")
             client.publish(b"f/%d/up" % device)
@@ -95,4 +95,6 @@ def wake(fleet: Fleet, devices: int) -> Start:
     return wake_more
 
 
-SHAPES: Final = {shape.__name__: shape for shape in (p2p, fanin, fanout, state, wake)}
+SHAPES: Final[dict[str, Callable[[Fleet, int], Start]]] = {
+    shape.__name__: shape for shape in (p2p, fanin, fanout, state, wake)
+}
