@@ -209,10 +209,14 @@ class Router:
             route.matching = tuple(self._places.match(topic))
         return route
 
-    def subscribers_of_topic(self) -> Callable[[bytes], object]:
-        """Return a function that is true for a topic that any filter matches. It remembers nothing,
-        so a shard pays little for the topics of the others."""
-        return self._places.match
+    @property
+    def filters_added(self) -> int:
+        """A number that grows when a topic may have got its first matching filter."""
+        return self._filters_added
+
+    def has_filter_for(self, topic: bytes) -> bool:
+        """Return whether any filter matches a topic. Unlike ``route``, this remembers nothing."""
+        return bool(self._places.match(topic))
 
     def audience(self, topic: bytes, origin: bytes = b"") -> Audience | None:
         """Return the receivers of a message of this client, None = the topic has no route."""

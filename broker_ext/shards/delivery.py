@@ -1,6 +1,7 @@
 """Routes the messages of a record on this shard, all in one turn of the event loop.
 
-Rule 1. A message that no filter here matches costs one look-up, unless it is retained.
+Rule 1. A message that no filter here matches costs one look-up in a bounded cache, unless it is
+        retained.
 Rule 2. A message of a group is routed only by the shard that it is assigned to, as a private copy.
 Rule 3. While a shard catches up after a start, it delivers nothing with QoS 0: its last process may
         have sent that (P18).
@@ -9,7 +10,7 @@ Rule 3. While a shard catches up after a start, it delivers nothing with QoS 0: 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeAlias
 from zlib import crc32
 
 from broker_ext.routing.private import private_prefix
@@ -20,10 +21,18 @@ from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, Contents, LoggedMessage
 from broker_ext.shards.seats import GroupAssignment, SeatTable
 from storage.api import RETAINED
+from storage.rows.names import NameCache
 from storage.topics.filters import matches, unshared
 
 _SPREAD: Final = 2_654_435_761
 """Turns the number of a record into a first turn that follows no pattern of the writers."""
+TOPICS_MAX: Final = 65_536
+TOPICS_BYTES_MAX: Final = 4 << 20
+"""The cache of topics. A client can invent a topic for each message (P12)."""
+
+_Interest: TypeAlias = tuple[bool, tuple[GroupAssignment, ...]]
+"""Whether a filter of this shard may match a topic, and the groups of all shards that match it."""
+_NO_INTEREST: Final[_Interest] = False, ()
 
 
 class LogDelivery:
@@ -39,7 +48,9 @@ class LogDelivery:
         self.is_replaying = True
         self._router = router
         self._committer = router.committer
-        self._has_subscribers = router.subscribers_of_topic()
+        self._interests: NameCache[bytes, _Interest] = NameCache(TOPICS_MAX, TOPICS_BYTES_MAX)
+        self._interests_of = 0, 0
+        """The router's filters and the table of seats that the cache is valid for."""
         self._groups = groups.groups
         self._table = table
         self._shard_groups = seats
@@ -47,22 +58,37 @@ class LogDelivery:
 
     def route(self, number: int, contents: Contents) -> None:
         """Route the messages of the record with this number."""
-        has_subscribers, by_filter = self._has_subscribers, self._table.by_filter
-        groups_of = by_filter.match if by_filter else None
+        interests, by_topic = self._valid_interests(), contents.by_topic
         turn = number * _SPREAD >> 12
         for message in contents.messages:
             topic, flags = message[0], message[2]
-            if flags & RETAINED or has_subscribers(topic):
+            has_filter, assignments = interests.get(topic) or self._interest_in(topic)
+            if has_filter or flags & RETAINED:
                 self._publish(message)
-            if groups_of is not None and not flags & ONLY_RETAINED:
-                turn = crc32(topic) if contents.by_topic else turn + 1
-                for groups in groups_of(topic):
-                    for assignment in groups.values():
-                        self._assign(assignment, turn, message)
+            if assignments and not flags & ONLY_RETAINED:
+                turn = crc32(topic) if by_topic else turn + 1
+                for assignment in assignments:
+                    if assignment.slots[turn % len(assignment.slots)] == self._index:
+                        self._take(assignment, message)
         for name, message in contents.handed_back:
-            turn = crc32(message[0]) if contents.by_topic else turn + 1
-            if (again := self._table.assignment(name)) is not None:
-                self._assign(again, turn, message)
+            turn = crc32(message[0]) if by_topic else turn + 1
+            again = self._table.assignment(name)
+            if again is not None and again.slots[turn % len(again.slots)] == self._index:
+                self._take(again, message)
+
+    def _valid_interests(self) -> NameCache[bytes, _Interest]:
+        state = self._router.filters_added, self._table.changes
+        if state != self._interests_of:
+            self._interests_of = state
+            self._interests.clear()
+        return self._interests
+
+    def _interest_in(self, topic: bytes) -> _Interest:
+        assignments = self._table.matching(topic)
+        has_filter = self._router.has_filter_for(topic)
+        interest = (has_filter, assignments) if has_filter or assignments else _NO_INTEREST
+        self._interests.keep(topic, interest, len(topic))
+        return interest
 
     def route_unlogged(self, messages: Iterable[LoggedMessage], *, are_own: bool) -> None:
         """Route messages with QoS 0 that have bypassed the log.
@@ -71,7 +97,7 @@ class LogDelivery:
             shards may not have the same table.
         """
         for message in messages:
-            if self._has_subscribers(message[0]):
+            if self._router.has_filter_for(message[0]):
                 self._publish(message)
             for name, group in list(self._groups.items()) if are_own else ():
                 if group.members and matches(unshared(name), message[0]):
@@ -95,10 +121,9 @@ class LogDelivery:
         elif flags & RETAINED:
             self._router.retained.keep(topic, payload, qos, origin, expires_ms, properties)
 
-    def _assign(self, assignment: GroupAssignment, turn: int, message: LoggedMessage) -> None:
-        name, prefix, slots = assignment
-        if slots[turn % len(slots)] != self._index:
-            return
+    def _take(self, assignment: GroupAssignment, message: LoggedMessage) -> None:
+        """Route a message of a group that is assigned to this shard."""
+        name, prefix, _ = assignment
         group = self._groups.get(name)
         if group is not None and (group.members or group.durable):
             self._publish_copy(prefix, message)

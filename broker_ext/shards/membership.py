@@ -42,7 +42,8 @@ from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable, Store
 from storage.log.login import Login
 from storage.system.tasks import Tasks
 
-TICK_S: Final = 0.1
+TICK_S: Final = 0.25
+WAIT_AGAIN_S: Final = 0.02
 SAVE_S: Final = 1.0
 TRIM_S: Final = 2.0
 WAIT_TOLD_S: Final = 5.0
@@ -284,7 +285,7 @@ class LogMembership:
             if tell_s and loop.time() > tell_s:
                 tell_s = 0
                 log.warning("waiting for shards %s %s", ", ".join(map(str, shards)), why)
-            await asyncio.sleep(TICK_S / 5)
+            await asyncio.sleep(WAIT_AGAIN_S)
 
     # --------------------------------------------------------------------------- position
 

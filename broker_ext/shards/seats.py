@@ -51,12 +51,13 @@ def _slots(seats: Mapping[int, Seat]) -> list[int]:
 class SeatTable:
     """The seats of all shards in all groups.
 
-    by_filter: topic filter -> group -> its assignment.
+    changes: how often an assignment has changed.
     """
 
     def __init__(self) -> None:
         self.seats: Seats = {}
-        self.by_filter: Filters[dict[bytes, GroupAssignment]] = Filters()
+        self.changes = 0
+        self._by_filter: Filters[dict[bytes, GroupAssignment]] = Filters()
         self._by_name: dict[bytes, GroupAssignment] = {}
 
     def replace(self, seats: Seats) -> None:
@@ -73,6 +74,12 @@ class SeatTable:
     def assignment(self, name: bytes) -> GroupAssignment | None:
         """Return where the messages of a group go, None = no shard has members."""
         return self._by_name.get(name)
+
+    def matching(self, topic: bytes) -> tuple[GroupAssignment, ...]:
+        """Return the assignments of the groups that match a topic."""
+        if not self._by_name:
+            return ()
+        return tuple(one for groups in self._by_filter.match(topic) for one in groups.values())
 
     def is_durable(self, name: bytes) -> bool:
         """Return whether a group has a durable member on any shard."""
@@ -115,16 +122,17 @@ class SeatTable:
         topic_filter = filter_of(name)
         if topic_filter is None:
             return
-        groups = self.by_filter.get(topic_filter) or {}
+        self.changes += 1
+        groups = self._by_filter.get(topic_filter) or {}
         if slots := _slots(self.seats.get(name, {})):
             groups[name] = self._by_name[name] = GroupAssignment(name, private_prefix(name), slots)
         else:
             groups.pop(name, None)
             self._by_name.pop(name, None)
         if groups:
-            self.by_filter[topic_filter] = groups
+            self._by_filter[topic_filter] = groups
         else:
-            self.by_filter.drop(topic_filter)
+            self._by_filter.drop(topic_filter)
 
 
 def without_connections(seat: Seat) -> Seat:

@@ -8,8 +8,8 @@ from tests.broker_ext.shards.rig import sharded
 
 @pytest.fixture(autouse=True)
 def _quick_timers(monkeypatch):
-    for name, seconds in {"HEARTBEAT_S": 0.05, "SAVE_S": 0.05, "TRIM_S": 0.05}.items():
-        monkeypatch.setattr(membership, name, seconds)
+    for name in ("TICK_S", "HEARTBEAT_S", "SAVE_S", "TRIM_S"):
+        monkeypatch.setattr(membership, name, 0.05)
     monkeypatch.setattr(writer, "SEND_AGAIN_S", 0.1)
 
 

@@ -223,4 +223,4 @@ def test_shards_get_turns_by_their_members_and_only_storing_ones_for_a_durable_g
     table.apply(1, Contents(starts=True, silent=[2]))
     assert table.assignment(GROUP).slots == [0]
     table.apply(1, Contents(given_up=[0]))
-    assert (table.assignment(GROUP), table.seats, bool(table.by_filter)) == (None, {}, False)
+    assert (table.assignment(GROUP), table.seats, table.matching(b"t/a")) == (None, {}, ())

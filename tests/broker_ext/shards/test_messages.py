@@ -332,3 +332,14 @@ async def test_plugins_publish_and_retain_on_all_shards_but_sys_stays_local(shar
     assert await router.retain_and_wait(b"t", b"", 0)
     await shards.settle()
     assert shards[1].core.retained.get(b"t") is None
+
+
+async def test_a_topic_that_a_shard_has_skipped_reaches_its_later_subscribers(shards):
+    publisher = await shards.connect(0)
+    await publisher.deliver(b"t", b"skipped")
+    plain = await shards.subscriber(1, b"t")
+    await publisher.deliver(b"t", b"first")
+    member = await shards.subscriber(1, b"$share/g/t")
+    await publisher.deliver(b"t", b"second")
+    assert await plain.payloads(2) == [b"first", b"second"]
+    assert await member.payloads(1) == [b"second"]
