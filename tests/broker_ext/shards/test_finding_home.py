@@ -179,6 +179,7 @@ async def test_a_relayed_client_reads_the_last_answer_of_its_home(both):
 
 
 async def test_the_clients_of_a_home_that_is_down_are_refused_until_it_is_back(monkeypatch):
+    monkeypatch.setattr(handover, "START_S", 600)
     listeners = {name: one | {"max_connections": 1} for name, one in LISTENERS.items()}
     async with neighbour(monkeypatch, sockets_of(0), listeners) as other:
         await other.connect(at_home_on(0))
@@ -199,7 +200,7 @@ async def test_the_clients_of_a_home_that_is_down_are_refused_until_it_is_back(m
 async def test_only_so_many_clients_wait_for_a_home_that_does_not_read(monkeypatch):
     monkeypatch.setattr(handover, "WAITING_BYTES_MAX", 1)
     large = Properties(((Property.USER_PROPERTY, (b"key", b"v" * 60_000)),))
-    async with neighbour(monkeypatch, sockets_of(0), connect_timeout=1) as other:
+    async with neighbour(monkeypatch, sockets_of(0), connect_timeout=600) as other:
         sockets_of(1)
         with socket.socket(socket.AF_UNIX) as stuck:
             with handover.address(sockets_of(0).path_of(1)) as where:
@@ -214,6 +215,7 @@ async def test_only_so_many_clients_wait_for_a_home_that_does_not_read(monkeypat
                 await until(lambda: not arrivals_of(other).unknown)
             assert (await (await client_of(other)).connect(DEVICE)).reason == 3
             await other.connect(at_home_on(0))
+            link._waiting[0] = link._waiting[0]._replace(due_s=0)
             assert (await waiting.next(Connack)).reason == Reason.SERVER_UNAVAILABLE
 
 
