@@ -10,7 +10,7 @@ from amqtt.broker import Broker
 from amqtt.plugins.base import BaseAuthPlugin
 
 from broker_ext.access.client_tls import client_context as outbound_context
-from broker_ext.cluster.node import _login
+from broker_ext.cluster.node import login_of
 from broker_ext.config.cluster import cluster_settings
 from tests.broker_ext.access.deployment import (
     MTLS,
@@ -189,7 +189,7 @@ async def test_a_chain_without_key_usage_is_accepted(caplog, has_intermediate, o
 def for_nats(ca_file):
     server = "tls://localhost:4222"
     settings = cluster_settings({"servers": [server], "name": "a", "ca_file": ca_file})
-    return _login(settings).options(server)["tls"]
+    return login_of(settings).options(server)["tls"]
 
 
 @pytest.mark.usefixtures("_chain")
