@@ -88,15 +88,11 @@ async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retai
     await shards.sleeper(0, b"$share/g/t")
     await retain(publisher, b"deleted", b"old")
     await shards.settle()
-    with pytest.raises(ValueError, match="shard 1 is not down"):
-        await shards[0].shard.give_up(1)
     await shards[1].crash()
     await retain(publisher, b"t", b"missed")
     missed = shards[0].member._writer.last
     await retain(publisher, b"deleted", b"")
     await until(lambda: shards[0].member.watch.is_down(1))
-    with pytest.raises(ValueError, match="restore it"):
-        await shards[0].shard.give_up(0)
     await shards[0].shard.give_up(1)
     await trimmed(shards, 0, missed)
     await shards[1].start()
@@ -105,6 +101,13 @@ async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retai
     assert retained(shards[1]) == {b"t": b"missed"}
     assert shards[1].member._effects.table.seats == shards[0].member._effects.table.seats != {}
     await until(lambda: not shards[0].member.watch.given_up)
+
+
+async def test_only_a_shard_that_is_down_can_be_given_up_and_never_the_first(shards):
+    for number, why in ((1, "shard 1 is not down"), (0, "restore it"), (2, "no shard 2")):
+        with pytest.raises(ValueError, match=why):
+            await shards[0].shard.give_up(number)
+    assert not (await shards[0].member._stream.state()).given_up
 
 
 async def test_a_restored_shard_says_409_and_takes_the_retained(shards):

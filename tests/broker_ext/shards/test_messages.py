@@ -126,6 +126,7 @@ async def test_a_refusal_waits_for_the_acknowledgements_before_it(shards):
 
 async def test_a_subscribe_gets_the_retained_message_that_another_shard_has_acknowledged(shards):
     publisher, late = await shards.connect(0), await shards.connect(1, clean=True)
+    await shards.settle()
     shards[1].core.committer.is_nearly_full = True  # so it does not read the log
     shards[1].stop_committing()
     for payload in (b"old", b"new"):
@@ -144,9 +145,7 @@ async def test_messages_larger_than_a_record_cross_between_others_and_a_crash(sh
     name = await shards.sleeper(1, b"t")
     large = [os.urandom(700_000), os.urandom(900_000)]
     publishers = [await shards.connect(n, clean=True) for n in (0, 1)]
-    reader = shards[1].member._reader
     publishers[0].publish(b"t", large[0])
-    await until(lambda: reader.at > 3)
     await publishers[1].deliver(b"t", large[1])
     await publishers[0].next(Puback)
     await shards[1].crash_and_restart()
