@@ -257,13 +257,14 @@ class SharedStream:
         """Send a message to the shards that listen now. It may be lost."""
         self._tasks.spawn(self._publish(subject, data))
 
-    def append(self, record: bytes, after: int) -> None:
+    def append(self, record: bytes, after: int, *, wants_answer: bool) -> None:
         """Send a record, which may be lost.
 
         after: the number of this shard's last record, 0 = it has none.
+        wants_answer: the stream is to say whether it has taken the record.
         """
-        headers = {_EXPECTED: str(after)}
-        self._tasks.spawn(self._publish(self._own_subject, record, self._inbox, headers))
+        headers, reply = {_EXPECTED: str(after)}, self._inbox if wants_answer else ""
+        self._tasks.spawn(self._publish(self._own_subject, record, reply, headers))
 
     async def _publish(
         self, subject: str, data: bytes, reply: str = "", headers: dict[str, str] | None = None

@@ -193,12 +193,12 @@ class SharedLogWriter:
 
     def _begin_record(self) -> None:
         self._begun_s = self._loop.time()
-        self._send()
+        self._send(wants_answer=False)  # as a rule it comes back, and an answer only costs time
 
-    def _send(self) -> None:
+    def _send(self, *, wants_answer: bool = True) -> None:
         self._sent_s = self._loop.time()
         if self._stream is not None:
-            self._stream.append(self._records[0], self.last)
+            self._stream.append(self._records[0], self.last, wants_answer=wants_answer)
 
     def send_again_if_due(self) -> None:
         """Repeat a record that has not come back (periodic). The log takes it only once."""

@@ -145,12 +145,12 @@ async def test_a_crash_while_a_backlog_is_handed_back_neither_loses_nor_doubles(
     await shards.settle()
     leaver, append, handed_back = shards[0].member, shards[0].member._stream.append, asyncio.Event()
 
-    def intercept(record, after):
+    def intercept(record, after, **how):
         if b"009" in record:
             leaver._reader.halt()
             handed_back.set()
         if in_the_log or not handed_back.is_set():
-            append(record, after)
+            append(record, after, **how)
 
     leaver._stream.append = intercept
     member = await shards.subscriber(1, (GROUP, 2))

@@ -159,10 +159,10 @@ async def test_a_position_inside_another_shards_large_message_is_continued(shard
     stream, sent = shards[0].member._stream, []
     append = stream.append
 
-    def only_first_fragment(record, after):
+    def only_first_fragment(record, after, **how):
         sent.append(record)
         if record == sent[0]:
-            append(record, after)
+            append(record, after, **how)
 
     await shards.settle()
     stream.append = only_first_fragment
@@ -262,7 +262,7 @@ async def test_events_of_a_shard_reach_another_once_across_a_crash(tmp_path):
         name = shards.name_on(0)
         backend = await shards.subscriber(1, b"$events/+/" + name)
         await shards.settle()
-        shards[0].member._stream.append = lambda *_: None  # committed, and not in the log
+        shards[0].member._stream.append = lambda *_, **__: None  # committed, and not in the log
         await shards.connect(name)
         await shards[0].crash_and_restart()
         topics = [event.topic.split(b"/")[1] for event in await backend.publishes(2)]
