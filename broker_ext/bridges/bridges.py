@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 
 from broker_ext.bridges.bridge import Bridge
 from broker_ext.bridges.dialler import Dialler
+from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.history.followers import expire_unconfigured
@@ -33,11 +34,15 @@ class Bridges:
         self._connection_set = connection_set
         self._registry = connection_set.registry
         self._db_id = db_id
+        self._topics: list[TopicMap] = []
         connection_set.is_bridged = self._is_bridged
 
     async def start(self) -> None:
         """Start the configured bridges. Raises StoreError, and ValueError for an unusable file."""
         configured = self._registry.settings.bridges
+        self._topics = [TopicMap(options) for options in configured]
+        if self._registry.settings.is_further_shard:
+            return
         await expire_unconfigured(
             self._registry.router, BRIDGE_PREFIX, {options.name for options in configured}
         )
@@ -48,7 +53,7 @@ class Bridges:
             await bridge.start()
 
     def _is_bridged(self, topic: bytes) -> bool:
-        return any(bridge.topics.opens(topic) for bridge in self.bridges)
+        return any(topics.opens(topic) for topics in self._topics)
 
     def online(self, session_id: bytes) -> Session | None:
         """Return the session of a bridge, if the bridge is connected."""

@@ -364,10 +364,16 @@ class Settings:
         }
 
     def of_shard(self) -> Settings:
-        """Return the options without those that only shard 0 acts on, if this is another shard."""
-        if self.shards is None or not self.shards.index:
-            return self
-        return replace(self, sinks=(), bridges=(), history_filters=())
+        """Return the options without those that only shard 0 acts on, if this is another shard.
+
+        The bridges stay, because their patterns open reserved topics to the clients of all shards.
+        """
+        return replace(self, sinks=(), history_filters=()) if self.is_further_shard else self
+
+    @property
+    def is_further_shard(self) -> bool:
+        """Whether the broker is a shard other than shard 0, which has all that exists only once."""
+        return self.shards is not None and bool(self.shards.index)
 
     def allows_name(self, name: bytes) -> bool:
         """Whether a topic name or a topic filter is neither too long nor too deep."""

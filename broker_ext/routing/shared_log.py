@@ -20,7 +20,7 @@ class SharedLog(Protocol):
 
     @property
     def is_crowded(self) -> bool:
-        """Whether more waits for the log than ``commit_bytes_max``."""
+        """Whether the log takes nothing, and more waits for it than ``commit_bytes_max``."""
         ...
 
     def publish(self, message: Entry) -> Awaitable[None]:

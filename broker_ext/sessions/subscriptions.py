@@ -377,7 +377,7 @@ class Subscriptions:
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), STORED_SESSION
         if len(self._feeds) >= FEEDS_MAX:
             return refused(grants, Reason.QUOTA_EXCEEDED), NO_REASON_STRING
-        if (shards := self._client.parts.settings.shards) is not None and shards.index:
+        if self._client.parts.settings.is_further_shard:
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), OTHER_SHARD
         if not await self._has_read_shared_log():
             return refused(grants), NO_REASON_STRING
