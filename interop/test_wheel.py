@@ -39,6 +39,7 @@ RUN_BY = {
     ),
     "sealing": (2, [CLI]),
     "security": (3, [ACCESS]),
+    "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
     "sinks": (1, [CLI]),
     "site": (1, [CLI]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
-from storage.system.unix_sockets import address
 
 SOCKET_NAME: Final = "control.sock"
 PAGE: Final = 100
@@ -29,6 +28,9 @@ class _UnixHttpConnection(http.client.HTTPConnection):
         self._timeout_s = timeout_s
 
     def connect(self) -> None:
+        # not at the top: the commands must start, to say that another `storage` hides ours
+        from storage.system.unix_sockets import address  # noqa: PLC0415
+
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self._timeout_s)
         with address(self._path) as where:

@@ -61,6 +61,12 @@ class FakeShard:
             raise ValueError("it is not down")
         self.heard[number] = self.heard[number]._replace(state="given-up", pins_log=False)
 
+    async def flush(self) -> None:
+        """Nothing waits when the broker stops."""
+
+    async def close(self) -> None:
+        """Nothing is open."""
+
 
 @dataclass
 class Fleet:
