@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import socket
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +20,14 @@ ANSWER_S: Final = 30.0
 """How long a broker may take to answer."""
 
 
+def address(path: Path) -> AbstractContextManager[str]:
+    """Return ``storage.system.unix_sockets.address`` of a path."""
+    # not at the top: the commands must start, to say that another `storage` hides ours
+    from storage.system import unix_sockets  # noqa: PLC0415
+
+    return unix_sockets.address(path)
+
+
 class _UnixHttpConnection(http.client.HTTPConnection):
     """HTTP over a Unix socket."""
 
@@ -28,9 +37,6 @@ class _UnixHttpConnection(http.client.HTTPConnection):
         self._timeout_s = timeout_s
 
     def connect(self) -> None:
-        # not at the top: the commands must start, to say that another `storage` hides ours
-        from storage.system.unix_sockets import address  # noqa: PLC0415
-
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self._timeout_s)
         with address(self._path) as where:
