@@ -19,7 +19,6 @@ from broker_ext.history.reader import Reader
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
-from broker_ext.routing.private import plain_entry
 from broker_ext.sessions.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.sessions.groups.turns import Turns, Unassigned
 from storage.api import GROUP, SENT, UNRECORDED, Cause, Entry, Snapshot, Subscription, Unsubscribe
@@ -318,8 +317,7 @@ class Group:
 
     def _assign_new(self, entry: Entry) -> bool:
         """Assign a message of the history. Returns False if no member has send quota."""
-        if self.groups.other_shards is not None:
-            entry = plain_entry(entry)
+        entry = self.groups.as_published(entry)
         member, fits = self.turns.choose(entry)
         if member is not None:
             self.assign(GroupDelivery(self, entry.offset, entry), entry, member)
@@ -338,8 +336,7 @@ class Group:
         del options
         if self.awaits_history and entry.offset:
             return  # it will be read
-        if self.groups.other_shards is not None:
-            entry = plain_entry(entry)
+        entry = self.groups.as_published(entry)
         if qos < entry.qos:
             entry = entry._replace(qos=qos)
         if qos and self.unassigned:
@@ -497,7 +494,7 @@ class Group:
         if not self.hand_back_quota:
             return not self.unassigned and self._assign_new(entry)
         self.hand_back_quota -= 1
-        inflight = GroupDelivery(self, entry.offset, plain_entry(entry))
+        inflight = GroupDelivery(self, entry.offset, self.groups.as_published(entry))
         self.unassigned.put(inflight)
         self.record.claim(inflight)  # without a member
         return True
@@ -524,11 +521,11 @@ class Group:
             self.cursor.go_back(self.cursor.at)
 
     def reader(self) -> Reader:
-        receipts, name, record = self.groups.receipts, self.name, self.record
+        groups, name, record = self.groups, self.name, self.record
 
         def on_stale(entry: Entry) -> None:
-            if receipts is not None:
-                receipts.passed_over(name, record, plain_entry(entry))
+            if groups.receipts is not None:
+                groups.receipts.passed_over(name, record, groups.as_published(entry))
 
         return Reader(self.committer, [self.subscription], router=self.router, on_stale=on_stale)
 
@@ -538,7 +535,7 @@ class Group:
     def found(self, inflights: list[InFlightMessage]) -> None:
         for inflight in inflights:
             if inflight.entry is not None:
-                inflight.entry = plain_entry(inflight.entry)
+                inflight.entry = self.groups.as_published(inflight.entry)
         for member in dict.fromkeys(f.member for f in _own(inflights)):
             if member is not None:
                 member.sender.send()

@@ -27,7 +27,7 @@ from broker_ext.history.record import acquire
 from broker_ext.history.resume import Verdict, verdict
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import options_of
-from broker_ext.routing.private import private_filter
+from broker_ext.routing.private import plain_entry, private_filter
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
 from broker_ext.sessions.groups.group import QOS, Group
@@ -209,6 +209,10 @@ class Groups:
                 topic_filter = private_filter(name)
             group = self.groups[name] = Group(self, name, topic_filter)
         return group
+
+    def as_published(self, entry: Entry) -> Entry:
+        """Return a group's message with its published topic. Only shards have private copies."""
+        return entry if self.other_shards is None else plain_entry(entry)
 
     def forget(self, group: Group) -> None:
         """Remove a group that has no members."""
