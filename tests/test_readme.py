@@ -83,9 +83,10 @@ def test_no_row_is_left_of_an_option_that_is_gone() -> None:
 
 
 def test_limits_name_options_that_exist() -> None:
-    names = re.findall(r"^\|[^|]+\| `(\w+)` \|", DOCS["configuration.md"], re.MULTILINE)
+    table = DOCS["configuration.md"].partition("### Limits with an option")[2].partition("###")[0]
+    names = set(re.findall(r"`(\w+)`", table))
     assert len(names) > 20
-    assert set(names) <= OPTIONS.keys()
+    assert names - OPTIONS.keys() == {"max_connections"}  # amqtt's
 
 
 def test_readme_has_the_defaults_of_the_main_limits():

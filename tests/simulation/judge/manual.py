@@ -50,7 +50,7 @@ JOINS_BACKLOG = cite(
 QOS0_SUPERSEDES = cite(
     "QoS 0 behind the latest", "retention", "it supersedes only others with QoS 0"
 )
-RESENT = cite("sent twice", "configuration", "If a publisher sends a message again as a new one")
+RESENT = cite("sent twice", "clients", "If a publisher sends a message again as a new one")
 AGAIN_AFTER_RESTORE = cite("again after a restore", "resume", "earlier messages may arrive again")
 RESET_REPEATED = cite("reset repeated", "details", "So each CONNACK repeats a reset")
 STATE_DISCARDED = cite("state discarded", "details", "may receive a QoS 2 message twice")
