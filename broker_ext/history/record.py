@@ -327,13 +327,15 @@ class Record(Ledger):
         self.submit(Detach(self.consumer_id, self.incarnation, now_ms, expiry_s, qos0_after, at))
         self.close()
 
-    def delete(self, why: Cause, then: Callable[[LostBacklog | None], None]) -> None:
+    def delete(
+        self, why: Cause, then: Callable[[LostBacklog | None], None], through: int | None = None
+    ) -> None:
         """Delete the record, unless another connection owns it. If the cause has a code, a notice
         stays for the client (see ``Discard``)."""
         if self._dead or self._dirty or self._copies:
             self.collect()  # what was acknowledged is no loss, and a copy may need a receipt
         reset_ms = why.at_ms if why.code else 0
-        self.submit(Discard(self.consumer_id, self.incarnation, reset_ms, why), then)
+        self.submit(Discard(self.consumer_id, self.incarnation, reset_ms, why, through), then)
         self.close()
 
     def close(self) -> None:

@@ -180,11 +180,15 @@ class Subscribe(Operation[None]):
 
 @dataclass(frozen=True, slots=True)
 class Unsubscribe(Operation[tuple[bool, ...]]):
-    """Remove subscriptions. Outcome: for each filter whether it was there; or Fenced."""
+    """Remove subscriptions. Outcome: for each filter whether it was there; or Fenced.
+
+    through: see Discard.
+    """
 
     consumer_id: int
     incarnation: bytes
     filters: tuple[bytes, ...]
+    through: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,6 +249,8 @@ class Discard(Operation[LostBacklog | None]):
     reset_ms: the time, if the client did not ask for the deletion. Then a notice takes the place of
         the record (``notice_s``). With 0, none does.
     why: store a LostBacklog, if this cause has a code or the consumer has a backlog.
+    through: the last offset that the consumer is owed, if the router knows already that it is
+        gone. A batch appends its messages first, those from after this operation too.
 
     Outcome: that LostBacklog, None, or Fenced.
     """
@@ -253,6 +259,7 @@ class Discard(Operation[LostBacklog | None]):
     incarnation: bytes
     reset_ms: int = 0
     why: Cause | None = None
+    through: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -337,7 +337,9 @@ def unsubscribe(txn: WriteTxn, history: WriterState, op: Unsubscribe) -> tuple[b
     was_there: list[bool] = []
     with _online(txn, history, op) as (record, progress):
         subs = {unwanted: _subscription(txn, record, unwanted) for unwanted in op.filters}
-        reports.subscriptions_given_up(txn, history, record, progress.cursor, subs)
+        reports.subscriptions_given_up(
+            txn, history, record, progress.cursor, subs, through=op.through
+        )
         for unwanted in op.filters:
             before = subs.pop(unwanted, None)
             was_there.append(before is not None)
@@ -438,7 +440,7 @@ def detach_all(txn: WriteTxn, history: WriterState, now_ms: int) -> None:
 
 def discard(txn: WriteTxn, history: WriterState, op: Discard) -> LostBacklog | None:
     record = _owned(txn, history, op.consumer_id, op.incarnation)
-    _, lost = _delete(txn, history, record, op.why)
+    _, lost = _delete(txn, history, record, op.why, op.through)
     if op.reset_ms:
         _leave_notice(txn, history, record, _notice(op.why, lost), op.reset_ms)
     return lost
@@ -465,7 +467,11 @@ def expire(txn: WriteTxn, history: WriterState, op: Expire) -> tuple[Expired, ..
 
 
 def _delete(
-    txn: WriteTxn, history: WriterState, record: ConsumerRow, why: Cause | None
+    txn: WriteTxn,
+    history: WriterState,
+    record: ConsumerRow,
+    why: Cause | None,
+    through: int | None = None,
 ) -> tuple[tuple[bytes, ...], LostBacklog | None]:
     """Delete a consumer with all its rows. Returns its durable filters, and what it has lost."""
     history.acquired.pop(record.id, None)
@@ -474,9 +480,13 @@ def _delete(
         progress = progress_of(txn, history.journal, record)
     except RecordDamaged:
         progress = _forget_damaged_claims(txn, record)
-    lost = None if why is None else _lose(txn, history, record, progress, subs, why)
+    lost = (
+        None if why is None else _lose(txn, history, record, progress, subs, why, through=through)
+    )
     messages = 0 if lost is None else lost.messages
-    reports.consumer_deleted(txn, history, record, progress, subs, why=why, messages=messages)
+    reports.consumer_deleted(
+        txn, history, record, progress, subs, why=why, messages=messages, through=through
+    )
     bring_online(txn, history, progress, subs)
     history.journal.end(progress)
     history.pins.loosen(progress.claims.values())
@@ -517,12 +527,15 @@ def _lose(
     progress: ConsumerProgress,
     subs: Sequence[Subscription],
     why: Cause,
+    *,
+    through: int | None,
 ) -> LostBacklog | None:
-    messages = _count(txn, history, Tally(record, progress, subs, history.ends.head, why.at_ms))
+    last = history.ends.head if through is None else min(through, history.ends.head)
+    messages = _count(txn, history, Tally(record, progress, subs, last, why.at_ms))
     if not (messages or why.code):
         return None
     owner = backlog_owner_of(record, progress, subs)
     after, filters = (owner.after, owner.filters) if owner else (progress.cursor, ())
     cause = why.at_ms, why.kind, why.code, why.reason
-    lost = after, history.ends.head, messages, filters
+    lost = after, last, messages, filters
     return losses.add(txn, LostBacklog(record.client_id, *cause, *lost, why.publishers))

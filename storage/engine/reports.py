@@ -50,11 +50,13 @@ def consumer_deleted(
     *,
     why: Cause | None,
     messages: int,
+    through: int | None,
 ) -> None:
     """Report a consumer that is about to be deleted.
 
     why: None = the consumer has expired, and the operation has no cause.
     messages: how many messages the consumer is owed.
+    through: see ``storage.api.Discard``.
     """
     if get_u64(txn, Space.CLIENT, key_of(REPORTING)) is None:
         return
@@ -72,7 +74,7 @@ def consumer_deleted(
     if filters and (copies := _copies_of_groups(txn, progress)):
         messages_of = [(entry._replace(payload=b""), reason) for entry in copies]
         store_report(txn, history, MessagesDeleted(messages_of, [Debt(name, (), in_flight=(0,))]))
-    _drop_backlog(txn, history, debt, reason, claims=claims)
+    _drop_backlog(txn, history, debt, reason, claims=claims, through=through)
 
 
 def _copies_of_groups(txn: WriteTxn, progress: ConsumerProgress) -> list[Entry]:
@@ -104,12 +106,13 @@ def subscriptions_given_up(
     cursor: int,
     names: Collection[bytes],
     *,
-    denied_through: int | None = None,
+    through: int | None,
+    reason: str = "unsubscribed",
 ) -> None:
     """Keep the backlog of some subscriptions of a consumer, before they lose it.
 
     names: the filters of these subscriptions.
-    denied_through: they stay, and lose their backlog up to this offset. None = they are deleted.
+    through: they lose it up to this offset. None = until the router hears that they are gone.
     Raises RecordDamaged, before any change.
     """
     filters = receipt_filters(txn)
@@ -120,10 +123,8 @@ def subscriptions_given_up(
     name = name_of(record, subs)
     subs = from_cursor(subs, cursor, filters)
     debt = Debt(name, [sub if sub.filter in names else sub._replace(qos=0) for sub in subs])
-    if name and denied_through is None:
-        _drop_backlog(txn, history, debt, "unsubscribed")
-    elif name and denied_through is not None:
-        _drop_backlog(txn, history, debt, "forbidden", through=denied_through)
+    if name:
+        _drop_backlog(txn, history, debt, reason, through=through)
 
 
 def denied_backlogs(
@@ -146,7 +147,9 @@ def denied_backlogs(
     }
     if starts:
         through = max(starts.values())
-        subscriptions_given_up(txn, history, record, cursor, starts, denied_through=through)
+        subscriptions_given_up(
+            txn, history, record, cursor, starts, through=through, reason="forbidden"
+        )
 
 
 def _drop_backlog(
@@ -156,7 +159,7 @@ def _drop_backlog(
     reason: str,
     *,
     claims: Sequence[Claim] = (),
-    through: int = OPEN_ENDED,
+    through: int | None,
 ) -> None:
     """Make a dropped backlog. The subscriber still needs the same messages, so the index fits."""
     ends, subs = history.ends, debt.subscriptions
@@ -175,7 +178,7 @@ def _drop_backlog(
         next_claim=claims[-1].number + 1 if claims else 1,
         detached_ms=max(ends.seen_ms, 1),
         created_ms=ends.seen_ms,
-        qos0_after=through,
+        qos0_after=OPEN_ENDED if through is None else through,
         subscriptions=len(subs),
         login=reason.encode(),
     )
@@ -189,4 +192,4 @@ def _drop_backlog(
     take_offline(txn, history, progress, subs)
     replace_rows(txn, {}, indexes(record))
     txn.put(Space.CONSUMER, U64.pack(number), record.pack())
-    history.reports.append(DroppedBacklog(number, record.client_id, through == OPEN_ENDED))
+    history.reports.append(DroppedBacklog(number, record.client_id, through is None))

@@ -412,7 +412,8 @@ class Machine(RuleBasedStateMachine):
     def discard(self, data: st.DataObject) -> None:
         snapshot, incarnation = self.someone(data)
         reset_ms = data.draw(st.sampled_from([0, self.now_ms]), label="reset_ms")
-        self.add(Discard(snapshot.consumer.id, incarnation, reset_ms, WHY))
+        through = data.draw(st.none() | st.integers(0, self.appended), label="through")
+        self.add(Discard(snapshot.consumer.id, incarnation, reset_ms, WHY, through))
 
     @rule(client_id=st.sampled_from(CLIENTS), user=st.sampled_from(USERS))
     def assign(self, client_id, user):

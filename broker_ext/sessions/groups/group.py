@@ -178,7 +178,9 @@ class Group:
             self._unfollow()
             self.router.count(self.filter, -1)
             if not record.is_settled:
-                op = Unsubscribe(record.consumer_id, record.incarnation, (self.filter,))
+                op = Unsubscribe(
+                    record.consumer_id, record.incarnation, (self.filter,), self.committer.last
+                )
                 record.submit(op)
         self.discard_if_settled()
         if not record.consumer_id:
@@ -189,7 +191,7 @@ class Group:
         record = self.record
         if record.consumer_id and record.is_settled and not (self.durable or self.making.locked()):
             why = Cause("forgotten", 0, "last-member-left", self.committer.clock.now_ms())
-            record.delete(why, self.losses.deleted)
+            record.delete(why, self.losses.deleted, self.committer.last)
 
     def abandon(self) -> None:
         """Change nothing any more: another object continues from the record."""

@@ -360,10 +360,12 @@ class MemoryStore:
     def _record_loss(self, op: RecordLoss) -> None:
         self._put(self._tables.losses, len(self._tables.losses), op.lost)
 
-    def _lose(self, snapshot, why):
+    def _lose(self, snapshot, why, through=None):
         if why is None:
             return None
-        messages = self._queued(snapshot, why.at_ms).messages
+        head = self._tables.ends.head
+        through = head if through is None else min(through, head)
+        messages = self._queued(snapshot, why.at_ms, through=through).messages
         if not (messages or why.code):
             return None
         lost = LostBacklog(
@@ -373,7 +375,7 @@ class MemoryStore:
             why.code,
             why.reason,
             min([_position(snapshot), *_needs(snapshot)]),
-            self._tables.ends.head,
+            through,
             messages,
             _filters(snapshot),
             why.publishers,
@@ -537,7 +539,7 @@ class MemoryStore:
     def _discard(self, op: Discard) -> LostBacklog | None:
         snapshot = self._owned(op.consumer_id, op.incarnation)
         self._delete(snapshot)
-        lost = self._lose(snapshot, op.why)
+        lost = self._lose(snapshot, op.why, op.through)
         if op.reset_ms and notice_s(snapshot.consumer):
             self._leave_empty(snapshot.consumer, op.reset_ms, op.why, lost)
         return lost
