@@ -132,6 +132,7 @@ class Broker:
             self.store, self.clock, head=log_state.head, bytes_max=settings.commit_bytes_max
         )
         self.committer.timeline = opened.timeline
+        self.committer.is_replicated = self.cluster is not None
         self.committer.on_health = self._note_health
         if opened.is_nearly_full:
             self.committer.note_space(is_nearly_full=True)

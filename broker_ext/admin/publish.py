@@ -78,7 +78,7 @@ async def publish(  # noqa: PLR0913 - each is a key of the request
         name, content, qos, retain=retain, expires_ms=expires_ms, properties=properties
     )
     is_logged = audience.log and committer.last >= offset
-    if is_stored or is_logged:
+    if is_stored or is_logged or (qos and committer.confirm_ownership()):
         committed = asyncio.Event()
         committer.after(committed.set)
         await committed.wait()

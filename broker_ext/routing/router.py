@@ -332,7 +332,7 @@ class Router:
         """Publish a message of the broker or a plugin, and wait until it is safe."""
         if (shared_log := self.log_for(topic)) is not None:
             await shared_log.publish(Entry(0, topic, payload, qos))
-        elif self.publish(topic, payload, qos):
+        elif self.publish(topic, payload, qos) or (qos and self.committer.confirm_ownership()):
             await self._committed()
 
     def retain(self, topic: bytes, payload: bytes, qos: int) -> bool:
@@ -352,7 +352,9 @@ class Router:
         if shared_log is not None:
             changes = bool(payload) or topic in self.retained.messages
             await shared_log.retain(Entry(0, topic, payload, qos))
-        elif changes := self.retained.keep(topic, payload, qos):
+            return changes
+        changes = self.retained.keep(topic, payload, qos)
+        if changes or self.committer.confirm_ownership():
             await self._committed()
         return changes
 

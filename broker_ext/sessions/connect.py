@@ -127,6 +127,8 @@ class Registry:
         """The connections whose CONNECT may have changed something, and is not answered."""
         self._none_taking = asyncio.Event()
         self._lines: dict[bytes, asyncio.Future[None]] = {}
+        self._unchecked: set[int] = set()
+        """The sessions that have resumed unchecked since the start."""
 
     def clean_up(self, gone: Expired, reason_string: ReasonString) -> None:
         """Clean up after the stored session of a client that is offline was deleted."""
@@ -461,6 +463,9 @@ class Registry:
         self._note(packet.client_id, finding, present=present)
         needs_bind = finding.verdict is Verdict.REBIND
         session = Session(self.parts, request, snapshot, needs_bind=needs_bind)
+        if needs_bind and session.consumer_id not in self._unchecked:  # later ids are its own
+            self._unchecked.add(session.consumer_id)
+            session.publisher.forget_packet_ids()
         reason_string = NO_REASON_STRING
         if was_reset:
             reason_string = self.losses.why_gone(snapshot)

@@ -68,6 +68,8 @@ class Publisher:
                 properties=properties,
                 saves_packet_id=qos == 2 and self.record is not None,
             )
+            if qos and not stored:  # a new owner may have subscribers that this one lacks
+                stored = self.router.committer.confirm_ownership()
         if qos == 0:
             return
         if qos == 1:
@@ -117,6 +119,16 @@ class Publisher:
             self.router.metrics.refused_quota += 1
             return Reason.QUOTA_EXCEEDED
         return Reason.NO_MATCHING_SUBSCRIBERS if audience.is_empty else 0
+
+    def forget_packet_ids(self) -> None:
+        """Delete the packet ids of a session that resumes unchecked.
+
+        A backup lacks the PUBRELs that followed it. An id that stayed would hide the next message
+        that uses it, which is worse than a message that comes twice.
+        """
+        assert self.record is not None
+        while self.inbound:
+            self.record.release_inbound(self.inbound.pop())
 
     def pubrel(self, packet_id: int) -> None:
         """Answer a PUBREL, also one with an unknown packet id [MQTT-4.3.3-2]."""

@@ -36,7 +36,6 @@ class RecordEffects:
     joined: a bit for each shard that has written to the log.
     own_through: see ``LogPosition``.
     retained_limits: likewise. It is replaced, not changed.
-    is_restored: the store is an older one than the last process had.
     has_fenced: a record of this process is in the log, so no earlier process can write.
     on_moved: is called after each record, with whether it has changed the seats.
     on_given_up: is called with a shard that is given up.
@@ -54,7 +53,6 @@ class RecordEffects:
     joined: int = 0
     own_through: int = 0
     retained_limits: dict[int, int] = field(default_factory=dict)
-    is_restored: bool = False
     has_fenced: bool = False
     _own_read: int = 0
     """Like ``own_through``, but it may be a fragment."""
@@ -143,10 +141,7 @@ class RecordEffects:
         self._own_read = number
         if contents is not None:
             self.own_through = number
-            # A restored store lacks the PUBRELs that followed. An id that came back would drop the
-            # next message that uses it, which is worse than a message that comes twice.
-            if is_of_this_process or not self.is_restored:
-                self._store_packet_ids(contents)
+            self._store_packet_ids(contents)
             for client_id, incarnation in contents.wills:
                 self.broker.wills.published(client_id, incarnation)
             self.outgoing.written(contents.outgoing)

@@ -155,7 +155,6 @@ class LogMembership:
         reader = SharedLogReader(stream, effects.codec, broker.committer, effects, pace)
         self._reader, self._ahead = reader, LookAhead(stream, reader, effects)
         reader.on_left = self._ahead.pushed
-        effects.is_restored = self._is_restored
         effects.on_given_up = reader.forget_fragments
         self._writer.on_stored = reader.note_stored
         self._exchange = StateExchange(stream, effects.codec, broker.retained, self._state)

@@ -13,6 +13,8 @@ Rule 4. The bytes that wait for the disk are bounded. Above ``bytes_max`` a conn
 Rule 5. After a commit for several clients, the next batch *gathers*: it stays open for some turns
         of the loop, so that work which is in flight gets in. Nothing sleeps: on an idle loop this
         takes microseconds.
+Rule 6. The owner of a cluster may have been replaced without knowing it. Only a commit shows that
+        it has not, so an answer that stores nothing needs one, too (``confirm_ownership``).
 
 Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
 caller has an answer of its own for that (``retry=False``: CONNECT, SUBSCRIBE) leave the batch and
@@ -109,6 +111,7 @@ class _Open:
         "after",
         "appended_bytes",
         "barriers",
+        "confirms_ownership",
         "done",
         "entries",
         "ops",
@@ -125,6 +128,7 @@ class _Open:
         self.barriers: list[asyncio.Future[None]] = []
         self.participants: dict[Participant, None] = {}
         self.appended_bytes = 0
+        self.confirms_ownership = False
 
     @property
     def is_one_message_write(self) -> bool:
@@ -184,6 +188,8 @@ class Committer:
 
     deleted_through = 0
     """``since`` may return messages up to this offset that a limit has deleted."""
+    is_replicated = False
+    """The store is that of a cluster."""
 
     def __init__(self, store: Store, clock: Clock, *, head: int, bytes_max: int = 16 << 20) -> None:
         self.store = store
@@ -370,6 +376,16 @@ class Committer:
             self.commit_soon()
         return batch
 
+    def confirm_ownership(self) -> bool:
+        """In a cluster, have the open batch committed even if it stays empty (rule 6).
+
+        Returns whether the caller has to wait for that commit.
+        """
+        if self.is_replicated:
+            self.open_batch.confirms_ownership = True
+            self.open_batch.appended_bytes += ENTRY_OVERHEAD_BYTES  # its answer waits (rule 4)
+        return self.is_replicated
+
     def commit_soon(self) -> None:
         """Close the open batch at the end of this turn of the loop, or when the store is free."""
         if self._is_due or self._closed:
@@ -431,7 +447,7 @@ class Committer:
         if batch.participants:  # they joined while others were collected
             self.open_batch.participants = batch.participants
             self.commit_soon()
-        if not (batch.entries or batch.ops):
+        if not (batch.entries or batch.ops or batch.confirms_ownership):
             self._run_after(batch)
             if self._committing is None and not self._is_due:
                 self._idle.set()

@@ -22,18 +22,6 @@ def _no_local_changed(finding, evidence):
     )
 
 
-def _cut_off_owner_acknowledges(finding, evidence):
-    """An owner that was succeeded, and has not noticed, acknowledges a message that it need not
-    store. A client that has meanwhile subscribed at the new owner never gets it."""
-    message, time = finding.message, evidence.time
-    return (
-        finding.rule in ("lost", "no-receipt")
-        and message is not None
-        and message.last_link is message.link
-        and time.next_up(time.next_down(message.link.opened)) < message.sent
-    )
-
-
 def _wider_filter_beside_own_ones(finding, evidence):
     """A remote broker has refused the filter that covers a bridge's patterns, and later grants it.
     Until the bridge has removed their own filters, a message may come through both."""
@@ -71,26 +59,11 @@ def _receipts_overrun_a_reader_of_shards(finding, evidence):
     return finding.rule == "needless-reset" and is_reader and has_receipts and _has_shards(evidence)
 
 
-def _restore_revives_packet_ids(finding, evidence):
-    """A shard is restored, and a publisher that reuses its packet ids loses new QoS 2 messages.
-    The backup seems to have had ids that were released after it."""
-    message = finding.message
-    return (
-        finding.rule == "lost"
-        and message is not None
-        and message.qos == 2
-        and bool(evidence.time.restores_in(0, message.sent))
-        and _has_shards(evidence)
-    )
-
-
 KNOWN = {
     "no-local-changed": _no_local_changed,
-    "cut-off-owner-acknowledges": _cut_off_owner_acknowledges,
     "wider-filter-beside-own-ones": _wider_filter_beside_own_ones,
     "fetch-skips-a-newer-value": _fetch_skips_a_newer_value,
     "receipts-overrun-a-reader-of-shards": _receipts_overrun_a_reader_of_shards,
-    "restore-revives-packet-ids": _restore_revives_packet_ids,
 }
 
 

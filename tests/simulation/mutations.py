@@ -27,16 +27,17 @@ from broker_ext.routing.rules import Newest
 from broker_ext.sessions import connack, subscriptions
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Group
+from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.shards import backups
 from broker_ext.shards.ahead import LookAhead
 from broker_ext.shards.delivery import LogDelivery
-from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.membership import LogMembership
 from broker_ext.shards.pacing import CatchUpPace
 from broker_ext.shards.polls import Polls
 from broker_ext.shards.shard import Shard
+from storage.commit.committer import Committer
 from storage.engine.backlogs import BacklogCount, Tally
 from storage.engine.compaction import _Pruning
 from storage.engine.filter_state import FilterLoss, FilterState
@@ -254,11 +255,8 @@ MUTATIONS = {
     "backup-leaves-the-shared-log-out": Mutation(
         replaced(backups, "back_up_log", lambda *_: True), "lost", "backups", "shards"
     ),
-    "restored-shard-revives-packet-ids": Mutation(
-        source(RecordEffects, "_take_own", "or not self.is_restored", "or True"),
-        "lost-beside-restore",
-        "backups",
-        "shards",
+    "backup-keeps-released-packet-ids": Mutation(
+        replaced(Publisher, "forget_packet_ids", lambda _: None), "lost", "backups", "shards"
     ),
     "shard-that-was-given-up-resumes-sessions": Mutation(
         replaced(LogMembership, "confirm", _nothing), "present-with-gap", "give_up", "shards"
@@ -277,6 +275,9 @@ MUTATIONS = {
     ),
     "shards-do-not-ask-for-subscribers": Mutation(
         replaced(Polls, "ask", lambda *_: None), "no-receipt", "receipts", "shards"
+    ),
+    "cut-off-owner-acknowledges": Mutation(
+        replaced(Committer, "confirm_ownership", lambda _: False), "lost", "partitions", "cluster"
     ),
     "owner-commits-without-the-log": Mutation(
         source(
