@@ -24,17 +24,19 @@ def told(client):
 
 
 @pytest.mark.promise("P5")
-async def test_qos_2_of_a_publish_only_session_arrives_once_across_a_restore(broker):
+@pytest.mark.parametrize("dup", [False, True])
+async def test_packet_id_of_a_backup_hides_no_later_message(broker, dup):
     await broker.sleeper(b"backend", (b"t", 2))
     sensor = await broker.connect(b"sensor")
-    sensor.publish(b"t", b"once", 2, packet_id=7)
+    sensor.publish(b"t", b"in the backup", 2, packet_id=7)
     await sensor.next(Pubrec)
     await restore(broker)
-    sensor = await broker.connect(b"sensor")
-    sensor.publish(b"t", b"once", 2, packet_id=7, dup=True)
-    await sensor.next(Pubrec)
-    assert await broker.history() == [b"once"]
-    assert sensor.connack.session_present
+    for is_repeated in (dup, True):  # the new one counts once
+        sensor = await broker.connect(b"sensor")
+        assert sensor.connack.session_present
+        sensor.publish(b"t", b"later", 2, packet_id=7, dup=is_repeated)
+        await sensor.next(Pubrec)
+    assert await broker.history() == [b"in the backup", b"later"]
 
 
 async def test_an_unchecked_resume_is_told_until_the_client_has_answered(broker):
