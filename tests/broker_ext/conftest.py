@@ -69,6 +69,7 @@ NOT_AGAIN = {
     "test_a_group_of_another_generation_goes_on_and_is_bound",
     "test_a_group_whose_record_was_left_out_by_a_repair_begins_again",
     "test_an_unchecked_resume_is_told_until_the_client_has_answered",
+    "test_packet_id_of_a_backup_hides_no_later_message",
     # it needs a read to return more than one block
     "test_own_and_shared_deliveries_take_turns_in_a_full_window",
     # they take seconds, and store no message
