@@ -61,7 +61,7 @@ class ConnectionSet:
     connections: all open connections, also those before their CONNECT.
     unauthenticated: limits the memory of connections before their CONNACK.
     failures: the failed logins of each address.
-    publishers: who publishes most.
+    counted: ``publishers``, without what the open connections have not added yet.
     names: interns topic names, so that there is one object for each topic.
     timers: the timeouts of all connections.
     traffic: the counters for ``$SYS``. None = traffic is not counted.
@@ -77,7 +77,7 @@ class ConnectionSet:
         self.connections: set[Connection] = set()
         self.unauthenticated = UnauthenticatedConnections()
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
-        self.publishers = Publishers(clock.now_ms())
+        self.counted = Publishers(clock.now_ms())
         self.names = TopicNames()
         self.timers = Wheel(clock)
         self.traffic: Traffic | None = None
@@ -97,6 +97,14 @@ class ConnectionSet:
         if rate not in self._budgets:
             self._budgets[rate] = PublishBudget(rate)
         return self._budgets[rate]
+
+    @property
+    def publishers(self) -> Publishers:
+        """Who publishes most. This asks each connection."""
+        for connection in self.connections:
+            if connection.inbound is not None:
+                connection.inbound.count_published()
+        return self.counted
 
     def flush_soon(self, flush: Callable[[], None]) -> None:
         """Flush a connection after this turn of the loop. One callback serves all of them."""

@@ -82,9 +82,10 @@ class Inbound:
         "_connection",
         "_denied",
         "_metrics",
-        "_publishers",
         "_reauthenticating",
         "_session",
+        "_uncounted",
+        "_uncounted_bytes",
         "_undecided",
         "inbox",
     )
@@ -96,7 +97,7 @@ class Inbound:
         self._session = session
         self._committer = registry.committer
         self._metrics = registry.metrics
-        self._publishers = connection.connection_set.publishers
+        self._uncounted = self._uncounted_bytes = 0
         self._denied: tuple[bytes, ...] = ()
         self._reauthenticating: asyncio.Task[None] | None = None
         self._undecided: Undecided | None = None
@@ -161,6 +162,7 @@ class Inbound:
         If the client has sent DISCONNECT, its will is not published, whatever came between
         [MQTT-3.14.4-3].
         """
+        self.count_published()
         inbox = self.inbox
         if inbox is None:
             return end
@@ -176,6 +178,13 @@ class Inbound:
         return end
 
     # ----------------------------------------------------------------------------------- PUBLISH
+
+    def count_published(self) -> None:
+        """Add the client's messages since the last call to ``ConnectionSet.counted``."""
+        if self._uncounted:
+            counted = self._connection.connection_set.counted
+            counted.count(self._session.client_id, b"", self._uncounted_bytes, self._uncounted)
+            self._uncounted = self._uncounted_bytes = 0
 
     def _publish(self, packet: Publish) -> None:
         """Hand a message to the session, or answer why it is not taken."""
@@ -202,7 +211,8 @@ class Inbound:
             forwarded = properties.forwarded()
         self._metrics.published += 1
         connection.published += 1
-        self._publishers.count(self._session.client_id, topic, len(payload))
+        self._uncounted += 1
+        self._uncounted_bytes += len(payload)
         self._session.publisher.receive(
             topic,
             payload,

@@ -51,15 +51,15 @@ class Publishers:
         """When the oldest period began."""
         return self._begins_ms[0]
 
-    def count(self, client_id: bytes, topic: bytes, size: int) -> None:
-        """Count a message."""
+    def count(self, client_id: bytes, topic: bytes, size: int, messages: int = 1) -> None:
+        """Count messages, whose payloads have this size together."""
         published = self._present.get(client_id)
         if published is None:
             if len(self._present) >= COUNTED_MAX:
                 self._present = _heavy(self._present)
             published = self._present[client_id] = PublisherTotal(client_id, topic)
         published.topic = topic
-        published.messages += 1
+        published.messages += messages
         published.bytes += size
 
     def turn(self, now_ms: int) -> None:
