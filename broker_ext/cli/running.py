@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 from collections.abc import Iterator, Mapping
+from time import strftime
 from typing import Any, TextIO
 
 import typer
@@ -21,7 +22,7 @@ from amqtt.broker import Broker
 
 from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
 from broker_ext.config.settings import read_settings
-from broker_ext.metrics.events import Event
+from broker_ext.metrics.events import Event, LineWriter
 from broker_ext.plugin.amqtt_config import honour_listeners
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.process import calm_collector, claim_process
@@ -32,7 +33,7 @@ OPEN_FILES_MAX = 1 << 20  # some systems have a hard limit of 2**63 and tables s
 logger = logging.getLogger("amqtt_durable")
 
 
-class LogWriter(logging.StreamHandler[TextIO]):
+class LogWriter(logging.StreamHandler[TextIO], LineWriter):
     """Writes the log lines of one turn of the event loop together, and other lines at once.
 
     Each write lets another thread run, which costs the loop 0.1 ms for each client that connects.
@@ -47,10 +48,11 @@ class LogWriter(logging.StreamHandler[TextIO]):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            self._lines.append(f"{self.format(record)}\n")
+            line = self.format(record)
         except Exception:  # noqa: BLE001 - as every handler: a wrong line must not stop the broker
             self.handleError(record)
             return
+        self._lines.append(f"{line}\n")
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
@@ -58,6 +60,16 @@ class LogWriter(logging.StreamHandler[TextIO]):
             return
         if len(self._lines) == 1:
             loop.call_soon(self.flush)
+
+    def write_line(self, logger: str, level: int, message: str, wall_ms: int) -> bool:
+        """Called in the event loop."""
+        if type(self.formatter) is not _TextLines or self.lock is None:
+            return False
+        with self.lock:
+            self._lines.append(f"{self.formatter.line(logger, level, message, wall_ms)}\n")
+            if len(self._lines) == 1:
+                asyncio.get_running_loop().call_soon(self.flush)
+        return True
 
     def flush(self) -> None:
         self.acquire()
@@ -94,12 +106,16 @@ class _TextLines(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         if record.exc_info or record.exc_text or record.stack_info:
             return super().format(record)
-        second, time = self._second
-        if second != int(record.created):
-            time = self.formatTime(record, self.default_time_format)
-            self._second = int(record.created), time
-        source, message = f"{record.name}{self._shard}", record.getMessage()
-        return f"{time},{int(record.msecs):03} {record.levelname} {source}: {message}"
+        wall_ms = int(record.created) * 1000 + int(record.msecs)
+        return self.line(record.name, record.levelno, record.getMessage(), wall_ms)
+
+    def line(self, logger: str, level: int, message: str, wall_ms: int) -> str:
+        """Return a line without a traceback."""
+        second, ms = divmod(wall_ms, 1000)
+        if second != self._second[0]:
+            self._second = second, strftime("%Y-%m-%d %H:%M:%S", self.converter(second))
+        source = f"{logging.getLevelName(level)} {logger}{self._shard}"
+        return f"{self._second[1]},{ms:03} {source}: {message}"
 
 
 class _JsonLines(logging.Formatter):

@@ -42,42 +42,44 @@ class Timer:
     def limit(self, seconds: float) -> None:
         """Set a deadline that the client's packets do not move."""
         self.deadline_s = self.wheel.clock.monotonic() + seconds
-        self.check_at(0)
+        if self._slot is not self.wheel.next_turn:
+            self._move(self.wheel.next_turn)
 
     def restart_keep_alive(self) -> None:
         """Count the client's silence from now on."""
         self.heard = self.wheel.tick
-        self.check_at(0)
+        if self._slot is not self.wheel.next_turn:
+            self._move(self.wheel.next_turn)
 
     def check_at(self, time_s: float) -> None:
-        """Set when ``check`` is called.
+        """Set when ``check`` is called. inf = never."""
+        self._move(self.wheel.slot(int(time_s)) if time_s < inf else None)
 
-        time_s: 0 = at the next turn of the wheel, inf = never.
-        """
-        is_due = time_s < inf and self.check is not None
-        slot = self.wheel.slot(int(time_s)) if is_due else None
-        if slot is self._slot:  # as at each step of a short connection
-            return
+    def _move(self, slot: set[Timer] | None) -> None:
         if self._slot is not None:
             self._slot.discard(self)
             if not self._slot:
                 self._slot.clear()  # frees its table: the slot stays for up to 27 hours
-        self._slot = slot
-        if slot is not None:
-            slot.add(self)
+        self._slot = slot if self.check is not None else None
+        if self._slot is not None:
+            self._slot.add(self)
 
     def stop(self) -> None:
         """Leave the wheel for good."""
         self.check = None
-        self.check_at(inf)
+        self._move(None)
 
 
 class Wheel:
-    """The timers of one broker."""
+    """The timers of one broker.
+
+    next_turn: the timers whose times have changed. A short connection is never anywhere else.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.tick = Tick()
+        self.next_turn: set[Timer] = set()
         self._slots: dict[int, set[Timer]] = {}
         self._seconds: list[int] = []  # a heap of the keys of _slots
 
@@ -92,7 +94,7 @@ class Wheel:
     def turn(self, now_s: float) -> None:
         """Check the timers that are due."""
         self.tick.ended_s = now_s
-        due: list[Timer] = []
+        due, self.next_turn = list(self.next_turn), set()
         while self._seconds and self._seconds[0] <= now_s:
             due += self._slots.pop(heappop(self._seconds))
         try:

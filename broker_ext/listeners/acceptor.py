@@ -15,9 +15,8 @@ import resource
 import socket
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeAlias
-
-from storage.system.tasks import spawn
 
 log = logging.getLogger("amqtt_durable.connection")
 
@@ -57,11 +56,18 @@ async def bind(host: str | None, port: int, *, is_shared: bool = False) -> list[
 
 
 class _ClientSocket(socket.socket):
-    """Its family and type are numbers. To make their enums takes 25 calls for each client."""
+    """Its family and type are numbers. To make their enums takes 25 calls for each client.
 
-    __slots__ = ()
+    peer: what ``accept`` has returned. To ask again would let another thread run.
+    """
+
+    __slots__ = ("peer",)
+    peer: Any
     family = socket.SocketType.family  # type: ignore[assignment]
     type = socket.SocketType.type  # type: ignore[assignment]
+
+    def getpeername(self) -> Any:
+        return self.peer
 
 
 class SharedSocket(socket.socket):
@@ -97,7 +103,7 @@ class Acceptor:
         self.sockets = sockets
         self._handler = handler
         self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
         for one in sockets:
             one.setblocking(False)
             one.listen(BACKLOG)
@@ -139,24 +145,29 @@ class Acceptor:
         family = listening.family
         for taken in range(AT_ONCE):
             try:
-                descriptor, _ = listening._accept()  # type: ignore[attr-defined]  # noqa: SLF001
+                descriptor, peer = listening._accept()  # type: ignore[attr-defined]  # noqa: SLF001
             except (BlockingIOError, ConnectionAbortedError):
                 return taken
             client = _ClientSocket(family, socket.SOCK_STREAM, 0, descriptor)
+            client.peer = peer
             if has_capacity(client):
                 client.setblocking(False)
-                task = spawn(self._handle(client))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                self._tasks[client] = self._loop.create_task(self._handle(client))
             else:
                 client.close()
         return AT_ONCE
 
     async def _handle(self, client: socket.socket) -> None:
+        """A task with callbacks for its end would cost each client two more calls of the loop."""
         try:
             await self._handler(client)
         except (OSError, asyncio.CancelledError):  # the client left, or the acceptor closed
             client.close()
+        except Exception:
+            log.critical("a client could not be taken", exc_info=True)
+            client.close()
+        finally:
+            del self._tasks[client]
 
     def close(self) -> None:
         """Stop accepting, and end the handlers that still run. Idempotent."""
@@ -164,11 +175,17 @@ class Acceptor:
             self._loop.remove_reader(one)
             one.close()
         self.sockets = []
-        for task in self._tasks:
+        for client, task in self._tasks.items():
             task.cancel()
+            task.add_done_callback(partial(self._close_unhandled, client))
+
+    def _close_unhandled(self, client: socket.socket, _task: object) -> None:
+        """A task that is cancelled before its first step runs nothing of ``_handle``."""
+        if self._tasks.pop(client, None) is not None:
+            client.close()
 
     async def wait_closed(self) -> None:
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
 
 def has_capacity(client: socket.socket) -> bool:

@@ -102,6 +102,29 @@ class Event(NamedTuple):
         return line
 
 
+class LineWriter(logging.Handler):
+    """A handler that can write a line without a log record, which costs more than the rest of an
+    event. It is asked to only while no other handler or filter would see the record."""
+
+    def write_line(self, logger: str, level: int, message: str, wall_ms: int) -> bool:
+        """Write what the record would become. Returns False if that takes a record."""
+        raise NotImplementedError
+
+
+def _only_writer(logger: logging.Logger) -> LineWriter | None:
+    """Return the root's handler, if it is a LineWriter and nothing else sees a logger's records."""
+    if logger.filters:
+        return None
+    while logger.parent is not None:
+        if logger.handlers or not logger.propagate:
+            return None
+        logger = logger.parent
+    writer = logger.handlers[0] if len(logger.handlers) == 1 else None
+    if isinstance(writer, LineWriter) and not (writer.filters or writer.level):
+        return writer
+    return None
+
+
 class Events:
     """The newest events of one broker.
 
@@ -138,16 +161,23 @@ class Events:
             )
         event = Event(number, self._clock.now_ms(), kind, client, name, address, version, about)
         numbers = self._keep(event)
-        level = logging.DEBUG if self._floods(event, numbers) else LEVELS[kind]
+        floods = len(numbers) > LINES_MAX and self._floods(event, numbers)
+        level = logging.DEBUG if floods else LEVELS[kind]
         if logger.isEnabledFor(level):
-            # Logger.log would walk the stack for the caller, twice per reconnect.
-            record = logger.makeRecord(logger.name, level, __name__, 0, str(event), (), None)
-            record.event = event
-            logger.handle(record)
+            self._log(logger, level, event)
         self.problems.observe(event)
         if self._added is not None:
             self._added.set()
             self._added = None
+
+    def _log(self, logger: logging.Logger, level: int, event: Event) -> None:
+        message, writer = str(event), _only_writer(logger)
+        if writer and writer.write_line(logger.name, level, message, self._clock.wall_ms()):
+            return
+        # Logger.log would walk the stack for the caller, twice per reconnect.
+        record = logger.makeRecord(logger.name, level, __name__, 0, message, (), None)
+        record.event = event
+        logger.handle(record)
 
     def _keep(self, event: Event) -> list[int]:
         """Keep an event, and return the numbers of all kept events of its source."""
@@ -170,9 +200,9 @@ class Events:
     def _floods(self, event: Event, numbers: list[int]) -> bool:
         """Return whether an event is one too many for the log.
 
-        numbers: The numbers of the kept events of the same source.
+        numbers: The numbers of the kept events of the same source, more than LINES_MAX.
         """
-        if len(numbers) <= LINES_MAX or event.number % LINES_MAX == 0:
+        if event.number % LINES_MAX == 0:
             return False
         return event.at_ms - self._kept[numbers[-LINES_MAX - 1]].at_ms < MINUTE_MS
 

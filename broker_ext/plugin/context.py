@@ -34,6 +34,8 @@ OFFLINE_SHOWN_MAX: Final = 100
 """Offline sessions that ``context.sessions`` keeps showing, about 1 kB each; the stored ones are
 not limited by it. amqtt shows all of them for ever, which costs memory for each."""
 
+_NO_HANDLER: Final = HandlerView(None)
+
 
 class Context:
     """Replaces what the plugin contexts of one broker call and read."""
@@ -159,7 +161,7 @@ class Context:
         if shown is not None:
             if shown is not view:
                 return  # taken over: the newer connection is shown
-            self._amqtt_broker._sessions[client_id] = (view, HandlerView(None))
+            self._amqtt_broker._sessions[client_id] = (view, _NO_HANDLER)
         if not kept:
             self._left.append(view)
             return
@@ -175,7 +177,7 @@ class Context:
         view.client_id = client_id
         view.disconnect()
         self.show_offline(view, kept=True)
-        return HandlerView(None), view
+        return _NO_HANDLER, view
 
     async def _monitor(self) -> None:
         """Replace amqtt's monitor, which looks through all online clients once a second."""
@@ -276,8 +278,10 @@ def _index(
     no scan.
     """
     serial = view.shown.get(topic_filter)
-    if serial is None:
+    if serial is None or not shown:
         return None
+    if shown[-1][0] is view:  # the only one, or it has just connected
+        return len(shown) - 1
     index = bisect_left(
         shown, serial, key=lambda one: getattr(one[0], "shown", {}).get(topic_filter, 0)
     )

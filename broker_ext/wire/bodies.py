@@ -208,8 +208,8 @@ def _read_connect(fields: Fields, version: int) -> Connect:
         payload = fields.binary()
         will = ConnectWill(topic, payload, flags >> 3 & 3, flags & 32 == 32, will_properties)
     # in MQTT 3.1 the packet may end before a name or password that its flags announce
-    username = fields.text() if flags & 128 and (fields or version > 3) else None  # [MQTT-3.1.3-11]
-    password = fields.binary() if flags & 64 and (fields or version > 3) else None
+    username = fields.text() if flags & 128 and (version > 3 or fields) else None  # [MQTT-3.1.3-11]
+    password = fields.binary() if flags & 64 and (version > 3 or fields) else None
     return Connect(
         version, client_id, flags & 2 == 2, keep_alive_s, username, password, will, properties
     )
@@ -399,7 +399,7 @@ def _write_suback(packet: Suback, version: int) -> bytes:
     head = packet_id(packet.packet_id)
     head += _write_properties(packet.properties, kinds.SUBACK, version)
     reasons = packet.reasons
-    if max(reasons, default=0) <= 2:  # all are granted
+    if not reasons.strip(b"\0\1\2"):  # all are granted
         return head + reasons
     if version < 5:
         reasons = reasons.translate(_ONE_FAILURE)

@@ -287,6 +287,8 @@ class Decoder:
 
         (0, 0) while the length is not whole.
         """
+        if pos + 1 < len(data) and data[pos + 1] < 128:
+            return data[pos + 1], pos + 2
         length = 0
         for index, byte in enumerate(data[pos + 1 : pos + 5]):
             length |= (byte & 127) << 7 * index

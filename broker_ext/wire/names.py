@@ -12,6 +12,9 @@ NAMES_MAX: Final = 65_536
 NAMES_BYTES_MAX: Final = 8 * 1024 * 1024
 """Bytes of topic names kept: one name may be 65,535 bytes, so a count alone bounds nothing."""
 
+# as numbers: to look for bytes in bytes raises and clears a TypeError, which takes ten times longer
+_PLUS, _HASH = b"+#"
+
 _CONTROL_CHARACTER: Final = re.compile(
     rb"[\x01-\x1f\x7f]|\xc2[\x80-\x9f]"  # C0, DEL, C1
     rb"|\xef\xb7[\x90-\xaf]"  # U+FDD0 to U+FDEF
@@ -34,7 +37,7 @@ def check_text(text: bytes) -> None:
     except UnicodeDecodeError:
         # [MQTT-1.5.3-1]; from None: the cause carries the bytes that a log must not show
         raise MalformedPacket("a string is not UTF-8", "MQTT-1.5.3-1") from None
-    if b"\0" in text:
+    if 0 in text:
         raise MalformedPacket("a string contains U+0000", "MQTT-1.5.3-2")
 
 
@@ -43,7 +46,7 @@ def check_topic(topic: bytes) -> None:
     check_text(topic)
     if not topic:
         raise MalformedPacket("a topic name is empty", "MQTT-4.7.3-1", Reason.TOPIC_NAME_INVALID)
-    if b"+" in topic or b"#" in topic:
+    if _PLUS in topic or _HASH in topic:
         what = "a topic name contains a wildcard"
         raise MalformedPacket(what, "MQTT-3.3.2-2", Reason.TOPIC_NAME_INVALID)
 
@@ -55,7 +58,7 @@ def valid_filter(filter: bytes) -> bool:  # noqa: A002 - the specification's nou
     """
     if not filter:
         return False
-    if b"#" not in filter and b"+" not in filter:
+    if _HASH not in filter and _PLUS not in filter:
         return True
     *parents, last = filter.split(b"/")
     if any(b"#" in level or (b"+" in level and level != b"+") for level in parents):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,8 +20,10 @@ from broker_ext.cli.configuration import (
     root_cause,
     serving_config,
 )
-from broker_ext.cli.running import LogWriter
+from broker_ext.cli.running import LogWriter, set_up_logging
 from broker_ext.config.validation import BindAddress, parse_bind
+from broker_ext.metrics.events import Events
+from storage.system.clock import SystemClock
 
 FILE_AUTH = "amqtt.plugins.authentication.FileAuthPlugin"
 
@@ -283,6 +286,35 @@ def test_the_log_lines_of_one_turn_of_the_loop_are_written_together() -> None:
     writer.flush()  # as logging does at the end of the process
     say("six")
     assert "".join(written).split() == ["one", "two", "three", "four", "five", "six"]
+
+
+@pytest.mark.parametrize("name", ["", "amqtt_durable", "amqtt_durable.events"])
+async def test_an_event_is_the_same_line_with_and_without_another_handler(
+    name, monkeypatch, capsys
+) -> None:
+    for flag in ("logThreads", "logProcesses", "logMultiprocessing"):
+        monkeypatch.setattr(logging, flag, getattr(logging, flag))
+    monkeypatch.setattr("atexit.register", lambda _: None)
+    root, ours = logging.getLogger(), logging.getLogger("amqtt_durable")
+    levels, records = (root.level, ours.level), []
+    other = logging.Handler()
+    other.emit = records.append
+    events = Events(SystemClock())
+    with monkeypatch.context() as patched:
+        patched.setattr(root, "handlers", [])
+        set_up_logging(None, shard=3)
+        events.add("connected", b"a", session="new")
+        logger = logging.getLogger(name)
+        patched.setattr(logger, "handlers", [*logger.handlers, other])
+        events.add("connected", b"a", session="new")
+        await asyncio.sleep(0)
+    root.setLevel(levels[0])
+    ours.setLevel(levels[1])
+    line = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} INFO amqtt_durable.events \[shard 3\]: "
+    assert re.fullmatch(
+        f"({line}connected client='a' session='new'\n){{2}}", capsys.readouterr().err
+    )
+    assert [record.event.number for record in records] == [2]
 
 
 def test_a_log_that_nobody_reads_is_no_fault_of_the_loop(tmp_path: Path) -> None:
