@@ -20,8 +20,7 @@ from broker_ext.config.settings import Settings
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.retention.urgency import DAY_MS, NEAR, BacklogSize
-from broker_ext.sinks.sink import SINK_PREFIX
-from storage.api import GROUP, LogState, LostBacklog
+from storage.api import GROUP, SINK_PREFIX, LogState, LostBacklog
 from storage.api.errors import RecordDamaged
 
 RECENT_MAX: Final = 20

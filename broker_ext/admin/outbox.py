@@ -16,8 +16,7 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private import plain_topic
-from broker_ext.sinks.sink import SINK_PREFIX
-from storage.api import Store
+from storage.api import SINK_PREFIX, Store
 from storage.api.errors import MessageDamaged, ReissueRefused
 from storage.api.outbox import (
     FOREVER_MS,

@@ -37,6 +37,7 @@ from broker_ext.routing.router import Router
 from broker_ext.sinks.dispatcher import Destination, Dispatcher
 from broker_ext.sinks.record import SinkRecord
 from storage.api import (
+    SINK_PREFIX,
     Advance,
     Cause,
     Consumer,
@@ -52,8 +53,6 @@ from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable.sinks")
 
-SINK_PREFIX: Final = b"\x00sink/"
-"""Begins the client id of each sink. No MQTT client id has a NUL [MQTT-1.5.3-2]."""
 GRACE_S: Final = 3.0
 """How long a stop waits for messages that are being sent."""
 AGAIN_S: Final = 1.0

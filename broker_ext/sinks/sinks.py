@@ -19,8 +19,8 @@ from broker_ext.history.followers import expire_unconfigured
 from broker_ext.history.losses import Losses
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sinks.dispatcher import Destination
-from broker_ext.sinks.sink import SINK_PREFIX, Sink, sender_of
-from storage.api import LogState
+from broker_ext.sinks.sink import Sink, sender_of
+from storage.api import SINK_PREFIX, LogState
 from storage.api.outbox import Backlog, Purge, Reap, Trim
 
 log = logging.getLogger("amqtt_durable.sinks")

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
-from broker_ext.sinks.sink import SINK_PREFIX, Sink
-from storage.api import Snapshot
+from broker_ext.sinks.sink import Sink
+from storage.api import SINK_PREFIX, Snapshot
 from storage.api.outbox import Backlog, Message, State
 from tests.broker_ext.mqtt import PATIENCE_S, Broker
 
