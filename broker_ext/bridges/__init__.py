@@ -11,6 +11,7 @@
     sending       PUBLISH to the remote broker: rate limit, acknowledgements and their deadline
     suspects      which message the remote broker refuses, or hangs up at
     receiving     PUBLISH from the remote broker
+    downloads     inbound messages that are too large for this broker, or for the link
     dead_letters  messages that cannot cross
     packet_ids    QoS 2 packet ids that only one of the brokers remembers
     retained      which retained value both brokers end with

@@ -199,7 +199,11 @@ class Bridge:
             self.dialler.password,
             receive_maximum=self._connection_set.registry.settings.receive_maximum,
         )
-        connection = BridgeConnection(self._connection_set, connect, options.ack_timeout)
+        downloads = self.parts.downloads
+        # another broker may have that packet id, too; and the dead letter must be stored
+        if address != self._connected_at or self._router.committer.failing_since is not None:
+            downloads.owe_nothing()
+        connection = BridgeConnection(self._connection_set, connect, options.ack_timeout, downloads)
         # The remote broker may make a new session, and its CONNACK may be lost.
         subscribed_at, self._subscribed_at = self._subscribed_at, None
         try:
@@ -254,6 +258,10 @@ class Bridge:
         if not connack.session_present and (left_as or options.clean_start):
             self.parts.notes.add(Todo.RESEND)
             self.parts.notes.add(Todo.COMPARE)
+        if has_loss or not connack.session_present:
+            self.parts.notes.add(Todo.DELIVER_FETCH)
+        if is_new:
+            self.parts.notes.note_filters({})
         self._plan_release(options, has_none=is_new and can_tell)
         peer = await self.session.open(
             connection, b"" if options.clean_start else self.client_id, window=limits.window
@@ -288,6 +296,7 @@ class Bridge:
         if loss is not None and not is_repeated:
             if loss.code == HTTPStatus.CONFLICT:
                 self.parts.notes.add(Todo.RESEND_ALL)
+                self.parts.notes.add(Todo.FETCH_OWN)
             self._record(loss)
         return loss is not None
 

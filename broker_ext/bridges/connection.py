@@ -14,6 +14,7 @@ from functools import partial
 from math import inf
 from typing import Final, cast
 
+from broker_ext.bridges.downloads import Downloads
 from broker_ext.bridges.errors import BridgeError
 from broker_ext.bridges.reading import PacketReader, RefusedPublish
 from broker_ext.connections.channel import Channel, Pause
@@ -63,6 +64,7 @@ class BridgeConnection(asyncio.Protocol):
     """The socket of a bridge, its decoder and its keep alive.
 
     patience_s: how long the remote broker may take to answer a PINGREQ.
+    downloads: None = no message comes in.
     channel: writes to the socket, from ``open`` on.
     has_sent_connect: the remote broker may have read the CONNECT.
     is_congested: the socket takes no more messages.
@@ -76,7 +78,13 @@ class BridgeConnection(asyncio.Protocol):
     on_end: called once, when the connection ends.
     """
 
-    def __init__(self, connection_set: ConnectionSet, connect: Connect, patience_s: float) -> None:
+    def __init__(
+        self,
+        connection_set: ConnectionSet,
+        connect: Connect,
+        patience_s: float,
+        downloads: Downloads | None = None,
+    ) -> None:
         self.version = connect.version
         self.patience_s = patience_s
         self.channel: Channel
@@ -91,9 +99,9 @@ class BridgeConnection(asyncio.Protocol):
         self.on_end: Callable[[], None] = lambda: None
         self._connection_set = connection_set
         self._connect = connect
-        self._reader = PacketReader(
-            connect.version, connection_set.registry.settings.max_packet_bytes, connection_set.names
-        )
+        self._downloads = downloads or Downloads()
+        bytes_max = connection_set.registry.settings.max_packet_bytes
+        self._reader = PacketReader(self.version, bytes_max, connection_set.names, self._downloads)
         self._transport: Transport | None = None
         self._timer = Timer(connection_set.timers, self._check)
         self._buffered: list[Packet | RefusedPublish] = []
@@ -113,7 +121,7 @@ class BridgeConnection(asyncio.Protocol):
         """Send CONNECT: the socket, or the WebSocket on it, is open."""
         self._transport = transport
         self.channel = Channel(self._connection_set, transport, self._timer)
-        self.channel.write(encode(self._connect))
+        self.channel.write(encode(self._connect) + self._downloads.answer_ahead())
         self.has_sent_connect = True
 
     async def connack(self) -> Connack:
@@ -246,6 +254,9 @@ class BridgeConnection(asyncio.Protocol):
     def _end(self, why: str) -> None:
         self.ended = why
         self._timer.stop()
+        if self.has_sent_connect:
+            reader = self._reader
+            self._downloads.connection_ended(reader.download, reader.downloaded_bytes, self.now_s)
         self._is_answered.set()
         self.on_end()
 

@@ -4,6 +4,9 @@ outdated subscriptions, and tries refused ones again.
 MQTT marks neither the end of a backlog, nor that of the retained messages, nor which of the two a
 message belongs to. So the fetch begins when both backlogs have crossed, and ends when the
 connection is *calm* again: few messages came in a second, and none during a ping.
+
+No Local may hide the bridge's own values from a fetch [MQTT5-3.8.3-3]. If this store may lack some,
+a second fetch is made without it. Meanwhile the sender holds what would come back.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.bridges.notes import Todo
+from storage.topics.filters import overlap
 
 if TYPE_CHECKING:
     from broker_ext.bridges.link import BridgeLink
@@ -25,6 +29,8 @@ CALM_S_MAX: Final = 60.0
 """How long to wait for calm. A busy connection never has it."""
 WHOLE_MESSAGES_MAX: Final = 1000
 """By default Mosquitto queues no more for a client, and drops further retained ones in silence."""
+HOLD_S: Final = 3.0
+"""How long the sender may hold messages for a step of the fetch that brings nothing."""
 RETRY_S: Final = (2.0, 300.0)
 """The first and the longest pause before a refused subscription is tried again."""
 
@@ -44,43 +50,116 @@ class Fetcher:
         """Note that a second has passed."""
         self._second.set()
 
-    def begin_fetch(self, filters: list[bytes]) -> None:
+    def begin_fetch(self, filters: list[bytes], *, no_local: bool = True) -> None:
         """Subscribe, and ask for the retained messages."""
         self._messages_before = self._link.receiver.messages
-        self._retained.begin_fetch(filters, self._link.sender.retained_topics())
-        self._subscriptions.subscribe(filters, fetches=True)
+        self._retained.begin_fetch(filters, self._link.sender.retained_topics(), no_local=no_local)
+        self._subscriptions.subscribe(filters, fetches=True, no_local=no_local)
 
     async def run(self) -> None:
         """Do all of it, in order. The end of the connection has to cancel this."""
         link, retained, subscriptions = self._link, self._retained, self._subscriptions
-        for todo, mirrored in ((Todo.RESEND, False), (Todo.RESEND_ALL, None)):
-            if todo in link.parts.notes:
-                await retained.offer(link.options.local_filters(), mirrored=mirrored)
-                link.parts.notes.done(todo)
+        notes = link.parts.notes
+        await self._offer_again()
         await link.is_ready.wait()
         link.repair()
         await link.forget_removed()
-        if not subscriptions.wanted:
-            retained.backlog_has_arrived()
-            return
+        if Todo.DRAIN in notes:
+            await self._drain()
+        if subscriptions.wanted:
+            await self._fetch()
+        retained.backlog_has_arrived()
+        notes.done(Todo.DELIVER_FETCH)
+        if not self._may_hide_own or await self._fetch_own():
+            notes.done(Todo.FETCH_OWN)
+            notes.done(Todo.CHECK_OWN)
+
+    async def _drain(self) -> None:
+        """Send a backlog without notes first. A fetch before that cannot know what is older."""
+        if self._retained.fetch is not None:
+            await self._calm()
+            self._retained.fetch = None
+        await self._until(lambda: self._link.has_sent_backlog)
+        self._link.parts.notes.done(Todo.DRAIN)
+
+    async def _fetch(self) -> None:
+        link, retained, subscriptions = self._link, self._retained, self._subscriptions
         if retained.fetch is None:
             await self._calm(also=lambda: link.has_sent_backlog)
             self.begin_fetch(list(subscriptions.wanted))
         is_whole = await self._calm() and self._may_be_whole
         retained.backlog_has_arrived()
-        await retained.end_fetch(is_whole=is_whole)
+        await retained.end_fetch(is_whole=is_whole and not self._may_hide_own)
         link.repair()
-        # only now: a broker may delete what it has queued for a filter that is removed
-        subscriptions.unsubscribe(link.outdated + subscriptions.covered)
-        await self._until(lambda: subscriptions.oldest is None)
-        await link.forget_removed()
+        await self._unsubscribe()
         await self._retry_refused()
+
+    async def _offer_again(self) -> None:
+        """Have what the remote broker may have lost sent again."""
+        notes, filters = self._link.parts.notes, self._link.options.local_filters()
+        if Todo.RESEND_ALL in notes:
+            self._retained.offer_deletions()
+            await self._retained.offer(filters)
+            notes.done(Todo.RESEND_ALL)
+        if Todo.RESEND in notes:
+            await self._retained.offer(filters, mirrored=False)
+            notes.done(Todo.RESEND)
+
+    async def _unsubscribe(self) -> None:
+        """Only after a fetch: a broker may delete what it has queued for a removed filter."""
+        subscriptions = self._subscriptions
+        subscriptions.unsubscribe(self._link.outdated + subscriptions.covered)
+        await self._answered()
+        await self._link.forget_removed()
+
+    @property
+    def _may_hide_own(self) -> bool:
+        """Whether a fetch without No Local is due. Only MQTT 5 has that for a subscription."""
+        options = self._link.options
+        is_mirror = any(
+            overlap(one.local_filter, other.local_filter)
+            for one in options.inbound
+            for other in options.outbound
+        )
+        return is_mirror and options.version == 5 and Todo.FETCH_OWN in self._link.parts.notes
+
+    async def _fetch_own(self) -> bool:
+        """Fetch without No Local. Returns False if a message in flight has prevented that."""
+        sender, subscriptions = self._link.sender, self._subscriptions
+        sender.holds_mirrored = True
+        end_s = self._connection.now_s + HOLD_S
+        await self._until(
+            lambda: not sender.has_mirrored_in_flight or self._connection.now_s >= end_s
+        )
+        is_possible = not sender.has_mirrored_in_flight
+        if is_possible:
+            await self._ping()  # behind the messages with QoS 0
+            self.begin_fetch(list(subscriptions.wanted), no_local=False)
+            is_whole = await self._has_fetched() and self._may_be_whole
+            await self._retained.end_fetch(is_whole=is_whole)
+            subscriptions.subscribe(list(subscriptions.wanted), fetches=False)
+            await self._answered()
+        sender.holds_mirrored = False
+        sender.write_due()
+        await self._retry_refused()
+        return is_possible
+
+    async def _has_fetched(self) -> bool:
+        """Wait for calm, but only while further topics come. Returns whether it is calm."""
+        fetch, end_s = self._retained.fetch, self._connection.now_s + CALM_S_MAX
+        assert fetch is not None
+        topics = -1
+        while len(fetch.seen) > topics and self._connection.now_s < end_s:
+            topics = len(fetch.seen)
+            if await self._calm(within_s=HOLD_S):
+                return True
+        return False
 
     @property
     def _may_be_whole(self) -> bool:
         receiver = self._link.receiver
         is_short = receiver.messages - self._messages_before < WHOLE_MESSAGES_MAX
-        return is_short and self._subscriptions.is_complete and not receiver.is_stalled
+        return is_short and self._subscriptions.are_granted and not receiver.is_stalled
 
     async def _retry_refused(self) -> None:
         pause_s, pause_s_max = RETRY_S
@@ -90,32 +169,43 @@ class Fetcher:
             self.begin_fetch(list(self._subscriptions.refused))
             await self._calm()
             self._retained.fetch = None
+            if not self._subscriptions.refused:
+                await self._unsubscribe()
+
+    async def _answered(self) -> None:
+        await self._until(lambda: self._subscriptions.oldest is None)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
             self._second.clear()
             await self._second.wait()
 
+    async def _ping(self) -> None:
+        answered = asyncio.Event()
+        self._connection.ping(answered.set)
+        await answered.wait()
+
     async def _pause(self, seconds: float) -> None:
         end_s = self._connection.now_s + seconds
         await self._until(lambda: self._connection.now_s >= end_s)
 
-    async def _calm(self, also: Callable[[], bool] = lambda: True) -> bool:
+    async def _calm(
+        self, also: Callable[[], bool] = lambda: True, within_s: float = CALM_S_MAX
+    ) -> bool:
         """Wait for the answers to all requests, and for calm. Returns False if it does not come.
 
         also: has to be true as well.
         """
         connection, receiver = self._connection, self._link.receiver
-        await self._until(lambda: self._subscriptions.oldest is None)
-        end_s = connection.now_s + CALM_S_MAX
+        await self._answered()
+        end_s = connection.now_s + within_s
         while connection.now_s < end_s:
             before = receiver.messages
             await self._pause(CALM_S_MIN)
             is_owing = bool(connection.channel.uncommitted) or connection.waits_for_store
             if receiver.messages - before < CALM_MESSAGES_MAX and not is_owing and also():
-                before, answered = receiver.messages, asyncio.Event()
-                connection.ping(answered.set)
-                await answered.wait()
+                before = receiver.messages
+                await self._ping()
                 if receiver.messages == before:
                     return True
         return False

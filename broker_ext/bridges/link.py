@@ -78,7 +78,9 @@ class BridgeLink:
         self.options = options
         self.parts = parts
         self._window = session.subscriber.window
-        self.subscriptions = RemoteSubscriptions(connection, options, limits.qos_max, self._window)
+        self.subscriptions = RemoteSubscriptions(
+            connection, options, limits.qos_max, self._window, parts.notes
+        )
         self.receiver = BridgeReceiver(session, parts)
         self.sender = peer.sender = BridgeSender(connection, session, options, limits, parts)
         self.fetcher = Fetcher(self)
@@ -111,12 +113,13 @@ class BridgeLink:
     def start(self, remote: RemoteSession) -> None:
         """Begin to exchange messages. Then run the ``fetcher``."""
         self._remote = remote
-        self.parts.retained.connected()
+        self.parts.retained.connected(self.options, is_resumed=remote is not RemoteSession.NEW)
         self._publish_state(CONNECTED)
         if remote is RemoteSession.NEW:
-            self.receiver.doubt_earlier_ids()
+            self.parts.stale_ids.are_void = True
+        elif self.parts.stale_ids.are_void:
             self.receiver.forget_doubtful_ids()
-        elif self._stored.is_restored:
+        if remote is RemoteSession.NEW or self._stored.is_restored:
             self.receiver.doubt_earlier_ids()
         self._stored.is_restored = False
         self._subscribe()
@@ -215,8 +218,11 @@ class BridgeLink:
                 self.receiver.pubrel(packet.packet_id)
             case Suback() | Unsuback():
                 self.subscriptions.answered(packet)
+                self.parts.retained.subscribed()
                 if self._remote is RemoteSession.UNSURE:
                     self.receiver.doubt_earlier_ids()
+                elif self.parts.stale_ids.are_void and type(packet) is Suback:
+                    self.receiver.forget_doubtful_ids()
                 self._send_if_ready()
             case RefusedPublish():
                 self.receiver.unreadable(packet)

@@ -3,7 +3,8 @@
 The notes are states (``storage.api.states``), and change with the open batch:
 
     NOTES + name + "/"            what the bridge has yet to do
-    NOTES + name + "/" + number   a changed topic, and a checksum
+    NOTES + name + "/" + number   a changed topic and a checksum, or a deleted topic
+    NOTES + name + "/filters"     how the remote session has overlapping patterns
 
 The store does not encrypt a key, so a topic is not part of one.
 """
@@ -22,6 +23,12 @@ from storage.commit.committer import Committer
 NOTES: Final = b"\0bridge/"
 READS_MAX: Final = 256
 """Notes that are read at a time."""
+DELETED_MAX: Final = 10_000
+DELETED_BYTES_MAX: Final = 1 << 20
+"""The limits of deleted topics. The oldest is forgotten first."""
+
+_DELETED: Final = -1
+"""In place of a checksum."""
 
 
 class Todo(Enum):
@@ -32,13 +39,22 @@ class Todo(Enum):
     RESEND = "resend"
     """The remote broker may have lost the retained messages that only go out."""
     RESEND_ALL = "resend-all"
-    """It was restored, so it may have older ones than those that this broker has sent."""
+    """It was restored, so it may lack values and deletions that this broker has sent."""
     COMPARE = "compare"
     """It may have lost those that come in; the next fetch shows that."""
+    DELIVER_FETCH = "deliver-fetch"
+    """It may have values that have never come as messages."""
+    FETCH_OWN = "fetch-own"
+    """It may have values from this bridge that this store lacks, and that No Local hides."""
+    DRAIN = "drain"
+    """The backlog is of an earlier release or of an import, so its changes may have no note."""
+    CHECK_OWN = "check-own"
+    """This store was restored, so it may have own values that were deleted after the backup."""
 
 
 _TODO: Final = StateKind[set[Todo]](NOTES, set[Todo])
 _TOPIC: Final = StateKind[tuple[bytes, int]](NOTES, tuple[bytes, int])
+_FILTERS: Final = StateKind[dict[bytes, bool]](NOTES, dict[bytes, bool])
 
 
 def checksum_of(payload: bytes) -> int:
@@ -75,15 +91,21 @@ class BridgeNotes:
 
     topics: see ``MirroredRetained``. Change them with ``put`` and ``remove``.
     topic_bytes: their size.
+    deleted: the topics whose deletion has crossed, oldest first. None is among ``topics``.
+    is_split: see ``RemoteSubscriptions``. Change it with ``note_filters``.
     is_new: no earlier run has left notes.
     """
 
     def __init__(self, committer: Committer, name: str) -> None:
         self.topics: dict[bytes, int] = {}
         self.topic_bytes = 0
+        self.deleted: dict[bytes, None] = {}
+        self.is_split: dict[bytes, bool] = {}
         self.is_new = True
+        self._deleted_bytes = 0
         self._committer = committer
         self._prefix = _prefix(name)
+        self._filters_key = self._prefix + b"filters"
         self._todo: set[Todo] = set()
         self._numbers: dict[bytes, int] = {}
         self._last_number = 0
@@ -96,7 +118,8 @@ class BridgeNotes:
         store, prefix = self._committer.store, self._prefix
         todo = await _TODO.read(store, prefix)
         self.is_new, self._todo = todo is None, todo or set()
-        own = sorted(key for key in keys if key.startswith(prefix) and key != prefix)
+        self.is_split = await _FILTERS.read(store, self._filters_key) or {}
+        own = sorted({key for key in keys if key.startswith(prefix)} - {prefix, self._filters_key})
         for begin in range(0, len(own), READS_MAX):
             some = own[begin : begin + READS_MAX]
             notes = await asyncio.gather(*(_TOPIC.read(store, key) for key in some))
@@ -126,22 +149,47 @@ class BridgeNotes:
         """Store what there is to do, so that the notes are not new at the next start."""
         self._committer.submit(_TODO.put(self._todo, self._prefix), lazy=True)
 
+    def note_filters(self, is_split: dict[bytes, bool]) -> None:
+        """Replace ``is_split``."""
+        if is_split != self.is_split:
+            self.is_split = is_split
+            self._committer.submit(_FILTERS.put(is_split, self._filters_key))
+
     def put(self, topic: bytes, checksum: int) -> None:
-        """Note a topic, unless it is noted."""
+        """Note a changed topic, unless it is noted."""
         if topic not in self.topics:
-            self._last_number += 1
-            self._remember(topic, checksum)
-            key = _key(self._prefix, self._last_number)
-            self._committer.submit(_TOPIC.put((topic, checksum), key), lazy=True)
+            self._replace(topic, checksum)
+
+    def put_deleted(self, topic: bytes) -> None:
+        """Note a topic whose deletion has crossed."""
+        self._replace(topic, _DELETED)
+        while len(self.deleted) > DELETED_MAX or self._deleted_bytes > DELETED_BYTES_MAX:
+            self.remove(next(iter(self.deleted)))
+
+    def _replace(self, topic: bytes, checksum: int) -> None:
+        self.remove(topic)
+        self._last_number += 1
+        self._remember(topic, checksum)
+        key = _key(self._prefix, self._last_number)
+        self._committer.submit(_TOPIC.put((topic, checksum), key), lazy=True)
 
     def _remember(self, topic: bytes, checksum: int) -> None:
-        self.topics[topic] = checksum
-        self.topic_bytes += len(topic)
         self._numbers[topic] = self._last_number
+        if checksum == _DELETED:
+            self.deleted[topic] = None
+            self._deleted_bytes += len(topic)
+        else:
+            self.topics[topic] = checksum
+            self.topic_bytes += len(topic)
 
     def remove(self, topic: bytes) -> None:
-        """Undo ``put``, if it was called."""
-        if self.topics.pop(topic, None) is not None:
+        """Forget a topic, if it is noted."""
+        number = self._numbers.pop(topic, None)
+        if number is None:
+            return
+        if self.topics.pop(topic, None) is None:
+            del self.deleted[topic]
+            self._deleted_bytes -= len(topic)
+        else:
             self.topic_bytes -= len(topic)
-            key = _key(self._prefix, self._numbers.pop(topic))
-            self._committer.submit(DropState(key), lazy=True)
+        self._committer.submit(DropState(_key(self._prefix, number)), lazy=True)

@@ -5,10 +5,12 @@ Rule 1. The remote session may be older than this store: after a new card, a ren
         for every packet id. A Clean Start would free them, too [MQTT5-3.2.2-4], but delete what the
         remote broker has queued, and the messages that it passes on only at their PUBREL.
 Rule 2. A message that is given up gets its PUBREL, if the remote broker may have it.
-Rule 3. Session Present 0 deletes the stored inbound ids. If that CONNACK may have been missed, they
-        count until the first SUBACK, since a new session has nothing to send before. Those that
-        were not repeated by then are *doubtful*: they count only in a PUBLISH with DUP
-        [MQTT-3.3.1-1], and are deleted after DOUBT_S.
+Rule 3. A new session has nothing to send before the first SUBACK. So if a CONNACK with Session
+        Present 0 may have been missed, the stored inbound ids count until then. Those that were not
+        repeated are *doubtful*: they count only in a PUBLISH with DUP [MQTT-3.3.1-1], and are
+        deleted after DOUBT_S.
+Rule 4. Session Present 0 makes them doubtful at once, and the first SUBACK deletes them. Not the
+        CONNACK: a broker of this kind repeats Session Present 0 until it knows that one was read.
 """
 
 from __future__ import annotations
@@ -32,11 +34,13 @@ class StaleIds:
 
     unreleased: outbound ids that need a PUBREL (rules 1 and 2).
     doubtful: inbound ids (rule 3).
+    are_void: the doubtful ids are of a session that is gone (rule 4).
     failures: connections in a row that ended without an answer to these PUBRELs.
     """
 
     unreleased: set[int] = field(default_factory=set)
     doubtful: set[int] = field(default_factory=set)
+    are_void: bool = False
     failures: int = 0
 
 

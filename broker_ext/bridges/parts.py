@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections import deque
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from broker_ext.bridges.downloads import Downloads
 from broker_ext.bridges.notes import BridgeNotes
 from broker_ext.bridges.packet_ids import StaleIds
 from broker_ext.bridges.retained import MirroredRetained
@@ -14,15 +14,11 @@ from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.bridges import BridgeMetrics
 from broker_ext.routing.router import Router
 
-OVERSIZED_MAX: Final = 16
-
 
 class BridgeParts(NamedTuple):
     """The parts of a bridge that outlive a connection.
 
     refused: the inbound retained messages that are dead letters, since each fetch brings them.
-    oversized: the last inbound messages that were too large. They come again if the link breaks
-        before their acknowledgement.
     """
 
     topics: TopicMap
@@ -32,14 +28,14 @@ class BridgeParts(NamedTuple):
     suspects: Suspects
     stale_ids: StaleIds
     refused: set[int]
-    oversized: deque[int]
+    downloads: Downloads
 
 
 def parts_of(router: Router, options: BridgeOptions) -> BridgeParts:
     """Make the parts of a bridge."""
     topics, notes = TopicMap(options), BridgeNotes(router.committer, options.name)
     retained = MirroredRetained(router, options, topics, notes)
-    oversized: deque[int] = deque(maxlen=OVERSIZED_MAX)
+    downloads = Downloads(options.max_delivery_attempts)
     return BridgeParts(
-        topics, BridgeMetrics(), notes, retained, Suspects(), StaleIds(), set(), oversized
+        topics, BridgeMetrics(), notes, retained, Suspects(), StaleIds(), set(), downloads
     )

@@ -2,8 +2,8 @@
 
 A client that sends a bad PUBLISH is disconnected. A remote broker would send it again on each
 connection, so a PUBLISH that is too large or invalid comes out as ``RefusedPublish``, and the
-packets behind it are read. The rest of one that is too large is never buffered. It comes out
-before that rest, so that it can be acknowledged on a link that never lasts for the whole download.
+packets behind it are read. The rest of one that is too large is never buffered; ``downloads`` says
+whether it comes out before that rest.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from broker_ext.bridges.downloads import Download, Downloads, Handling
 from broker_ext.wire import Connack, MalformedPacket, Packet, TopicNames, kinds
 from broker_ext.wire.bodies import check_header, read_packet
 from broker_ext.wire.fields import Fields
@@ -27,6 +28,7 @@ class RefusedPublish(NamedTuple):
     topic: the topic as it came, which may be invalid.
     payload: b"" if the packet is too large, or if it is unknown where the payload begins.
     why: the fault, without any bytes of the packet.
+    download: None = the packet is invalid, and not too large.
     """
 
     flags: int
@@ -35,6 +37,7 @@ class RefusedPublish(NamedTuple):
     payload: bytes
     failure: Failure
     why: str
+    download: Download | None = None
 
     @property
     def qos(self) -> int:
@@ -53,16 +56,35 @@ class PacketReader:
     """Reads what one remote broker sends. Call ``feed``, then look at ``error``.
 
     packet_bytes_max: the largest packet that is taken.
+    downloads: None = nothing is known of earlier connections.
     error: why nothing more can be read, None = it can.
+    download: the PUBLISH that has come in part, and has not come out. None = there is none.
     """
 
-    def __init__(self, version: int, packet_bytes_max: int, names: TopicNames) -> None:
+    def __init__(
+        self,
+        version: int,
+        packet_bytes_max: int,
+        names: TopicNames,
+        downloads: Downloads | None = None,
+    ) -> None:
         self.error: MalformedPacket | None = None
+        self.download: Download | None = None
+        self._downloads = downloads or Downloads()
         self._version = version
         self._packet_bytes_max = packet_bytes_max
         self._names = names
         self._pending = bytearray()
         self._unwanted_bytes = 0
+        self._refused: RefusedPublish | None = None
+        """What comes out when the unwanted bytes are over."""
+
+    @property
+    def downloaded_bytes(self) -> int:
+        """How much of ``download`` has come."""
+        if self.download is not None and self._unwanted_bytes:
+            return self.download.size - self._unwanted_bytes
+        return len(self._pending)
 
     def feed(self, data: bytes) -> list[Packet | RefusedPublish]:
         """Return the packets that these bytes complete."""
@@ -81,6 +103,9 @@ class PacketReader:
         pending = self._pending
         if self._unwanted_bytes:
             self._discard()
+        if self._refused is not None and not self._unwanted_bytes:
+            refused, self._refused, self.download = self._refused, None, None
+            return refused
         if not pending:
             return None
         first = pending[0]
@@ -92,9 +117,11 @@ class PacketReader:
         if end > self._packet_bytes_max:
             if not is_publish:
                 raise MalformedPacket("a packet beyond max_packet_bytes", "MQTT-4.8.0-1")
-            return self._begin_to_discard(first, begin, end)
+            return self._begin_download(first, begin, end)
         if not 0 < end <= len(pending):
-            return None
+            is_new = end and is_publish and self.download is None
+            return self._begin_download(first, begin, end) if is_new else None
+        self.download = None
         body = bytes(pending[begin:end])
         del pending[:end]
         return self._read(first, body)
@@ -117,17 +144,30 @@ class PacketReader:
             payload = fields.rest()
         return RefusedPublish(first & 15, topic, packet_id, payload, Failure.REJECTED, why)
 
-    def _begin_to_discard(self, first: int, begin: int, end: int) -> RefusedPublish | None:
-        """Read the topic and packet id of a PUBLISH that is too large, once they are there."""
+    def _begin_download(self, first: int, begin: int, end: int) -> Packet | RefusedPublish | None:
+        """Read the head of a PUBLISH that is too large or not whole, once that is there."""
         pending = self._pending
         head_end = begin + 2 + int.from_bytes(pending[begin : begin + 2], "big")
         head_end = min(head_end + (2 if first & _QOS else 0), end)
         if len(pending) < head_end:
             return None
         topic, packet_id = _head_of(first, Fields(bytes(pending[begin:head_end])))
-        why = f"its {end} bytes are beyond this broker's max_packet_bytes"
+        download = self.download = Download(first >> 1 & 3, bool(first & 1), topic, packet_id, end)
+        dup, is_too_large = bool(first & _DUP), end > self._packet_bytes_max
+        handling = self._downloads.handling(download, dup=dup, is_too_large=is_too_large)
+        if handling is Handling.TAKE:
+            return None
+        limit = "this broker's max_packet_bytes" if is_too_large else "what a connection carries"
+        why = f"its {end} bytes are beyond {limit}"
+        refused = RefusedPublish(
+            first & 15, topic, packet_id, b"", Failure.TOO_LARGE, why, download
+        )
         self._unwanted_bytes = end
-        return RefusedPublish(first & 15, topic, packet_id, b"", Failure.TOO_LARGE, why)
+        if handling is Handling.REFUSE_AT_END:
+            self._refused = refused
+            return self._next()
+        self.download = None
+        return refused
 
     def _discard(self) -> None:
         count = min(self._unwanted_bytes, len(self._pending))

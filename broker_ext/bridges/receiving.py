@@ -53,6 +53,7 @@ class BridgeReceiver:
 
     def forget_doubtful_ids(self) -> None:
         """Delete the doubtful ids: the remote session does not have them."""
+        self._parts.stale_ids.are_void = False
         for packet_id in list(self._doubtful):
             self._release(packet_id)
 
@@ -77,6 +78,7 @@ class BridgeReceiver:
         """Route a message under its local topic."""
         client, qos, packet_id = self._client, packet.qos, packet.packet_id
         self.messages += 1
+        self._parts.downloads.completed(packet_id)
         if qos == 2:
             if packet_id in self._doubtful and not packet.dup:
                 self._release(packet_id)
@@ -94,7 +96,7 @@ class BridgeReceiver:
         if qos and self.is_stalled:
             return
         if qos < 2 or packet_id not in self._publisher.inbound:
-            if packet.retain and self._parts.retained.skips(packet.topic, topic, packet.payload):
+            if (packet.retain or not packet.payload) and self._parts.retained.skips(packet, topic):
                 self._acknowledge(packet)
                 return
             client.metrics.published += 1
@@ -137,25 +139,16 @@ class BridgeReceiver:
             return
         topic = parts.topics.to_local(packet.topic) or packet.topic
         is_known = packet.retain and self._is_known(packet, topic)
-        if not (self._is_repeated(packet) or is_known):
-            is_large = packet.failure is Failure.TOO_LARGE
-            client.metrics.drop(DropReason.TOO_LARGE if is_large else DropReason.PUBLISH_DENIED)
+        download = packet.download
+        is_repeated = download is not None and parts.downloads.refuse(download)
+        if not (is_repeated or is_known):
+            client.metrics.drop(DropReason.TOO_LARGE if download else DropReason.PUBLISH_DENIED)
             if packet.qos:
                 message = Entry(0, topic, packet.payload, packet.qos, origin=client.id)
                 why = f"an inbound message: {packet.why}"
                 add_dead_letter(client, parts.metrics, message, packet.failure, why)
                 client.peer.acknowledge(b"", stored=True)  # later answers wait for that commit
         self._acknowledge(packet)
-
-    def _is_repeated(self, packet: RefusedPublish) -> bool:
-        """Return whether a message that is too large has its dead letter already."""
-        if packet.failure is not Failure.TOO_LARGE or not packet.qos:
-            return False
-        mark = hash((packet.packet_id, packet.topic, packet.why))
-        if packet.dup and mark in self._parts.oversized:
-            return True
-        self._parts.oversized.append(mark)
-        return False
 
     def _is_known(self, packet: RefusedPublish, topic: bytes) -> bool:
         """Return whether a retained message was refused before, and is only fetched again."""

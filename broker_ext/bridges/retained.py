@@ -8,18 +8,25 @@ Rule 1. An outbound topic is *changed* from a retained message or a deletion on 
         topic with no message on its way is *repaired*: its present value is sent, with QoS 1 at
         least, so that it is confirmed or becomes a dead letter.
 Rule 2. Each connection *fetches* the remote values, by a SUBSCRIBE. The first retained message of a
-        topic is then taken for its value. It is skipped if it is the one that is here, or has
-        found no room here, or if the topic is changed.
+        topic is then taken for its value, also on the next connection if this one ends first. It is
+        skipped if it is the one that is here or has found no room, or if the topic is changed. But
+        a message from before the SUBSCRIBE may come first, and then its copy is the one to skip.
 Rule 3. Any other inbound message is retained, also on a topic that is changed or has just been
         sent. That topic is changed again, so both brokers end with the remote value.
 Rule 4. But a value that a change has replaced while the bridge was offline is skipped: a connection
         has ended before it was acknowledged.
-Rule 5. A value that came from the remote broker is deleted if a whole fetch does not bring it. An
-        own value never is, because No Local or an ACL may hide it.
-Rule 6. A remote broker without the session may have lost its retained messages. Own values that
+Rule 5. A message that is skipped for a change may be a new one, which has come behind ours. So the
+        topic is *contested*: only its repair confirms it.
+Rule 6. A value that came from the remote broker is deleted if a whole fetch does not bring it. An
+        own value is not, because No Local or an ACL may hide it. But after a restore of this store
+        it is, if the fetch brings at least as many own values as it lacks.
+Rule 7. A remote broker without the session may have lost its retained messages. Own values that
         only go out are sent again. The others are, unless the fetch brings a value that is here,
-        too; and without that sign of life, rule 5 does not apply. One that reports a restore gets
-        all own values again.
+        too; and without that sign of life, rule 6 does not apply. One that reports a restore gets
+        all own values and deletions again.
+Rule 8. Before MQTT 5 and without ``try_private``, only fetched messages have RETAIN
+        [MQTT-3.3.1-9]. A fetched value with QoS 2 has come before, so it is retained and not
+        delivered. An empty message may be a deletion, so it subjects an own value to rule 6.
 """
 
 from __future__ import annotations
@@ -39,6 +46,7 @@ from broker_ext.routing.options import Options
 from broker_ext.routing.retained import SEARCH_PAUSE_S, RetainedQueue
 from broker_ext.routing.router import Router
 from broker_ext.sessions.subscriber import Subscriber
+from broker_ext.wire import Publish
 from storage.api import RETAINED, Entry, RetainedDue, Subscription
 from storage.topics.filters import matches
 
@@ -60,14 +68,23 @@ class Fetch:
     """One fetch of the remote values (rule 2).
 
     filters: the remote filters. Each that matches a topic brings its value.
-    ours: the topics whose remote value may be older than the one here.
-    seen: how many retained messages have come, by local topic.
+    ours: the topics whose remote value may be older than the one here, each with the checksums of
+        values that are known to be older.
+    has_no_local: its subscriptions have that option.
+    seen: each local topic that has come, and how many of its messages were taken for fetched ones.
+    packet_ids: that of the first of these.
+    own_seen: how many of these topics had an own value.
+    is_answered: the SUBACK has come.
     has_agreed: a value has come that is here, too.
     """
 
     filters: list[bytes]
-    ours: set[bytes]
+    ours: dict[bytes, tuple[int, ...]]
+    has_no_local: bool
     seen: Counter[bytes] = field(default_factory=Counter)
+    packet_ids: dict[bytes, int] = field(default_factory=dict)
+    own_seen: int = 0
+    is_answered: bool = False
     has_agreed: bool = False
 
 
@@ -89,8 +106,9 @@ class MirroredRetained:
         self._notes = notes
         self._origin = options.session_id
         self._orphan = options.session_id + b"/orphan"
-        """The origin of a remote value that the remote broker may have lost (rule 6)."""
+        """The origin of a remote value that the remote broker may have lost (rule 7)."""
         self._repaired: set[bytes] = set()
+        self._contested: set[bytes] = set()
         self._rejected: set[bytes] = set()
         """Topics whose present value is a dead letter."""
         self._just_sent: tuple[set[bytes], set[bytes]] = set(), set()
@@ -99,6 +117,12 @@ class MirroredRetained:
         """The changed topics at the CONNACK, until the remote backlog has arrived (rule 4)."""
         self._without_room: dict[int, int] = {}
         """The checksums of values that were delivered and not retained, by the topic's hash."""
+        self._cut_fetch: Fetch | None = None
+        """A fetch whose connection has ended, until the next one begins."""
+        self._fetches_own = False
+        """A fetch with No Local has brought an own value, so that does not hide them."""
+        self._is_retain_cleared = False
+        """Whether rule 8 applies."""
         self._is_full = False
 
     def _value(self, topic: bytes) -> bytes:
@@ -126,6 +150,8 @@ class MirroredRetained:
             is_conflict = any(topic in sent for sent in self._just_sent)
             if is_conflict and message.payload != self._value(topic):
                 self._change(topic)
+            elif message.payload and topic in self._notes.deleted:
+                self._notes.remove(topic)
         elif self._store.takes(topic, message.payload, message.properties):
             self._change(topic, checksum_of(self._value(topic)))
         else:  # the remote broker may have room for it
@@ -142,7 +168,7 @@ class MirroredRetained:
         notes, store = self._notes, self._store
         self._repaired.discard(topic)
         if self.fetch is not None:
-            self.fetch.ours.add(topic)
+            self.fetch.ours.setdefault(topic, (replaced,))
         if len(notes.topics) < 2 * store.messages_max and notes.topic_bytes < store.bytes_max:
             notes.put(topic, replaced)
             self._is_full = False
@@ -157,14 +183,22 @@ class MirroredRetained:
     def _confirm(self, topic: bytes) -> None:
         self._notes.remove(topic)
         self._repaired.discard(topic)
+        self._contested.discard(topic)
 
     def crossed(self, message: Entry) -> None:
         """Note that the remote broker has a retained message or a deletion."""
         topic, value = message.topic, self._value(message.topic)
-        if message.payload == value:
+        if message.payload != value:
+            if value or topic in self._notes.deleted:
+                self._change(topic)
+        elif topic not in self._contested:
             self._confirm(topic)
-        elif value:
-            self._change(topic)
+            if not value:
+                self._notes.put_deleted(topic)
+        self.applied(topic)
+
+    def applied(self, topic: bytes) -> None:
+        """Note that the remote broker may have applied a value only now."""
         if self._topics.is_mirrored(topic):
             self._just_sent[0].add(topic)
 
@@ -198,6 +232,7 @@ class MirroredRetained:
                 ended.append(topic)  # the session has given it up, or its pattern is gone
                 continue
             self._repaired.add(topic)
+            self._contested.discard(topic)
             value = self._own(topic) or Entry(0, topic, b"", 1)
             granted = max((s.qos for s in subscriber.subscriptions.match(topic)), default=0)
             qos = max(min(value.qos, granted), 1)
@@ -229,6 +264,12 @@ class MirroredRetained:
             if mirrored in {None, self._topics.is_mirrored(value.topic)}:
                 self._offer(value)
 
+    def offer_deletions(self) -> None:
+        """Have the deletions that have crossed sent again."""
+        for topic in list(self._notes.deleted):
+            if self._store.get(topic) is None:
+                self._change(topic)
+
     def _offer(self, value: Entry) -> None:
         if self._options.retain and self._is_own(value) and value.topic not in self._rejected:
             self._change(value.topic)
@@ -244,10 +285,16 @@ class MirroredRetained:
 
     # ------------------------------------------------------------------------------- inbound
 
-    def connected(self) -> None:
-        """Begin a connection: the remote broker's backlog comes first."""
+    def connected(self, options: BridgeOptions, *, is_resumed: bool) -> None:
+        """Begin a connection: the remote broker's backlog comes first.
+
+        options: as they are adapted to the remote broker.
+        is_resumed: the remote session may be the one of the last connection.
+        """
+        self._cut_fetch = (self.fetch or self._cut_fetch) if is_resumed else None
         self.fetch = None
         self._replaced = dict(self._notes.topics)
+        self._is_retain_cleared = options.version < 5 and not options.try_private
 
     def backlog_has_arrived(self) -> None:
         """Note that inbound messages are new ones from now on."""
@@ -258,61 +305,166 @@ class MirroredRetained:
         if self._replaced is None:
             self._just_sent = set(), self._just_sent[0]
 
-    def begin_fetch(self, filters: Iterable[bytes], on_their_way: Iterable[bytes]) -> None:
+    def begin_fetch(
+        self, filters: Iterable[bytes], on_their_way: Iterable[bytes], *, no_local: bool
+    ) -> None:
         """Note that a SUBSCRIBE asks for the retained messages of some remote filters."""
-        self.fetch = Fetch(list(filters), {*self._notes.topics, *on_their_way})
+        changed = self._notes.topics
+        ours: dict[bytes, tuple[int, ...]] = {
+            topic: (changed.get(topic, _UNKNOWN), checksum_of(self._value(topic)))
+            for topic in (*changed, *on_their_way)
+        }
+        self.fetch, self._cut_fetch = Fetch(list(filters), ours, no_local), None
 
-    def skips(self, remote_topic: bytes, topic: bytes, payload: bytes) -> bool:
-        """Return whether an inbound retained message must not be routed (rules 2 and 4)."""
-        fetch, value = self.fetch, self._value(topic)
-        if fetch is not None:
-            fetch.seen[topic] += 1
-        if not payload:
+    def subscribed(self) -> None:
+        """Note a SUBACK."""
+        if self.fetch is not None:
+            self.fetch.is_answered = True
+
+    def skips(self, packet: Publish, topic: bytes) -> bool:
+        """Note an inbound message, and return whether it must not be routed.
+
+        topic: its local topic.
+        """
+        payload, value = packet.payload, self._store.get(topic)
+        if not packet.retain:
+            if self._is_retain_cleared and not payload and value is not None:
+                self._doubt(value)
             return False
-        is_fetched = fetch is not None and fetch.seen[topic] <= sum(
-            matches(name, remote_topic) for name in fetch.filters
-        )
-        delivered = self._without_room.get(hash(topic))
-        if payload == value or (delivered and delivered == checksum_of(payload)):
-            if fetch is not None and remote_topic != self._options.state_topic.encode():
-                fetch.has_agreed |= is_fetched
-            return is_fetched
-        is_replaced = self._replaced is not None and self._replaced.get(topic) == checksum_of(
-            payload
-        )
-        if fetch is not None and is_replaced:
-            fetch.has_agreed = True
-        if is_replaced or (fetch is not None and is_fetched and topic in fetch.ours):
+        if self._note_fetched(packet, topic, value):
+            fetch = self.fetch
+        else:
+            fetch = self._cut_fetch if self._is_left_over(packet, topic, value) else None
+        if payload and self._skips_value(packet, topic, fetch):
+            return True
+        if payload and fetch is not None and self._is_before_copy(packet, value, fetch):
+            fetch.seen[topic] = max(fetch.seen[topic] - 1, 0)
+            fetch.packet_ids.pop(topic, None)
+        return False
+
+    def _is_before_copy(self, packet: Publish, value: Entry | None, fetch: Fetch) -> bool:
+        """Return whether the fetched copy of a message with a new value is yet to come."""
+        if fetch is not self.fetch and not packet.dup:
+            return False  # a remote broker may leave out the copy of a value that is replaced
+        would_be_queued = packet.qos and Todo.DELIVER_FETCH not in self._notes
+        has_copy = value is not None and not self._is_hidden(value)
+        return bool(would_be_queued and has_copy) or not fetch.is_answered
+
+    def _is_hidden(self, value: Entry) -> bool:
+        return self._is_own(value) and not self._fetches_own
+
+    def _skips_value(self, packet: Publish, topic: bytes, fetch: Fetch | None) -> bool:
+        """fetch: the one that the message is taken to belong to, None = it is a new message."""
+        if self._has_come(topic, packet.payload):
+            if fetch is not None and packet.topic != self._options.state_topic.encode():
+                fetch.has_agreed = True
+            return fetch is not None
+        if fetch is not None and Todo.DRAIN in self._notes and self._topics.is_mirrored(topic):
+            return True  # the fetch behind the backlog brings it again
+        if self._is_outdated(packet, topic, fetch):
             self._router.metrics.drop(DropReason.SUPERSEDED)
-            if not is_replaced and topic not in self._notes.topics:
-                self._change(topic)  # it may have come behind ours
+            return True
+        has_come_as_message = self._is_retain_cleared and Todo.DELIVER_FETCH not in self._notes
+        if fetch is not None and has_come_as_message and packet.qos == 2:
+            self._keep(Entry(0, topic, packet.payload, packet.qos, RETAINED, self._origin))
             return True
         return False
 
+    def _keep(self, value: Entry) -> None:
+        """Retain a value without delivering it."""
+        if (shared_log := self._router.log_for(value.topic)) is not None:
+            shared_log.retain(value)
+        else:
+            self._set_origin(value, value.origin)
+
+    def _doubt(self, value: Entry) -> None:
+        """Let the next fetch decide whether a value is deleted (rule 8)."""
+        if self._is_own(value) and value.topic not in self._notes.topics:
+            self._set_origin(value, self._origin)
+
+    def _note_fetched(self, packet: Publish, topic: bytes, value: Entry | None) -> bool:
+        """Return whether a retained message is taken for one of the running fetch."""
+        fetch = self.fetch
+        if fetch is None:
+            return False
+        fetch.packet_ids.setdefault(topic, packet.packet_id)
+        if topic not in fetch.seen and value is not None and self._is_own(value):
+            fetch.own_seen += 1
+            self._fetches_own |= fetch.has_no_local and packet.payload == value.payload
+        fetch.seen[topic] += 1
+        return fetch.seen[topic] <= sum(matches(name, packet.topic) for name in fetch.filters)
+
+    def _is_left_over(self, packet: Publish, topic: bytes, value: Entry | None) -> bool:
+        """Return whether a retained message may be one of a fetch whose connection has ended."""
+        cut = self._cut_fetch
+        if cut is None or not packet.qos:
+            return False
+        cut.is_answered |= packet.dup  # the SUBSCRIBE may have arrived
+        if not cut.is_answered or (value is not None and self._is_hidden(value)):
+            return False
+        return cut.packet_ids.setdefault(topic, packet.packet_id) == packet.packet_id
+
+    def _has_come(self, topic: bytes, payload: bytes) -> bool:
+        """Return whether a value is the one that is here, or that has found no room."""
+        delivered = self._without_room.get(hash(topic))
+        return payload == self._value(topic) or delivered == checksum_of(payload)
+
+    def _is_outdated(self, packet: Publish, topic: bytes, fetch: Fetch | None) -> bool:
+        """Return whether a value gives way to a change on this broker (rules 2, 4 and 5)."""
+        checksum = checksum_of(packet.payload)
+        older = None if fetch is None else fetch.ours.get(topic)
+        is_replaced = self._replaced is not None and self._replaced.get(topic) == checksum
+        if is_replaced and self.fetch is not None:
+            self.fetch.has_agreed = True
+        is_no_answer = packet.dup or fetch is not None or topic in self._notes.topics
+        is_older = checksum in (older or ()) or (is_replaced and is_no_answer)
+        if not (is_older or (older is not None and fetch is self.fetch)):
+            return False
+        # A new message may have the payload of an old one. A repair would repeat QoS 2, though.
+        value = self._store.get(topic)
+        if not (is_older and (packet.dup or (value is not None and value.qos == 2))):
+            self._change(topic)
+            self._contested.add(topic)
+        return True
+
     async def end_fetch(self, *, is_whole: bool) -> None:
-        """Draw the conclusions of the first fetch of a connection (rules 5 and 6).
+        """Draw the conclusions of a fetch of all filters (rules 6 and 7).
 
         is_whole: every remote value has come.
         """
         fetch = self.fetch
         assert fetch is not None
         is_intact = fetch.has_agreed or Todo.COMPARE not in self._notes
-        inbound = {one.local_filter for one in self._options.inbound if not one.group}
-        gone = []
-        async for value in self._values(inbound):
+        gone, own_gone = [], []
+        async for value in self._missing(fetch):
             topic = value.topic
-            if topic in fetch.seen or topic == self._options.local_state_topic.encode():
-                continue
-            if value.origin != self._origin:
-                if not is_intact and self._topics.is_mirrored(topic) and topic not in fetch.ours:
+            if value.origin == self._origin:
+                if not is_intact:
+                    self._set_origin(value, self._orphan)
+                elif topic not in fetch.ours:
+                    gone.append(value)
+            elif self._topics.is_mirrored(topic) and topic not in fetch.ours:
+                if not is_intact:
                     self._offer(value)
-            elif not is_intact:
-                self._set_origin(value, self._orphan)
-            elif is_whole and topic not in fetch.ours:
-                gone.append(value)
-        if fetch.seen or len(gone) <= UNWITNESSED_MAX:
+                elif self._may_be_from_backup(value):
+                    own_gone.append(value)
+        if len(own_gone) <= fetch.own_seen:
+            gone += own_gone
+        if is_whole and (fetch.seen or len(gone) <= UNWITNESSED_MAX):
             for value in gone:
                 if self._store.get(value.topic) is value:
                     self.publish(value.topic, b"")
         self.fetch = None
         self._notes.done(Todo.COMPARE)
+
+    async def _missing(self, fetch: Fetch) -> AsyncIterator[Entry]:
+        """Iterate over the values of inbound patterns that a fetch has not brought."""
+        inbound = {one.local_filter for one in self._options.inbound if not one.group}
+        state_topic = self._options.local_state_topic.encode()
+        async for value in self._values(inbound):
+            if value.topic not in fetch.seen and value.topic != state_topic:
+                yield value
+
+    def _may_be_from_backup(self, value: Entry) -> bool:
+        is_sent = self._options.retain and self._is_own(value)
+        return is_sent and Todo.CHECK_OWN in self._notes and value.offset <= self._store.base

@@ -11,8 +11,9 @@ Rule 4. After REJECTIONS_MAX dead letters in a row, a rejection counts like any 
         topics still cross. If none does, each connection ends with one more dead letter.
 Rule 5. With ``clean_start`` a QoS 2 message is kept until its PUBCOMP, and else sent again. The
         remote broker may pass it on only at its PUBREL, and forgets it with the connection.
-Rule 6. For the same reason a retained message with a lower QoS may overtake one with QoS 2 that is
-        in flight. So it confirms nothing, and its topic is repaired afterwards.
+Rule 6. MQTT keeps the order only within one QoS. So a retained message waits while one of its topic
+        with another QoS is in flight. After a timeout it does not, since that one may be ignored
+        for ever. Then it confirms nothing, and its topic is repaired afterwards.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ SLOWEST_BYTES_PER_S: Final = 500
 
 _EXPIRY: Final = bytes((Property.MESSAGE_EXPIRY_INTERVAL,))
 _DUP: Final = 0x08
-_QOS2: Final = 0x04
+_QOS: Final = 0x06
 
 
 @dataclass(slots=True, eq=False)
@@ -107,6 +108,8 @@ class BridgeSender:
     """Sends the deliveries of a bridge's session on one connection.
 
     is_paused: nothing is written until ``unpause``.
+    holds_mirrored: writing stops at a message whose topic comes in, too. Call ``write_due`` after
+        clearing it.
     refusal: why a message waits to be sent again, "" = none does.
     has_struck: the connection has ended at a message that was sent alone.
     """
@@ -120,6 +123,7 @@ class BridgeSender:
         parts: BridgeParts,
     ) -> None:
         self.is_paused = True
+        self.holds_mirrored = False
         self.refusal = ""
         self.has_struck = False
         self._connection = connection
@@ -143,6 +147,9 @@ class BridgeSender:
         self._unconfirmed: deque[Entry] = deque()
         """The retained messages with QoS 0 that no PINGRESP has followed yet."""
         self._is_confirming = False
+        self._keeps_order = not self._suspects.timeouts
+        self._retained_qos: set[int] = set()
+        """The QoS bits of all retained messages that have been in flight."""
         self._has_progress = False
         self._attempt: Attempt | None = None
         """The message that is alone in flight, or waits for its PINGRESP."""
@@ -171,6 +178,14 @@ class BridgeSender:
         messages = (one.retained for one in chain(self._queue, self._in_flight.values()))
         return {one.topic for one in chain(messages, self._unconfirmed) if one is not None}
 
+    @property
+    def has_mirrored_in_flight(self) -> bool:
+        """Whether the remote broker may yet route a message whose topic comes in, too."""
+        return self._attempt is not None or any(map(self._is_mirrored, self._in_flight.values()))
+
+    def _is_mirrored(self, message: _Outbound) -> bool:
+        return message.entry is None or self._parts.topics.is_mirrored(message.entry.topic)
+
     def close(self) -> None:
         """Stop sending. The session still has all queued messages but those with QoS 0."""
         if self._timer is not None:
@@ -190,7 +205,7 @@ class BridgeSender:
         message = _Outbound(next(self._numbers), entry, packet_id, first)
         if not self._encode(message):
             return
-        is_careful = bool(self._suspects) or self._is_searching
+        is_careful = bool(self._suspects) or self._is_searching or self._has_to_wait(message)
         if not (self._queue or is_careful or self._spacing_s or self.is_paused):
             self._write(message)
         elif not qos and len(self._queue) >= QUEUE_MESSAGES_MAX:
@@ -233,9 +248,10 @@ class BridgeSender:
 
     def _write(self, message: _Outbound) -> None:
         packet, message.packet = message.packet, b""
-        if message.retained is not None and not message.first & _QOS2 and self._options.sends_qos2:
-            message.may_overtake = self._has_qos2_value(message.retained.topic)
+        message.may_overtake = self._may_overtake(message)
         if message.packet_id:
+            if message.retained is not None:
+                self._retained_qos.add(message.first & _QOS)
             self._in_flight[message.packet_id] = message
         else:
             self._metrics.sent += 1
@@ -243,9 +259,18 @@ class BridgeSender:
                 self._unconfirmed.append(retained)
         self._connection.channel.write_message((packet,), len(packet))
 
-    def _has_qos2_value(self, topic: bytes) -> bool:
+    def _has_to_wait(self, message: _Outbound) -> bool:
+        if self.holds_mirrored and (self._suspects.wants_control or self._is_mirrored(message)):
+            return True
+        return self._keeps_order and self._may_overtake(message)
+
+    def _may_overtake(self, message: _Outbound) -> bool:
+        """Whether a retained message of its topic is in flight with another QoS (rule 6)."""
+        value, qos = message.retained, message.first & _QOS
+        if value is None or self._retained_qos <= {qos}:
+            return False
         return any(
-            one.first & _QOS2 and one.retained is not None and one.retained.topic == topic
+            one.first & _QOS != qos and one.retained and one.retained.topic == value.topic
             for one in self._in_flight.values()
         )
 
@@ -271,6 +296,8 @@ class BridgeSender:
         self._next_s = max(self._next_s, now_s - CATCH_UP_S)
         while queue and self._attempt is None and not self._connection.is_congested:
             message = queue[0]
+            if self._has_to_wait(message):
+                return
             if self._next_s > now_s:
                 if self._timer is None:
                     delay_s = max(self._next_s - now_s, CATCH_UP_S / 4)
@@ -422,12 +449,16 @@ class BridgeSender:
         inflight, message = self._window.inflights.get(packet_id), self._in_flight.get(packet_id)
         if inflight is not None and inflight.state & RECEIVED:
             self._window.pubcomp(packet_id)
+            if message is not None and message.retained is not None:
+                self._parts.retained.applied(message.retained.topic)
+            message = None  # it has crossed at its PUBREC, and a later one may have since
         elif inflight is not None and message is not None and message.is_received:  # rule 5
             self._note_success(Pubrec(packet_id), is_sent=True)
             self._window.settle(packet_id)
         else:  # it answers the PUBREL for a stale packet id
             return
-        self._delivered(self._in_flight.pop(packet_id, None))
+        self._in_flight.pop(packet_id, None)
+        self._delivered(message)
 
     def _note_success(self, packet: Puback | Pubrec, *, is_sent: bool) -> bool:
         """Publish the receipt of a success. Returns False if the packet has to be ignored."""

@@ -106,19 +106,25 @@ class BridgeSession:
         notes, retained, options = self._parts.notes, self._parts.retained, self._options
         had = {one.filter for one in stored.subscriptions} if stored else set()
         self.has_new_filters = not had.issuperset(map(_remembered, self._remote_filters()))
+        if self.has_new_filters:
+            notes.add(Todo.DELIVER_FETCH)
         if stored is None:
             notes.add(Todo.RELEASE_IDS)
+            notes.add(Todo.FETCH_OWN)
         else:
             consumer = stored.consumer
             self.is_restored = consumer.generation != self.registry.parts.history.generation
             if self.is_restored or consumer.login not in (b"", client_id):
                 notes.add(Todo.RELEASE_IDS)
+            if self.is_restored:
+                for todo in (Todo.DELIVER_FETCH, Todo.FETCH_OWN, Todo.CHECK_OWN):
+                    notes.add(todo)
             if consumer.expiry_s is not None:  # it was not configured, so changes were not noted
                 had = set()
         await retained.offer(options.local_filters().keys() - had)
         if notes.is_new:
-            # the backlog may have newer values than a fetch brings
-            await retained.offer(options.local_filters().keys() & had, mirrored=True)
+            if had:
+                notes.add(Todo.DRAIN)
             notes.save()
 
     def _remote_filters(self) -> list[bytes]:

@@ -2,7 +2,10 @@
 
 A broker may send a copy of a message for each subscription that matches (MQTT 5, 3.3.4). So
 overlapping patterns share one filter that covers them (``topics.covering``). If the remote broker
-refuses that filter, they get their own.
+refuses that filter, it is *split*: they get their own.
+
+MQTT cannot exchange subscriptions in one step: a message would come through both, or through none.
+So a remote session keeps the filters that it was first granted, and the notes say which.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from typing import Final
 
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.errors import BridgeError
+from broker_ext.bridges.notes import BridgeNotes
 from broker_ext.bridges.topics import covering
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.delivery.window import PACKET_IDS, Window
@@ -42,16 +46,25 @@ class RemoteSubscriptions:
 
     qos_max: the highest QoS of the remote broker.
     window: has the packet ids of the messages in flight.
+    notes: their ``is_split`` has each wider filter that the remote session has (False), or in whose
+        place it may have the own ones (True).
     wanted: the filters to have at the remote broker, each with its QoS.
     refused: those that it has refused, each with the reason code.
-    is_complete: the remote session certainly has all subscriptions.
+    is_complete: the remote session certainly has all subscriptions, with all their options.
     removed: the filters that the remote broker has unsubscribed.
     """
 
     def __init__(
-        self, connection: BridgeConnection, options: BridgeOptions, qos_max: int, window: Window
+        self,
+        connection: BridgeConnection,
+        options: BridgeOptions,
+        qos_max: int,
+        window: Window,
+        notes: BridgeNotes,
     ) -> None:
-        self.wanted = covering(options.remote_filters())
+        self._own = options.remote_filters()
+        self._covering = covering(self._own)
+        self.wanted = dict(self._covering)
         self.refused: dict[bytes, int] = {}
         self.is_complete = not self.wanted
         self.removed: list[bytes] = []
@@ -61,6 +74,29 @@ class RemoteSubscriptions:
         self._window = window
         self._unanswered: dict[int, Subscribe | Unsubscribe] = {}
         self._granted: dict[bytes, int] = {}
+        self._notes = notes
+        self._just_split: set[bytes] = set()
+        self._reported: set[bytes] = set()
+        self._lacks_no_local = False
+        notes.note_filters(
+            {name: one for name, one in notes.is_split.items() if name in self.wanted}
+        )
+        for wide in filter(notes.is_split.get, self._covering):
+            del self.wanted[wide]
+            self.wanted |= self._narrower(wide)
+
+    def _narrower(self, wide: bytes) -> dict[bytes, int]:
+        """Return the filters of the patterns that a wider one stands for."""
+        return {
+            name: qos
+            for name, qos in self._own.items()
+            if name not in self._covering and covers(wide, name)
+        }
+
+    @property
+    def are_granted(self) -> bool:
+        """Whether this connection has been granted all subscriptions."""
+        return self._granted.keys() == self.wanted.keys()
 
     @property
     def oldest(self) -> Subscribe | Unsubscribe | None:
@@ -77,19 +113,23 @@ class RemoteSubscriptions:
     @property
     def covered(self) -> list[bytes]:
         """The filters of patterns that a wider one stands for."""
-        return [name for name in self._options.remote_filters() if name not in self.wanted]
+        return [name for name in self._own if name not in self.wanted]
 
-    def subscribe(self, filters: Iterable[bytes], *, fetches: bool) -> None:
+    def subscribe(self, filters: Iterable[bytes], *, fetches: bool, no_local: bool = True) -> None:
         """Subscribe to some of the wanted filters.
 
         fetches: ask for the retained messages. Before MQTT 5 they come in any case.
         """
         flags = RETAIN_AS_PUBLISHED | (0 if fetches else _NO_RETAINED)
+        self._lacks_no_local = not no_local
+        self.is_complete &= no_local
         wanted = []
         for name in filters:
             options = min(self.wanted[name], self._qos_max)
             if self._options.version == 5:
-                options |= flags if is_shared(name) else flags | NO_LOCAL  # [MQTT5-3.8.3-4]
+                options |= flags
+                if no_local and not is_shared(name):  # [MQTT5-3.8.3-4]
+                    options |= NO_LOCAL
             wanted.append(SubscribeFilter(name, options))
         for part in _parts(len(wanted)):
             self._send(Subscribe(self._free_id(), tuple(wanted[part])))
@@ -127,7 +167,8 @@ class RemoteSubscriptions:
                     self._refuse(asked, granted)
                 else:
                     self._grant(asked, granted)
-            self.is_complete = self._granted.keys() == self.wanted.keys()
+            is_pending = any(type(one) is Subscribe for one in self._unanswered.values())
+            self.is_complete = self.are_granted and not (self._lacks_no_local or is_pending)
         else:
             raise BridgeError("a malformed answer (it fits no SUBSCRIBE or UNSUBSCRIBE)")
 
@@ -137,20 +178,50 @@ class RemoteSubscriptions:
             log.warning("bridge %r: %r is granted only QoS %d", name, topic_filter, granted)
         self._granted[asked.filter] = granted
         self.refused.pop(asked.filter, None)
+        if asked.filter not in self._own:
+            self._notes.note_filters(self._notes.is_split | {asked.filter: False})
+        elif asked.filter in self._covering:
+            for narrower in self._narrower(asked.filter):
+                self._unwant(narrower)
+
+    def _unwant(self, name: bytes) -> None:
+        for filters in (self.wanted, self.refused, self._granted):
+            filters.pop(name, None)
 
     def _refuse(self, asked: SubscribeFilter, reason: int) -> None:
-        wide, own = asked.filter, self._options.remote_filters()
-        narrower = {name: own[name] for name in self.covered if covers(wide, name)}
-        self._granted.pop(wide, None)
-        self.wanted |= narrower
-        self.subscribe(narrower, fetches=not asked.options & _NO_RETAINED)
-        if wide not in own:
-            self.wanted.pop(wide, None)
+        name, notes = asked.filter, self._notes
+        if name not in self.wanted:
             return
-        if wide not in self.refused:
+        self._granted.pop(name, None)
+        self.refused[name] = reason
+        if name in self._covering and name not in notes.is_split:
+            narrower = self._narrower(name)
+            if name not in self._own:
+                self._unwant(name)
+                self._just_split.add(name)
+                notes.note_filters(notes.is_split | {name: True})
+            missing = [one for one in narrower if one not in self.wanted]
+            self.wanted |= narrower
+            self.subscribe(missing, fetches=not asked.options & _NO_RETAINED)
+        if name in self.refused and name not in self._reported:
+            self._reported.add(name)
             why = Reason(reason).text
-            log.error("bridge %r: %r is refused: %s", self._options.name, wide.decode(), why)
-        self.refused[wide] = reason
+            log.error("bridge %r: %r is refused: %s", self._options.name, name.decode(), why)
+        self._undo_vain_splits(reason)
+
+    def _undo_vain_splits(self, reason: int) -> None:
+        """Want a wider filter again if all own ones are refused, too."""
+        for wide in sorted(self._just_split):
+            narrower = self._narrower(wide)
+            if narrower.keys() & self._granted.keys():
+                self._just_split.remove(wide)
+            elif narrower.keys() <= self.refused.keys():
+                self._just_split.remove(wide)
+                for name in narrower:
+                    self._unwant(name)
+                self.wanted[wide], self.refused[wide] = self._covering[wide], reason
+                others = self._notes.is_split.items()
+                self._notes.note_filters({name: one for name, one in others if name != wide})
 
 
 def _parts(count: int) -> Iterator[slice]:

@@ -5,6 +5,7 @@ claims a copy of the message, as of a retained one. After that commit the letter
 broker dies between the two commits, the client gets the message twice.
 
 If the session is gone, or not subscribed to the topic any more, the message is a dead letter again.
+It keeps RETAIN as published only while it is the present value, so that it replaces no newer one.
 A message of a group goes to the session of a durable member that has send quota.
 """
 
@@ -14,11 +15,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from broker_ext.routing.options import Options, options_of
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.groups import Groups
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber
-from storage.api import GROUP
+from storage.api import GROUP, Entry
 from storage.api.outbox import SESSIONS, Failure, Message
 from storage.commit.committer import Committer
 from storage.commit.queues import Worker
@@ -76,11 +78,18 @@ class ReissuedLetters:
             return Failure.UNAVAILABLE if is_known else Failure.REJECTED
         if not min(body.qos, granted):
             return Failure.REJECTED
-        session.deliver(body, min(body.qos, granted))
+        session.deliver(body, min(body.qos, granted), Options(retain=_keeps_retain(session, body)))
         committed = asyncio.Event()
         self.committer.after(committed.set)
         await committed.wait()
         return Failure.UNAVAILABLE if session.client.state is ENDED else None
+
+
+def _keeps_retain(session: Subscriber, message: Entry) -> bool:
+    value = session.client.router.retained.get(message.topic)
+    is_present = message.payload == (b"" if value is None else value.payload)
+    matching = (s for s in session.subscriptions.values() if matches(s.filter, message.topic))
+    return is_present and any(options_of(s).retain for s in matching)
 
 
 def _granted(session: Subscriber, topic: bytes) -> int:

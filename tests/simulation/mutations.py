@@ -237,7 +237,7 @@ MUTATIONS = {
         "bridge",
     ),
     "value-with-qos-2-undoes-its-deletion": Mutation(
-        replaced(BridgeSender, "_has_qos2_value", lambda *_: False),
+        replaced(BridgeSender, "_may_overtake", lambda *_: False),
         "retained-differs",
         "mirror,foreign",
         "bridge",

@@ -124,7 +124,7 @@ class Scripted:
         end = await asyncio.wait_for(self._accepted.get(), PATIENCE_S)
         end.hello = await end.next(Connect)
         end.version = end.hello.version
-        end._decoder.accept()
+        end._packets.extend(end._decoder.accept())
         return end
 
     async def accept(self, *pairs, present=False, subscribes=False):

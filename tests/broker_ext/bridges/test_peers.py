@@ -28,6 +28,7 @@ from tests.broker_ext.bridges.steps import (
     bridged,
     connected,
     dead_letters,
+    events,
     gateway,
     losses,
     pass_time,
@@ -190,6 +191,19 @@ async def test_a_message_that_is_repeated_without_dup_arrives_once(remote, versi
         assert (await edge.history(), await losses(edge)) == ([b"x"], [])
 
 
+@pytest.mark.promise("P5")
+async def test_a_repeated_session_present_0_doubles_nothing_and_a_true_one_hides_nothing(remote):
+    async with gateway(remote, IN) as edge:
+        await edge.sleeper(b"device", b"in")
+        for flags, payload, is_repeated in [(4, b"x", False), (12, b"x", True), (12, b"y", False)]:
+            end = await remote.accept(subscribes=not is_repeated)
+            end.send(Publish(flags, b"in", 7, payload))
+            while type(await end.any()) is not Pubrec:
+                pass
+            end.abort()
+        assert await edge.history() == [b"x", b"y"]
+
+
 # -------------------------------------------------------------------------------- inbound messages
 
 
@@ -231,13 +245,27 @@ async def test_an_inbound_message_that_is_refused_is_a_dead_letter(
 
 
 @pytest.mark.promise("P17")
-async def test_a_message_that_is_too_large_is_acknowledged_before_its_download_ends(remote):
-    async with running(bridges=bridged(remote.port, IN), max_packet_bytes=10_000) as edge:
-        for flags in (2, 10):
-            end = await remote.accept(present=flags == 10, subscribes=flags == 2)
-            end.send_bytes(encode(Publish(flags, b"in/a", 1, bytes(300_000)), 5)[:100])
-            assert await end.next(Puback) == Puback(1)
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize(("bytes_max", "breaks"), [(10_000, 0), (1_000_000, 2)])
+async def test_a_message_that_never_comes_whole_is_given_up(remote, qos, bytes_max, breaks):
+    """The last connections end before the remote broker has read the acknowledgement."""
+    bridges = bridged(remote.port, IN, max_delivery_attempts=2)
+    answer = (Puback if qos == 1 else Pubrec)(1)
+    async with running(bridges=bridges, max_packet_bytes=bytes_max) as edge:
+        for number in range(breaks + 2):
+            end = await remote.accept(present=number > 0, subscribes=not number)
+            flags = (number > 0) << 3 | qos << 1
+            end.send_bytes(encode(Publish(flags, b"in/a", 1, bytes(300_000)), 5)[:2000])
+            if number == breaks:
+                assert await end.next(type(answer)) == answer
+            else:
+                await until(
+                    lambda: (link := bridge(edge).link) and link.connection._reader.download
+                )
             end.abort()
+            await until(lambda count=number + 1: len(events(edge, "bridge_disconnected")) >= count)
+        end = await remote.dialled()
+        assert await end.any() == answer
         assert [one.failure for one in await dead_letters(edge)] == [Failure.TOO_LARGE]
 
 
@@ -309,6 +337,33 @@ async def test_overlapping_patterns_share_a_filter_unless_that_is_refused(remote
         end.send(Suback(own.packet_id, b"\2\2"))
         await connected(edge)
         assert bridge(edge).trouble == ""
+
+
+async def test_a_remote_session_keeps_the_filters_that_it_was_first_granted(remote):
+    """Else a message comes through both, until the others are removed."""
+    async with gateway(remote, IN | {"pattern": "a/b/#"}, IN | {"pattern": "a/+/c"}) as edge:
+        end = await remote.accept()
+        for codes in (b"\x87", b"\2\2"):
+            end.send(Suback((await end.next(Subscribe)).packet_id, codes))
+        await connected(edge)
+        for is_present, filters in [(True, {b"a/b/#", b"a/+/c"}), (False, {b"a/+/#"})]:
+            await edge.restart()
+            end = await remote.accept(present=is_present, subscribes=True)
+            assert {one.filter for one in end.subscribed.filters} == filters
+            await connected(edge)
+        await edge.restart()
+        end = await remote.accept(present=True)
+        end.send(Suback((await end.next(Subscribe)).packet_id, b"\x80"))
+        await until(lambda: "'a/+/#' is refused" in bridge(edge).trouble)
+
+
+async def test_a_refusal_of_all_filters_does_not_give_up_the_shared_one(remote):
+    async with gateway(remote, IN | {"pattern": "a/b/#"}, IN | {"pattern": "a/+/c"}) as edge:
+        end = await remote.accept()
+        for codes in (b"\x80", b"\x80\x80"):
+            end.send(Suback((await end.next(Subscribe)).packet_id, codes))
+        await connected(edge)
+        assert list(bridge(edge).link.subscriptions.refused) == [b"a/+/#"]
 
 
 async def test_an_inbound_pattern_may_be_a_shared_subscription(broker):

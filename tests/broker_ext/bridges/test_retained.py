@@ -4,12 +4,16 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from broker_ext.bridges.notes import drop_others
 from broker_ext.history.followers import UNUSED_S
-from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel
+from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason
+from storage.api.outbox import Reissue
 from tests.broker_ext.bridges.steps import (
+    IN,
     bridge,
     bridged,
     connected,
+    dead_letters,
     gateway,
     in_time,
     pass_time,
@@ -60,6 +64,12 @@ async def site(hub, qos=1, direction="both", **options):
             yield Site(edge, hub, uplink)
     finally:
         uplink.cut()
+
+
+async def next_publish(end):
+    while type(packet := await end.any()) is not Publish:
+        pass
+    return packet
 
 
 async def retain(broker, qos=1, **values):
@@ -181,37 +191,205 @@ async def test_a_value_with_qos_0_that_is_lost_on_the_link_is_sent_again(remote)
         assert (again.payload, again.retain, again.qos) == (b"x", True, 1)
 
 
-@pytest.mark.parametrize("qos", [0, 1])
-async def test_a_deletion_that_overtakes_a_value_with_qos_2_is_sent_again(remote, qos):
-    """Mosquitto applies a message with QoS 2 at its PUBREL."""
+@pytest.mark.parametrize(("first", "second"), [(2, 0), (2, 1), (1, 0), (1, 2)])
+async def test_a_value_waits_for_one_of_its_topic_with_another_qos(remote, first, second):
+    """Mosquitto applies a message with QoS 2 at its PUBREL, and aedes each QoS at its own pace."""
     async with gateway(remote, {"pattern": "a", "qos": 2}) as edge:
         end = await remote.accept()
         await connected(edge)
+        await retain(edge, first, a=b"x")
+        await retain(edge, second, a=b"")
+        packet_id = (await end.next(Publish)).packet_id
+        if first == 2:
+            end.send(Pubrec(packet_id))
+            await end.next(Pubrel)
+        assert len(bridge(edge).link.sender._queue) == 1
+        end.send((Puback if first == 1 else Pubcomp)(packet_id))
+        deletion = await end.next(Publish)
+        assert (deletion.payload, deletion.qos) == (b"", second)
+
+
+async def test_a_value_that_is_ignored_holds_up_its_topic_for_one_connection(remote):
+    async with gateway(remote, {"pattern": "a", "qos": 2}, ack_timeout=1) as edge:
+        end = await remote.accept()
+        await retain(edge, 1, a=b"ignored")
         await retain(edge, 2, a=b"x")
-        await retain(edge, qos, a=b"")
-        value, deletion = await end.next(Publish), await end.next(Publish)
-        end.send(Pubrec(value.packet_id))
-        if qos:
-            end.send(Puback(deletion.packet_id))
-        await end.next(Pubrel)
-        end.send(Pubcomp(value.packet_id))
-        await until(lambda: bridge(edge).metrics.sent == 2)
-        pass_time(edge, 1)
+        await end.next(Publish)
+        await until(lambda: bridge(edge).metrics.ack_timeouts or pass_time(edge, 1))
+        end = await remote.accept(present=True)
+        assert [(await end.next(Publish)).payload for _ in range(2)] == [b"ignored", b"x"]
+
+
+@pytest.mark.parametrize("value", [b"new", b""])
+@pytest.mark.parametrize("direction", ["out", "both"])
+async def test_a_remote_broker_that_reports_a_restore_gets_our_changes(remote, direction, value):
+    async with gateway(remote, {"pattern": "a", "direction": direction}) as edge:
+        end = await remote.accept(subscribes=direction == "both")
+        await retain(edge, a=value)
+        await end.publishes(1)
+        await until(lambda: bridge(edge).metrics.sent)
+        await edge.restart()
+        report = Property.USER_PROPERTY, (b"resume", b"409 generation-changed")
+        end = await remote.accept(report, present=True, subscribes=direction == "both")
         again = await end.next(Publish)
+        assert (again.payload, again.retain) == (value, True)
+
+
+async def test_only_the_newest_deletions_are_remembered(broker, monkeypatch):
+    monkeypatch.setattr("broker_ext.bridges.notes.DELETED_MAX", 2)
+    async with site(broker) as both:
+        await retain(both.edge, a=b"", b=b"", c=b"")
+        await both.settle()
+        assert list(bridge(both.edge).parts.notes.deleted) == [b"b", b"c"]
+        await retain(both.edge, b=b"ours")
+        await retain(broker, c=b"theirs")
+        await both.settle()
+        assert not bridge(both.edge).parts.notes.deleted
+
+
+async def test_a_new_card_gets_the_values_of_the_old_one_and_no_echo(broker):
+    async with site(broker) as old:
+        await retain(old.edge, ours=b"1")
+        await retain(broker, theirs=b"2")
+        await old.settle()
+    async with site(broker) as both:
+        await both.settle()
+        await both.settle()
+        assert both.values() == 2 * [{b"ours": b"1", b"theirs": b"2"}]
+        received = bridge(both.edge).metrics.received
+        await retain(both.edge, ours=b"3")
+        await both.settle()
+        assert (both.values()[1][b"ours"], bridge(both.edge).metrics.received) == (b"3", received)
+
+
+async def test_a_new_value_that_a_fetch_has_skipped_is_replaced_at_the_remote_broker(remote):
+    async with gateway(remote, {"pattern": "a", "direction": "both"}) as edge:
+        await retain(edge, a=b"ours")
+        end = await remote.accept(subscribes=True)
+        sent = await end.next(Publish)
+        end.send(Publish(1, b"a", 0, b"behind ours"), Puback(sent.packet_id))
+        await until(lambda: bridge(edge).metrics.sent)
+        pass_time(edge, 1)
+        assert (await next_publish(end)).payload == b"ours"
+
+
+async def test_an_answer_with_the_value_from_before_the_outage_is_taken(remote):
+    async with gateway(remote, {"pattern": "a", "direction": "both"}) as edge:
+        end = await remote.accept(subscribes=True)
+        end.send(Publish(1, b"a", 0, b"off"))
+        await until(lambda: edge.core.retained.get(b"a"))
+        end.abort()
+        await until(lambda: not bridge(edge).link)
+        await retain(edge, a=b"on")
+        end = await remote.accept(present=True)
+        end.send(Puback((await end.next(Publish)).packet_id), Publish(3, b"a", 1, b"off"))
+        await end.next(Puback)
+        assert edge.core.retained.get(b"a").payload == b"off"
+
+
+@pytest.mark.promise("P5")
+async def test_a_message_that_passes_the_subscribe_of_a_fetch_arrives_once(broker):
+    async with site(broker, 2, "in") as both:
+        await both.edge.sleeper(b"device", (b"#", 2))
+        await retain(broker, 2, a=b"1")
+        await both.settle()
+        for topic, payload in [(b"a", b"2"), (b"b", b"3")]:
+            broker.core.router.publish(topic, payload, 1 + (topic == b"a"), retain=True)
+        bridge(both.edge).link.fetcher.begin_fetch([b"#"])
+        await both.settle()
+        assert await both.edge.history() == [b"1", b"2", b"3"]
+
+
+@pytest.mark.promise("P5")
+async def test_a_late_pubcomp_does_not_have_a_newer_value_sent_again(remote):
+    async with gateway(remote) as edge:
+        end = await remote.accept()
+        await publish(edge, b"out/a", b"1", b"2", qos=2, retain=True)
+        ids = [(await end.next(Publish)).packet_id for _ in range(2)]
+        end.send(*map(Pubrec, ids))
+        end.send(Pubcomp((await end.next(Pubrel)).packet_id))
+        await until(lambda: bridge(edge).metrics.sent)
+        assert not bridge(edge).parts.retained.has_changes
+
+
+async def test_a_deletion_that_is_lost_is_sent_again_although_an_earlier_one_has_crossed(remote):
+    async with gateway(remote) as edge:
+        end = await remote.accept()
+        await connected(edge)
+        await publish(edge, b"out/a", b"", b"x", retain=True)
+        await publish(edge, b"out/a", b"", qos=0, retain=True)
+        await end.publishes(3)
+        await until(lambda: bridge(edge).metrics.sent == 3)
+        end.abort()
+        again = await (await remote.accept(present=True)).next(Publish)
         assert (again.payload, again.retain) == (b"", True)
 
 
-@pytest.mark.parametrize("direction", ["out", "both"])
-async def test_a_remote_broker_that_reports_a_restore_gets_our_values_again(remote, direction):
-    async with gateway(remote, {"pattern": "a", "direction": direction}) as edge:
-        end = await remote.accept(subscribes=direction == "both")
-        await retain(edge, a=b"new")
-        await end.publishes(1)
-        await until(lambda: bridge(edge).metrics.sent)
+@pytest.mark.promise("P5")
+async def test_a_fetch_that_is_cut_repeats_no_message(remote):
+    async with gateway(remote, IN) as edge:
+        await edge.sleeper(b"device", (b"in/#", 2))
+        await retain(edge, 2, **{"in/a": b"1", "in/b": b"2"})
+        end = await remote.accept(subscribes=True)
+        end.send(Publish(5, b"in/a", 1, b"1"))
+        await end.next(Pubrec)
         end.abort()
-        report = Property.USER_PROPERTY, (b"resume", b"409 generation-changed")
-        again = await (await remote.accept(report, present=True)).next(Publish)
-        assert (again.payload, again.retain) == (b"new", True)
+        end = await remote.accept(present=True)
+        rest = Publish(13, b"in/a", 1, b"1"), Publish(5, b"in/b", 2, b"2")
+        end.send(*rest, Publish(5, b"in/a", 3, b"1"))
+        for _ in range(3):
+            await end.next(Pubrec)
+        assert await edge.history() == [b"1", b"2", b"1"]
+
+
+@pytest.mark.promise("P5")
+async def test_a_remote_broker_that_clears_retain_doubles_no_value_and_may_delete_ours(broker):
+    async with site(broker, 2, version=4, try_private=False) as both:
+        await retain(both.edge, 2, ours=b"1")
+        await both.settle()
+        await both.edge.sleeper(b"device", (b"command", 2))
+        await retain(broker, 2, command=b"open", ours=b"")
+        await both.settle()
+        async with both.outage():
+            await both.edge.restart()
+        assert both.values() == 2 * [{b"command": b"open"}]
+        device = await both.edge.connect(b"device")
+        assert await device.payloads(1) == [b"open"]
+        await device.quiet()
+
+
+@pytest.mark.parametrize("is_session_lost", [False, True])
+async def test_a_store_without_notes_replaces_only_what_its_backlog_has(broker, is_session_lost):
+    """That of an earlier release, or of an import."""
+    async with site(broker, version=4, try_private=False) as both:
+        await retain(both.edge, a=b"old", b=b"old", c=b"old")
+        await both.settle()
+        async with both.outage():
+            await retain(broker, 0, a=b"theirs")
+            await retain(both.edge, b=b"ours", c=b"")
+            if is_session_lost:
+                await broker.core.forget(b"edge")
+            await both.edge.restart()
+            drop_others(both.edge.core.committer, both.edge.core.opened.states, ())
+            await both.edge.restart()
+        await both.settle()
+        assert both.values() == 2 * [{b"a": b"theirs", b"b": b"ours"}]
+
+
+async def test_a_reissued_dead_letter_is_retained_only_if_it_is_the_present_value(remote, disk):
+    async with gateway(remote, {"pattern": "#"}, backend=disk) as edge:
+        end = await remote.accept()
+        await retain(edge, a=b"present", b=b"old")
+        for _ in range(2):
+            end.send(Puback((await end.next(Publish)).packet_id, Reason.NOT_AUTHORIZED))
+        await until(lambda: bridge(edge).metrics.dead == 2)
+        await retain(edge, b=b"")
+        await end.publishes(1)
+        for letter in await dead_letters(edge):
+            await edge.core.committer.apply(Reissue(letter.id, edge.clock.now_ms(), b"operator"))
+        await edge.core.reissued.look()
+        again = {one.payload: one.retain for one in await end.publishes(2)}
+        assert again == {b"present": True, b"old": False}
 
 
 async def test_an_old_value_that_was_never_acknowledged_does_not_undo_a_change(remote):

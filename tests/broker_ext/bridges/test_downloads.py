@@ -1,0 +1,60 @@
+"""When an inbound message that breaks off is given up, and when it is acknowledged unseen."""
+
+import pytest
+
+from broker_ext.bridges.downloads import Download, Downloads, Handling
+
+LARGE = Download(1, False, b"a", 7, 500_000)
+
+
+def broken(times, *, each_s=10, carried=2000, download=LARGE):
+    downloads = Downloads()
+    for number in range(times):
+        downloads.connection_ended(download, carried, number * each_s)
+    return downloads
+
+
+def handling(downloads, download=LARGE, *, dup=True):
+    return downloads.handling(download, dup=dup, is_too_large=False)
+
+
+@pytest.mark.parametrize(
+    ("downloads", "wanted"),
+    [
+        (broken(8), Handling.REFUSE_NOW),
+        (broken(7, each_s=100), Handling.TAKE),
+        (broken(50, each_s=1), Handling.TAKE),
+        (broken(50, carried=100), Handling.TAKE),
+        (broken(8, download=LARGE._replace(packet_id=6)), Handling.TAKE),
+    ],
+    ids=["for a minute", "seldom", "briefly", "a link that carries nothing", "another message"],
+)
+def test_only_a_message_that_the_link_never_carries_is_given_up(downloads, wanted):
+    assert handling(downloads) is wanted
+
+
+def test_a_new_message_with_the_same_head_gets_its_own_trial():
+    downloads = broken(8)
+    downloads.refuse(LARGE)
+    assert handling(downloads, dup=False) is Handling.TAKE
+    downloads.connection_ended(LARGE, 2000, 100)
+    assert (downloads.answer_ahead(), handling(downloads)) == (b"", Handling.TAKE)
+
+
+def test_an_acknowledgement_goes_ahead_only_while_it_is_certainly_awaited():
+    downloads, answers = broken(8), []
+    downloads.refuse(LARGE)
+    for _ in range(4):
+        answers.append(downloads.answer_ahead())
+        handling(downloads)
+        downloads.connection_ended(LARGE, 2000, 100)
+    assert answers == 2 * [b"", b"\x40\2\0\7"]
+
+
+def test_a_retained_message_that_was_given_up_gets_one_attempt_in_each_fetch():
+    value = LARGE._replace(retain=True)
+    downloads, again = broken(8, download=value), value._replace(packet_id=9)
+    downloads.refuse(value)
+    assert handling(downloads, again, dup=False) is Handling.TAKE
+    downloads.connection_ended(again, 2000, 100)
+    assert handling(downloads, again) is Handling.REFUSE_NOW
