@@ -24,7 +24,7 @@ from broker_ext.history.reader import began
 from broker_ext.history.resume import DELETED, EXPIRED, GONE, Verdict, is_untold, verdict
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private import plain_topic
-from broker_ext.sessions.connect import GaveUpError
+from broker_ext.sessions.line import GaveUpError
 from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason

@@ -22,8 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -44,6 +43,7 @@ from broker_ext.history.resume import (
 from broker_ext.metrics.events import text_of
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
+from broker_ext.sessions.line import Deadlines, GaveUpError, Turn
 from broker_ext.sessions.peer import (
     NOT_ACCEPTED,
     ConnectRequest,
@@ -103,10 +103,6 @@ class _PendingSession(NamedTuple):
     is_fresh: bool = False
 
 
-class GaveUpError(Exception):
-    """The CONNECT before this one took too long."""
-
-
 class Registry:
     """The sessions of all online clients, by client id."""
 
@@ -127,6 +123,7 @@ class Registry:
         """The connections whose CONNECT may have changed something, and is not answered."""
         self._none_taking = asyncio.Event()
         self._lines: dict[bytes, asyncio.Future[None]] = {}
+        self._deadlines = Deadlines(self.settings.takeover_timeout_s, self._too_late)
         self._unchecked: set[int] = set()
         """The sessions that have resumed unchecked since the start."""
 
@@ -199,42 +196,15 @@ class Registry:
 
     # ------------------------------------------------------------------------ the line
 
-    @asynccontextmanager
-    async def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> AsyncIterator[None]:
-        """Wait for this client id's turn.
+    def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> Turn:
+        """Return what waits for this client id's turn, at ``async with``.
 
         user: the user of the CONNECT. UNCLAIMED = the broker itself takes the turn.
         Raises GaveUpError after ``takeover_timeout_s``, and NotOwner at once if the client id
         belongs to another user.
         """
-        mine: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        before = self._lines.get(client_id)
-        self._lines[client_id] = mine
-
-        def done(_: object = None) -> None:
-            if not mine.done():
-                mine.set_result(None)
-            if self._lines.get(client_id) is mine:
-                del self._lines[client_id]
-
-        if before is not None:
-            try:
-                async with asyncio.timeout(self.settings.takeover_timeout_s):
-                    if user != UNCLAIMED:
-                        await self._check_owner(client_id, user)
-                    await asyncio.wait([before])
-            except BaseException as error:
-                if self._lines.get(client_id) is mine and not before.done():
-                    self._lines[client_id] = before  # the next one waits for the same
-                else:
-                    before.add_done_callback(done)
-                if isinstance(error, TimeoutError):
-                    raise GaveUpError from error
-                raise
-        try:
-            yield
-        finally:
-            done()
+        timeout_s = self.settings.takeover_timeout_s
+        return Turn(self._lines, client_id, user, timeout_s, self._check_owner)
 
     # --------------------------------------------------------------------- the CONNECT
 
@@ -252,9 +222,7 @@ class Registry:
         if isinstance(user, Reason):
             connection.refuse(user)
             return
-        too_late = asyncio.get_running_loop().call_later(
-            self.settings.takeover_timeout_s, self._too_late, connection
-        )
+        self._deadlines.add(connection)
         try:
             async with self.turn(client_id, user):
                 if not _is_gone(connection):
@@ -272,7 +240,7 @@ class Registry:
             log.log(self.committer.log_level, "CONNECT of %r: %s", client_id, error)
             connection.refuse(Reason.SERVER_UNAVAILABLE, b"the store does not answer")
         finally:
-            too_late.cancel()
+            self._deadlines.discard(connection)
             self._taking.discard(connection)
             if self.stopping and not self._taking:
                 self._none_taking.set()
