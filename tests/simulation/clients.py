@@ -42,6 +42,7 @@ TRAITS = {
     "will": None,  # topic, qos, retain and delay_s
     "reuses_ids": False,  # it takes the lowest free packet id, not the next one
     "pace": "prompt",
+    "token_s": 0,  # it logs in with a token that is valid for so long, and not with its password
 }
 
 
@@ -186,6 +187,7 @@ class Client:
                 clean,
                 traits["keep_alive_s"],
                 username=name,
+                password=self.world.deployment.password(self.name, traits["token_s"], link),
                 will=traits["will"] and self._will(link, **traits["will"]),
                 properties=properties if is_5 else None,
             )
@@ -241,7 +243,12 @@ class Client:
             self.link.traits["pace"] = "prompt"
             self.link.set_pace("prompt")
         else:
-            self.connect(expiry_s=self.traits["expiry_s"] and TRAITS["expiry_s"], will=None)
+            self.connect(
+                expiry_s=self.traits["expiry_s"] and TRAITS["expiry_s"], will=None, token_s=0
+            )
+
+    def close(self):
+        """Free what the client holds: its world has ended."""
 
     # ----------------------------------------------------------------------------------- sending
 

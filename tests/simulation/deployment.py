@@ -18,13 +18,26 @@ from storage.encryption.keys import read_keys
 from storage.maintenance.backup import back_up, restore
 from tests.simulation import script, swarm
 from tests.simulation.clients import SECRET
-from tests.simulation.facts import Asked, Denied, Down, Noted, Posted, Restored, Trouble, Up
+from tests.simulation.facts import (
+    Admitted,
+    Asked,
+    Denied,
+    Down,
+    Noted,
+    Posted,
+    Restored,
+    TokenExpired,
+    Trouble,
+    Up,
+)
+from tests.simulation.logins import PASSWORD, LoginFiles, token_of
 from tests.simulation.loop import Process
 from tests.simulation.machine import Disk
 from tests.simulation.world import World
 
 OPERATOR = Caller("the operator", may_write=True)
 START_AGAIN_S = 0.5
+TRACED_MAX = 4
 
 
 class Deployment:
@@ -66,6 +79,15 @@ class Deployment:
     def ask(self, name, **arguments):
         """Begin an operation of the admin API. Note ``Asked`` when it has ended."""
         raise NotImplementedError
+
+    def password(self, client, token_s, link=None):
+        """Return what a client logs in with, None = it needs nothing.
+
+        token_s: it wants a token that is valid for so long, for this link.
+        """
+
+    def audit(self):
+        """Ask what the judge holds against the receipts. Nothing is under way now."""
 
     def heal(self):
         """End all faults, and let none begin that was planned."""
@@ -131,6 +153,7 @@ class Node:
         self.process = self.plugin = self._amqtt = None
         self.is_up = False
         self.write_acl(())
+        self.logins = LoginFiles(self.machine.directory)
         self.key_file.touch(0o600)
         self.key_file.write_text(f"one {base64.b64encode(bytes(range(32))).decode()}\n")
 
@@ -146,7 +169,8 @@ class Node:
     def configuration(self):
         options = copy.deepcopy(self.options) | {"data": str(self.data)}
         if "access" in options:
-            options["access"] = {"acl_file": str(self.acl_file), "allow_anonymous": True}
+            logins = self.logins.options if "password_file" in options["access"] else {}
+            options["access"] = {"acl_file": str(self.acl_file), "allow_anonymous": True} | logins
         if "seal_key_file" in options:
             options["seal_key_file"] = str(self.key_file)
         return {
@@ -254,6 +278,8 @@ class Single(Deployment):
         self._backup = None
         self._timers = []
         self._restores = False
+        self._has_logins = "password_file" in world.plan.options.get("access", ())
+        self.admit()
 
     def start(self):
         node = self.node
@@ -279,6 +305,24 @@ class Single(Deployment):
         self.node.machine.after_commit = lambda: None
         self.node.endpoint.answer = "accepted"
         self._set_disk(Disk.SOUND)
+        self.admit()
+
+    def password(self, client, token_s, link=None):
+        if not (self._has_logins and token_s):
+            return PASSWORD if self._has_logins else None
+        machine, loop = self.node.machine, self.world.loop
+        expires_s, wrong_by_s = int(machine.wall_s() + token_s), machine.wrong_by_s
+
+        def note():
+            if machine.wrong_by_s == wrong_by_s:  # else the broker may notice much later
+                self._facts.add(TokenExpired, link.number)
+
+        loop.later(expires_s - machine.wall_s(), note)
+        return token_of(client, expires_s)
+
+    def audit(self):
+        self.ask("losses")
+        self.trace(TRACED_MAX)
 
     def inspect(self):
         machine = self.node.machine
@@ -295,6 +339,28 @@ class Single(Deployment):
         self.node.ask(
             name, arguments, lambda *answer: self._facts.add(Asked, since, name, arguments, *answer)
         )
+
+    def trace(self, count):
+        """Trace some messages that have receipts, and the newest of some topics."""
+        if "receipts" not in self.node.options:
+            return
+        questions = {}
+        for fact in self._facts:
+            topic = getattr(getattr(fact, "packet", None), "topic", b"").decode()
+            if topic.startswith(("$events/delivered/", "$events/dropped/")):
+                receipt = json.loads(fact.packet.payload)
+                questions[receipt["topic"], receipt["offset"] or 0] = None
+            elif topic.startswith("cmd/"):
+                questions[topic, 0] = None
+        chance = self.world.plan.chance(f"trace {len(questions)}")
+        for topic, offset in chance.sample(list(questions), min(count, len(questions))):
+            self.ask("trace", topic=topic, offset=offset)
+
+    def admit(self):
+        """Write all users into the password file, those that were deleted too."""
+        if self._has_logins:
+            self._facts.add(Admitted)
+            self.node.logins.write([*self.world.clients, "reader"])
 
     def kill(self, down_s=0.1, commits=0, *, reboots=False):
         """Kill the broker now, or right after so many further commits."""

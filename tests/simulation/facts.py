@@ -101,6 +101,37 @@ class Posted(NamedTuple):
     outcome: str
 
 
+class TokenExpired(NamedTuple):
+    """The token that a link has logged in with has expired, by the clock of the broker."""
+
+    at: float
+    link: int
+
+
+class Admitted(NamedTuple):
+    """The password file has all users again."""
+
+    at: float
+
+
+class Commanded(NamedTuple):
+    """A commander has stored a command for a device."""
+
+    at: float
+    key: str
+    device: str
+
+
+class Outcome(NamedTuple):
+    """A commander has stored what became of a command (``CommandStatus``)."""
+
+    at: float
+    key: str
+    state: str
+    reason: str
+    in_flight: bool
+
+
 class Noted(NamedTuple):
     """Something for the story alone."""
 

@@ -59,7 +59,14 @@ def _receipts_overrun_a_reader_of_shards(finding, evidence):
     return finding.rule == "needless-reset" and is_reader and has_receipts and _has_shards(evidence)
 
 
+def _accounts_differ(finding, _evidence):
+    """Messages that expire, are superseded or deleted while they are queued are counted twice or
+    not at all, and traced as delivered."""
+    return finding.rule in ("wrong-counter", "false-trace")
+
+
 KNOWN = {
+    "accounts-differ": _accounts_differ,
     "no-local-changed": _no_local_changed,
     "wider-filter-beside-own-ones": _wider_filter_beside_own_ones,
     "fetch-skips-a-newer-value": _fetch_skips_a_newer_value,

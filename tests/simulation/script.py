@@ -13,6 +13,7 @@ from tests.simulation.plan import Step
 WATCHER = "backend"
 """It has a persistent session for events, receipts and wills."""
 SENDER = "app"
+COMMANDER = "commander"
 NO_LOCAL = 0x04
 
 FILTERS = {
@@ -55,6 +56,8 @@ class Script:
             self.topics.append("state/app")
         self.counts = chance.choice([[1], [1, 1, 2, 3], [1, 2, 4, 8], [1, 5, 12]])
         self.backlogs = [2, 3, 5, 8]
+        if self.has("rate_limit"):
+            self.backlogs.append(3 * plan.options["rate_limit"]["messages_per_second"])
         limit = self.limit = plan.options.get("max_messages") or plan.options.get(
             "max_held_messages"
         )
@@ -67,6 +70,9 @@ class Script:
         self.absence = chance.choice([0.1, 0.5, 1] + [0.6, 1] * has_limit)
         self.subscribed = {name: [] for name in self.devices}
         self.last = self.devices[0]
+        self.has_commander = not self.has("refusals") and all(
+            map(self.has, ("commander", "events", "receipts"))
+        )
         self.moves = self._weighted_moves()
 
     def _weighted_moves(self):
@@ -90,9 +96,14 @@ class Script:
             "webhook": self.webhook,
             "restore": self.restore,
             "clock": self.set_clock,
+            "logins": self.delete_user,
         }.items():
             if self.has(feature):
                 moves[move] = chance.choice([1, 2, 4])
+        if self.has("disk_faults") and (self.has("max_age") or self.has("expiry")):
+            moves[self.overtake] = 2
+        if self.has_commander:
+            moves[self.trouble_commander] = 2
         return moves
 
     def write(self):
@@ -112,6 +123,9 @@ class Script:
             self.add(WATCHER, "subscribe", 0, filters=watched)
             if self.maybe(0.7 if self.has("max_held") else 0.3):
                 self.add(WATCHER, "disconnect", 0.1)
+        if self.has_commander:
+            plan.clients[COMMANDER] = {}
+            self.add(COMMANDER, "connect", 0)
         lengths, episodes = chance.choice([[0, 1], [0, 2, 4], [2, 4, 8]]), [2, 3, 5]
         if self.limit and self.maybe(0.6):
             self.overfill()
@@ -198,6 +212,8 @@ class Script:
             traits["keep_alive_s"] = 2
         if self.maybe(0.3):
             traits["reuses_ids"] = True
+        if self.has("logins") and self.maybe(0.6):
+            traits["token_s"] = chance.choice([1, 2, 4])
         if self.maybe(0.7, "wills"):
             traits["will"] = {
                 "topic": f"state/{name}",
@@ -252,6 +268,11 @@ class Script:
         }
         if self.maybe(0.5, "expiry"):
             message["expiry_s"] = chance.choice([1, 2, 4])
+        is_command = message["topic"] in ("cmd/a", "cmd/b") and not self.has("groups")
+        if self.has_commander and who == SENDER and is_command and self.maybe(0.8):
+            del message["qos"]
+            self.add(COMMANDER, "command", after_s, device=self.last, **message)
+            return
         if self.maybe(0.4, "retained"):
             message |= {"retain": True, "count": 1, "empty": self.maybe(0.15)}
         if self.maybe(0.1):
@@ -296,7 +317,8 @@ class Script:
 
     def leave(self, who=None, after_s=None):
         chance = self.chance
-        who = who or chance.choice([self.device()] * 8 + list(self.plan.clients))
+        everybody = [name for name in self.plan.clients if name != COMMANDER]
+        who = who or chance.choice([self.device()] * 8 + everybody)
         if self.maybe(0.4):
             ends_session = who != WATCHER and self.maybe(0.1)
             with_will = self.maybe(0.2, "wills")
@@ -367,7 +389,44 @@ class Script:
                 who, chance.choice(["acknowledge"] * 3 + ["reject"]), count=chance.choice([1, 3])
             )
 
+    def trouble_commander(self):
+        """The commander crashes or loses its connection, soon after it has sent something."""
+        self.publish(SENDER)
+        how = self.chance.choice(["closed", "reset", "vanished"])
+        if self.maybe(0.5):
+            down_s = self.chance.choice([0.1, 0.1, 3])
+            self.add(COMMANDER, "crash", 3 * self.within_a_commit(), how=how, down_s=down_s)
+        else:
+            self.add(COMMANDER, "hang_up", 0, how=how, packets=self.chance.choice([1, 2, 3, 5]))
+
     # ----------------------------------------------------------------------- moves of the operator
+
+    def overtake(self):
+        """A message gets too old while the disk stalls, and ends in another way meanwhile."""
+        who, age_s = self.device(), self.plan.options.get("max_age")
+        self.add(who, "pace", 0.1, pace="withholding")
+        self.add(SENDER, "publish", 0.1, topic=self.topic, count=3, expiry_s=0 if age_s else 2)
+        self.wait(round((age_s or 2) + self.chance.random(), 3))
+        self.add("operator", "disk", 0, state="STALLED", seconds=1.3)
+        actor, verb, arguments = self.chance.choice(
+            [
+                (who, "pace", {"pace": "prompt"}),
+                (who, "connect", {"clean": self.maybe(0.5)}),
+                (who, "hang_up", {}),
+                (who, "unsubscribe", {"filters": [self.filter]}),
+                ("operator", "ask", {"name": "forget", "client_id": who}),
+            ]
+        )
+        self.add(actor, verb, self.chance.choice([0.01, 1.2]), **arguments)
+
+    def delete_user(self):
+        who = self.device()
+        if self.maybe(0.6):
+            self.add(who, "connect", token_s=0)
+        self.add("operator", "ask", name="user_delete", user=who)
+        if self.maybe(0.6):
+            self.add(who, "connect", token_s=0)
+            self.add("operator", "admit")
 
     def kill(self):
         chance = self.chance
@@ -404,6 +463,8 @@ class Script:
 
     def operate(self):
         name = self.chance.choice(["forget", "forget", "kick", "session", "session", "sessions"])
+        if self.plan.kind == "single" and self.maybe(0.3, "receipts"):
+            self.add("operator", "trace", count=2)
         if name == "sessions":
             self.add("operator", "ask", name=name)
             return

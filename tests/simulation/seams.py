@@ -6,15 +6,21 @@ process also needs PYTHONHASHSEED=0: the order of a set of bytes depends on it.
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import os
 import pkgutil
 import random
 import sys
 from contextlib import contextmanager
+from datetime import datetime
 from enum import Enum
 from functools import cache
 
+import jwt.api_jwt
+import paho.mqtt.client
+
+import broker_ext.client.clock
 import broker_ext.plugin.plugin
 import storage.system.clock
 from broker_ext.sinks.webhook import Webhook
@@ -42,6 +48,24 @@ class _Time:
 
     def monotonic(self):
         return CURRENT.get().machine.uptime_s()
+
+
+class _TrueTime:
+    """The module ``time`` for clients, whose clocks are right."""
+
+    def time(self):
+        return machine.START_S + self.monotonic()
+
+    def monotonic(self):
+        return asyncio.get_running_loop().time()
+
+
+class _Datetime(datetime):
+    """PyJWT reads the clock itself."""
+
+    @classmethod
+    def now(cls, tz=None):
+        return datetime.fromtimestamp(_Time().time(), tz)
 
 
 class _Control:
@@ -93,6 +117,9 @@ def install():
     storage.system.clock.time = _Time()
     storage.system.clock._uptime_s = _Time().monotonic
     storage.system.clock._boot_id = lambda: f"boot {CURRENT.get().machine.boots}"
+    broker_ext.client.clock.time = _TrueTime()
+    paho.mqtt.client.time_func = _TrueTime().monotonic
+    jwt.api_jwt.datetime = _Datetime
     DiskSpace.of = staticmethod(lambda _: CURRENT.get().machine.space())
     SqliteStore._connect = machine.connect
     broker_ext.plugin.plugin.Control = _Control

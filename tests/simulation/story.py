@@ -71,6 +71,10 @@ def _sentence(fact, links):
         kinds.Denied: lambda: f"the ACL denies {list(fact.rules)}",
         kinds.Restored: lambda: f"the store is restored from {fact.made:.4f}",
         kinds.Posted: lambda: f"the webhook has {fact.outcome} {fact.key.decode()}",
+        kinds.TokenExpired: lambda: f"the token of {links[fact.link]} has expired",
+        kinds.Admitted: lambda: "the password file has all users again",
+        kinds.Commanded: lambda: f"the commander stores {fact.key} for {fact.device}",
+        kinds.Outcome: lambda: f"the commander says: {fact.key} is {fact.state} {fact.reason}",
         kinds.Noted: lambda: fact.text,
         kinds.Ended: lambda: "the end",
     }.get(type(fact), lambda: str(fact))()

@@ -70,6 +70,10 @@ FEATURES = {
     ),
     "groups": (0.3, {"shared_order": [None, "topic"]}),
     "acl": (0.12, {"access": [{"acl_file": "acl"}], "denial_grace": [None, 2]}),
+    "logins": (
+        0.12,
+        {"access": [{"acl_file": "acl", "password_file": "passwd"}], "max_failed_logins": [0]},
+    ),
     "encryption": (0.12, {"seal_key_file": ["keys"], "seal_topics": [None, True]}),
     "webhook": (
         0.2,
@@ -90,7 +94,7 @@ FEATURES = {
             "keep_done": [None, 1],
         },
     ),
-    "rate_limit": (0.05, {"rate_limit": [{"messages_per_second": 50}]}),
+    "rate_limit": (0.08, {"rate_limit": [{"messages_per_second": rate} for rate in (3, 10)]}),
     "history_filters": (0.05, {"history_filters": [["cmd/#"], ["dash/#"]]}),
     "restore": (0.08, {"on_generation_change": [None, None, "reset"]}),
     "clock": (0.1, {"max_downtime": [None, 60]}),
@@ -104,7 +108,10 @@ FEATURES = {
     "stops": (0.3, {}),
     "disk_faults": (0.2, {}),
     "operators": (0.3, {}),
+    "commander": (0.1, {}),
 }
+OF_ONE_BROKER = {"logins", "commander"}
+"""Features that only the kind ``single`` has."""
 
 ELSEWHERE = {
     "data": "each machine has its own directory",
@@ -123,7 +130,6 @@ IRRELEVANT = {
     "expand_env": "it only changes how the file is read",
     "response_information": "the broker only repeats it in CONNACK",
     "connect_timeout": "it ends a connection that has no session",
-    "max_failed_logins": "it ends a connection that has no session",
     **dict.fromkeys(
         (
             "max_packet_bytes",
@@ -203,6 +209,11 @@ THEMES = (
     ("wills", "events"),
     ("session_expiry",),
     ("events", "receipts", "stops", "kills", "operators"),
+    ("receipts", "slow_clients", "max_age", "disk_faults", "operators"),
+    ("receipts", "skip", "max_age", "qos0"),
+    ("receipts", "skip", "max_history"),
+    ("events", "receipts", "commander", "kills"),
+    ("logins", "wills", "slow_clients"),
 )
 """Features that belong together. A seed has those of one theme, and others by chance."""
 
@@ -215,14 +226,21 @@ STATES = (
     "reset repeated",
     "QoS 0 in a backlog",
     "backlog counted",
+    "backlog counted before it came",
+    *(f"command {state}" for state in ("delivered", "dropped", "unknown")),
+    *(f"traced as {outcome}" for outcome in ("delivered", "lost", "under way", "waits")),
     "drained",
+    "drop counted",
     "latest only",
     "posted",
     "recovered will",
     "retained",
     "retransmitted",
     "sent twice",
+    "throttled",
+    "token expired",
     "unsubscribed",
+    "user deleted",
     "will dropped",
 )
 """The rare states that a campaign has to reach."""
@@ -238,6 +256,7 @@ def draw(plan, without=()):
 
     without: features that its kind of deployment does not have.
     """
+    without = {*without, *(() if plan.kind == "single" else OF_ONE_BROKER)}
     chance = plan.chance("theme")
     theme, variety = chance.choice(THEMES), chance.choice([0.2, 0.5, 1])
     for feature, (share, _) in FEATURES.items():

@@ -12,13 +12,14 @@ from pathlib import Path
 
 from tests.simulation import seams
 from tests.simulation.clients import SECRET, Client
+from tests.simulation.commander import Commander
 from tests.simulation.facts import Ended, Facts, Noted
 from tests.simulation.judge import Finding, judge
 from tests.simulation.judge.timeline import QUIET_S
 from tests.simulation.loop import CURRENT, Loop, NeverRests
 from tests.simulation.machine import Machine
 from tests.simulation.network import Network
-from tests.simulation.script import WATCHER
+from tests.simulation.script import COMMANDER, WATCHER
 
 MEMORY = Path("/dev/shm")  # noqa: S108 - only for speed
 PATIENCE_S = 60.0
@@ -64,7 +65,10 @@ class World:
         self.loop = Loop()
         self.facts = Facts(self.loop.time)
         self.network = Network(self.loop, plan.chance("network"), plan.speeds["delay_s"])
-        self.clients = {name: Client(self, name, traits) for name, traits in plan.clients.items()}
+        self.clients = {
+            name: (Commander if name == COMMANDER else Client)(self, name, traits)
+            for name, traits in plan.clients.items()
+        }
         self.serials = itertools.count(1)
         self.machines = []
         self.findings = []
@@ -131,6 +135,8 @@ class World:
         finally:
             for process in self.loop.processes:
                 process.kill()
+            for client in self.clients.values():
+                client.close()
 
     def _take_steps(self):
         for step in self.plan.steps:
@@ -159,6 +165,7 @@ class World:
             self._serve([self.clients[WATCHER]], 0)
         self.loop.run(OVERDUE_S)
         self.deployment.ask("sessions")
+        self.deployment.audit()
         self.loop.run(0.5)
         self.facts.add(Noted, "all clients return")
         if self._serve(self.clients.values(), QUIET_S + 0.5):
@@ -166,6 +173,7 @@ class World:
             self.loop.run(DRAIN_S)
         if self._serve(self.clients.values(), QUIET_S + 0.5):
             self.deployment.ask("history")
+            self.deployment.audit()
             self.loop.run(0.5)
             self.facts.add(Ended)
             self.deployment.inspect()

@@ -12,6 +12,9 @@ sessions    Session Present, and the necessity of each reset
 events      receipts and presence
 wills       wills and retained messages
 operators   answers of the admin API, and webhooks
+accounts    drop counters, `sessions` and `trace` against receipts and arrivals
+access      logins that end, and rate limits
+commands    the outcomes that a ``Commander`` reports
 """
 
 from __future__ import annotations
@@ -19,13 +22,22 @@ from __future__ import annotations
 from collections import Counter
 
 from tests.simulation import known
-from tests.simulation.judge import deliveries, events, operators, sessions, wills
+from tests.simulation.judge import (
+    access,
+    accounts,
+    commands,
+    deliveries,
+    events,
+    operators,
+    sessions,
+    wills,
+)
 from tests.simulation.judge.evidence import Evidence, Finding
 from tests.simulation.judge.fates import Fates
 
 __all__ = ["Finding", "judge"]
 
-RULES = (deliveries, sessions, events, wills, operators)
+RULES = (deliveries, sessions, events, wills, operators, accounts, access, commands)
 
 
 def judge(facts, reached=None, deployment=None):

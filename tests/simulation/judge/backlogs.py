@@ -69,7 +69,7 @@ class Backlogs:
                 if one.qos or self._joins_backlog(one, message):
                     consumer = one.group or one.client
                     ends[consumer] = self._end(message, one)
-            if self._is_for_sink(message):
+            if self.is_for_sink(message):
                 ends[SINK] = self._posted(message)
             for consumer, end in ends.items():
                 size = message.size + OVERHEAD_BYTES
@@ -104,7 +104,7 @@ class Backlogs:
                 end = min(end, link.accepted)
         return end
 
-    def _is_for_sink(self, message):
+    def is_for_sink(self, message):
         sinks = (one for sinks in self._time.values("sinks", default={}) for one in sinks.values())
         return any(matches(name, message.topic) for sink in sinks for name in sink["filters"])
 
@@ -207,6 +207,7 @@ class Backlogs:
                 and not evidence.links_in(client, message.sent + GRACE_S, self._time.by(at))
                 and all(a.at > self._time.by(at) for a in message.arrivals_at(client))
                 and evidence.lifetime_s(message)[0] == inf
+                and not any(self._time.denials(client, message.topic, message.sent, at))
                 and not any(self._time.rules(message.topic, message.sent, at))
             ):
                 found.append(Holding(message, one.begin, one.end, 1, message.size))

@@ -59,6 +59,7 @@ class Link:
     is_refused: bool = False
     is_present: bool = False
     resume: str = ""
+    has_token: bool = False
     left: float = inf
     how: str = ""
     alive: float = 0.0
@@ -200,6 +201,7 @@ class Evidence:
 
     def __init__(self, facts, reached):
         self.reached = reached
+        self._kinds = defaultdict(list)
         self.time = Timeline(facts)
         self.links = defaultdict(list)
         self.messages = {}
@@ -222,6 +224,13 @@ class Evidence:
         self._bound_subscriptions()
         self._served = {}
 
+    def of(self, kind):
+        """Return the facts of a kind."""
+        return self._kinds[kind]
+
+    def link(self, number):
+        return self._by_number[number]
+
     def grants(self, sentence):
         """Count an exception of the manual, if there is one."""
         if sentence is not None:
@@ -232,6 +241,7 @@ class Evidence:
 
     def _read(self, fact):
         kind = type(fact)
+        self._kinds[kind].append(fact)
         if kind in (Sent, Got):
             name = f"_{kind.__name__}_{type(fact.packet).__name__}".lower()
             if fact.link not in self._by_number:
@@ -267,6 +277,7 @@ class Evidence:
             fact.at,
         )
         link.last_expiry_s = link.expiry_s
+        link.has_token = (connect.password or b"").count(b".") == 2
         self.links[link.client].append(link)
         if (will := connect.will) is not None:
             key = will.payload.partition(b" ")[0].decode()
@@ -294,7 +305,7 @@ class Evidence:
         given = packet.properties or NO_PROPERTIES
         earlier = self._awaited.get((link.client, packet.packet_id)) if packet.dup else None
         key = packet.payload.partition(b" ")[0].decode() or f"empty{len(self.messages)}"
-        message = earlier or self.messages.get(key)
+        message = self.messages.get(key) if packet.payload else earlier
         if message is None:
             message = self.messages[key] = Message(
                 key, packet.topic.decode(), packet.qos, packet.retain, len(packet.payload), link, at
@@ -308,6 +319,9 @@ class Evidence:
             if link.version != message.link.version:  # the copies differ
                 message.has_correlation = False
                 message.expiry_s = -abs(message.expiry_s)
+            left_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf)
+            if left_s < abs(message.expiry_s):  # it is repeated with the time that is left
+                message.expiry_s = -min(abs(message.expiry_s), at + left_s - message.sent)
         message.last_link = link
         if packet.qos:
             self._awaited[link.client, packet.packet_id] = message

@@ -71,3 +71,12 @@ WILL_DROPPED = cite(
 WILL_DELETED = cite("will deleted", "sessions", "is deleted if its client id connects in that time")
 WILL_DISCARDED = cite("will discarded", "details", "`publish_wills_after_crash` is off")
 WILL_SUPERSEDED = cite("will superseded", "details", "Its topic has a newer retained message.")
+
+# Why the accounts differ
+LOWER_BOUNDS = cite(
+    "lower bound", "operating", "A skipped gap counts as one, and so does the unread"
+)
+TRACE_FORGETS = cite("trace forgets", "operating", "An older one can be traced as `delivered`.")
+OTHER_SUBSCRIBER = cite(
+    "pending beside another subscriber", "backend", "there is no receipt for the device"
+)

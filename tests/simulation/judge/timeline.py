@@ -5,12 +5,14 @@ from __future__ import annotations
 from functools import cache
 from math import inf
 
-from tests.simulation.facts import Denied, Down, Ended, Restored, Trouble, Up
+from tests.simulation.facts import Denied, Down, Ended, Restored, Sent, Trouble, Up
 
 GRACE_S = 2.0
 """A broker without trouble handles a packet, and commits what follows from it, within this."""
 QUIET_S = 2.0
 """A prompt client that gets nothing for so long, from a broker without trouble, is owed nothing."""
+BURST_S = 2.0
+"""Under a rate limit, a client may publish so many seconds' worth at once."""
 
 
 @cache
@@ -56,10 +58,28 @@ class Timeline:
             if one.begins:
                 self.faults.append((one.at, next(ends, inf)))
         outages = [(down.at, self.next_up(down.at)) for down in self.downs]
-        self.troubles = sorted(self.faults + outages)
         stops = [self.next_down(up.at) for up in self.ups]
         options = (up.options for up in self.ups)
         self._runs = list(zip(options, [0.0, *stops], map(self.next_up, stops), strict=False))
+        self.troubles = sorted(self.faults + outages)
+        self.troubles = sorted([*self.troubles, *self._throttled(of(Sent))])
+
+    def rate(self):
+        """Return the messages that a client may publish in a second."""
+        limits = self.values("rate_limit", default={})
+        return min((limit.get("messages_per_second", inf) for limit in limits), default=inf)
+
+    def _throttled(self, sent):
+        """Yield the spans in which a message, and all behind it, may wait for its rate limit."""
+        rate, clients, paid = self.rate(), {}, {}
+        for at, link, packet in sent if rate < inf else ():
+            client = clients.setdefault(link, getattr(packet, "client_id", None))
+            if type(packet).__name__ == "Publish":
+                # messages that were held up for another reason come to the limit together
+                read = self.by(at, 0.1) if self.has_trouble(at - 0.1, at + 0.1) else at + 0.1
+                paid[client] = max(paid.get(client, 0), read) + 1 / rate
+                if paid[client] - read > BURST_S - 0.1:
+                    yield at, paid[client] - BURST_S + 0.1
 
     def next_up(self, at):
         return next((up.at for up in self.ups if up.at > at), inf)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
+from tests.simulation.facts import TokenExpired
 from tests.simulation.judge import manual
 from tests.simulation.judge.events import watcher
 from tests.simulation.judge.evidence import Finding
@@ -43,8 +44,10 @@ def _not_published(evidence, link):
     delay_s = min(link.will_delay_s, link.last_expiry_s)
     later = [one for one in evidence.links[link.client] if one.opened > link.opened]
     problem = ""
-    is_ended_first = any(one.since < time.by(link.left) for one in evidence.answers) or any(
-        one.resume for one in later
+    is_ended_first = (
+        any(one.since < time.by(link.left) for one in evidence.answers)
+        or any(one.resume for one in later)
+        or any(one.link == link.number and one.at < at for one in evidence.of(TokenExpired))
     )
     if link.is_accepted and at < link.alive - 0.05:
         problem = "while it was connected"

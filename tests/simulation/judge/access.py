@@ -1,0 +1,60 @@
+"""Logins that end, and rate limits."""
+
+from __future__ import annotations
+
+from math import inf
+
+from tests.simulation.facts import Admitted, Got, TokenExpired
+from tests.simulation.judge.evidence import Finding
+from tests.simulation.judge.timeline import BURST_S
+
+
+def findings(evidence, _fates):
+    for expired in evidence.of(TokenExpired):
+        link = evidence.link(expired.link)
+        evidence.reached["token expired"] += link.accepted < expired.at < link.left
+        yield from _ends(evidence, link, expired.at, "its token has expired")
+    for answer in evidence.answers:
+        if answer.name == "user_delete" and answer.status == 200:
+            yield from _locked_out(evidence, answer)
+    for links in evidence.links.values():
+        for link in links:
+            yield from _within_rate(evidence, link)
+
+
+def _ends(evidence, link, at, why):
+    due = evidence.time.by(max(at, link.opened))
+    reads = not any(begin < due for begin, _ in link.spans("deaf"))
+    if link.is_accepted and reads and due < min(link.left, evidence.time.last):
+        yield Finding("still-connected", f"{link} goes on, although {why}", due, link.client)
+
+
+def _locked_out(evidence, answer):
+    user = answer.arguments["user"]
+    until = next((one.at for one in evidence.of(Admitted) if one.at > answer.since), inf)
+    for link in evidence.links[user]:
+        if link.has_token or link.left < answer.at:
+            continue
+        if link.accepted < answer.since:
+            evidence.reached["user deleted"] += 1
+        if link.accepted < until:
+            yield from _ends(evidence, link, answer.at, "its user is deleted")
+        if answer.at < link.opened and link.accepted < until:
+            yield Finding("let-in", f"{link} is accepted for a deleted user", link.accepted, user)
+
+
+def _within_rate(evidence, link):
+    """No message is acknowledged sooner than the limit lets it pass."""
+    time = evidence.time
+    rate = time.rate()
+    if rate == inf or link.has_token:
+        return
+    answers = (fact for fact in link.packets if type(fact) is Got)
+    answered = [fact.at for fact in answers if type(fact.packet).__name__ in ("Puback", "Pubrec")]
+    lifted = min([time.next_down(link.opened), *(one.since for one in evidence.answers)])
+    for earlier, at in enumerate(answered):
+        evidence.reached["throttled"] += earlier > rate * BURST_S
+        if at < lifted and earlier > rate * (at - link.opened + BURST_S) + 1:
+            text = f"{link} has {earlier + 1} messages accepted, with a limit of {rate} a second"
+            yield Finding("beyond-rate", text, at, link.client)
+            return
