@@ -12,6 +12,9 @@ them. Copies of retained messages are not in the history, and do not count.
 The index has nearly all that this needs, and the summaries of its rows spare a look at most
 entries. A count still grows with the backlog, so it works in *turns* of bounded effort. The reader
 goes on in its next transaction. The writer has only one, and estimates what it cannot count there.
+
+Of filters that overlap, each counts what no *earlier* one has. Those with the most subscribers come
+first, so what is left of a row is the same for a whole fleet, and is worked out once.
 """
 
 from __future__ import annotations
@@ -22,9 +25,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from heapq import merge
-from itertools import combinations, groupby, islice
+from itertools import groupby, islice
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 from storage.api import (
@@ -42,11 +45,20 @@ from storage.engine.filter_state import needs, read_filter_state, start_of
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.reading import matching
 from storage.engine.records import find, load, progress_of, subscriptions_of
-from storage.rows.index import OPEN, QOS0, REPLACEABLE, UNKNOWN, IndexDamaged, IndexEntry, IndexRow
+from storage.rows.index import (
+    OPEN,
+    QOS0,
+    REPLACEABLE,
+    UNKNOWN,
+    IndexDamaged,
+    IndexEntry,
+    IndexRow,
+    IndexSums,
+)
 from storage.rows.kv import MAX_OFFSET, U64, ReadTxn, Space
 from storage.rows.meta import Ends, read_ends
 from storage.rows.records import ConsumerRow, sound
-from storage.topics.filters import Filters, covers, overlap
+from storage.topics.filters import Filters, covers, is_wild, overlap
 from storage.topics.prefilter import Prefilter
 
 TURN_EFFORT: Final = 8192
@@ -60,7 +72,12 @@ ROW_EFFORT: Final = 4
 CONSUMER_EFFORT: Final = 64
 """The same, to read a consumer."""
 COMPARED_MAX: Final = 12
-"""So many filters of a consumer are compared in pairs, to find those that need no merge."""
+"""So many filters with wildcards are compared with the others. With more, all rows are merged."""
+RESTS_MAX: Final = 32_768
+"""Rows of which one count remembers what earlier filters leave: some 10 MB."""
+
+_Rests: TypeAlias = dict[tuple[tuple[bytes, ...], IndexSums, bool], ConsumerBacklog]
+"""(a filter and its earlier ones, a row of it, whether QoS 0 counts) -> what is left of the row."""
 
 
 def backlog_owners(
@@ -124,6 +141,7 @@ class BacklogCount:
         self._waiting = deque(consumer_ids)
         self._now_ms = now_ms
         self._tally: Tally | None = None
+        self._rests: _Rests = {}
         self.counted: list[CountedBacklog] = []
 
     def take(self, turn: Turn) -> bool:
@@ -145,7 +163,8 @@ class BacklogCount:
                 progress = progress_of(turn.txn, turn.journal, record)
                 subs = subscriptions_of(turn.txn, consumer_id)
                 turn.effort -= ROW_EFFORT * len(subs)
-                return Tally(record, progress, subs, turn.ends.head, self._now_ms)
+                head = turn.ends.head
+                return Tally(record, progress, subs, head, self._now_ms, rests=self._rests)
         return None
 
 
@@ -180,16 +199,43 @@ class _Range(NamedTuple):
 
 def _without_covered(ranges: Iterable[_Range]) -> list[_Range]:
     """Leave out the subscriptions whose queued messages another one is owed, too."""
-    left = list(ranges)
-    for one in left.copy():
-        wider = (w for w in left if w is not one and w.own is None and w.start <= one.start)
+    left = {one.filter: one for one in ranges}
+    wild = [one for one in left.values() if one.own is None and is_wild(one.filter)]
+    for one in list(left.values()):
+        wider = (w for w in wild if w is not one and w.filter in left and w.start <= one.start)
         if any(covers(other.filter, one.filter) for other in wider):
-            left.remove(one)
-    return left
+            del left[one.filter]
+    return list(left.values())
+
+
+class _Queued:
+    """Says which of some ascending offsets the index has for one of these subscriptions.
+
+    effort: what that has cost.
+    """
+
+    def __init__(self, txn: ReadTxn, ranges: Iterable[_Range]) -> None:
+        self._txn = txn
+        self._rows = dict.fromkeys(ranges, (0, frozenset[int]()))
+        self.effort = 0
+
+    def __contains__(self, offset: int) -> bool:
+        """Raises IndexDamaged."""
+        return any(one.start < offset and offset in self._around(one, offset) for one in self._rows)
+
+    def _around(self, one: _Range, offset: int) -> frozenset[int]:
+        if offset > self._rows[one][0]:
+            row = next(_rows(self._txn, one._replace(start=offset - 1)), None)
+            self._rows[one] = (row.bound, frozenset(row.offsets())) if row else (OPEN, frozenset())
+            self.effort += 4 * ROW_EFFORT
+        return self._rows[one][1]
 
 
 class Tally:
-    """The count of one backlog. The last three arguments are as in storage.api.Store.backlog."""
+    """The count of one backlog. now_ms, only, through: as in storage.api.Store.backlog.
+
+    rests: is shared with the counts of other backlogs.
+    """
 
     def __init__(
         self,
@@ -200,8 +246,11 @@ class Tally:
         now_ms: int,
         only: Collection[bytes] = (),
         through: int | None = None,
+        *,
+        rests: _Rests | None = None,
     ) -> None:
         self.record = record
+        self._rests = {} if rests is None else rests
         self._now_ms = now_ms
         self._through = head if through is None else min(through, head)
         self._ranges: Filters[_Range] = Filters()
@@ -214,11 +263,10 @@ class Tally:
             self._ranges[sub.filter] = _Range(sub.filter, began, start, own)
         self._overlaps = self._ranges.may_overlap()
         counted = list(self._ranges.values())
-        self._merged = {one.filter for one in counted if self._overlaps}
-        if self._overlaps and len(counted) <= COMPARED_MAX:
+        self._merges = self._overlaps and sum(self._ranges.patterns.values()) > COMPARED_MAX
+        if self._overlaps and not self._merges:
             counted = _without_covered(counted)
-            pairs = combinations([one.filter for one in counted], 2)
-            self._merged = {name for pair in pairs if overlap(*pair) for name in pair}
+        self._earlier: dict[bytes, list[_Range]] = {}
         self._counted_through = {one.filter: one.start for one in counted}
         self._all_counted_through = 0
         self._unacknowledged = set() if only else set(progress.unacknowledged())
@@ -231,10 +279,11 @@ class Tally:
             self._qos0_after = record.qos0_after
         self._served_through = 0
         if self._overlaps:
-            self._served_through = max(one.start for one in self._ranges.values())
+            served = (one.start for one in self._ranges.values() if one.began < one.start)
+            self._served_through = max(served, default=0)
         self._plain_after = max([self._served_through, *self._in_flight])
         self._uses_index = True
-        self._latest: dict[tuple[bytes, int], IndexEntry | None] = {}
+        self._latest: dict[tuple[bytes, int], tuple[int, IndexEntry | None]] = {}
         self._messages = self._bytes = self._qos0_messages = self._qos0_bytes = 0
         self._oldest = MAX_OFFSET
 
@@ -248,8 +297,9 @@ class Tally:
 
     def owed(self) -> ConsumerBacklog:
         """Return what is counted so far."""
-        for entry in filter(None, self._latest.values()):
-            self._add(entry)
+        for _, entry in self._latest.values():
+            if entry is not None:
+                self._add(entry)
         self._latest.clear()
         oldest = self._oldest if self._messages else 0
         return ConsumerBacklog(
@@ -292,30 +342,74 @@ class Tally:
     def _count_indexed(self, turn: Turn, blocks: BlockFinder) -> Iterator[int]:
         """Raises IndexDamaged."""
         txn, through = turn.txn, min(self._through, turn.ends.indexed)
-        behind = self._behind(through)
-        merged = [one for one in behind if one.filter in self._merged]
-        if len(merged) > 1:
-            behind = [one for one in behind if one.filter not in self._merged]
-        for one in behind:
+        if self._merges:
+            yield from self._count_merged(txn, blocks, self._behind(through), through)
+            return
+        if self._overlaps and not self._earlier:
+            self._put_in_order(txn)
+        for one in self._behind(through):
+            earlier = self._earlier.get(one.filter)
             for row in _rows(txn, one):
                 effort = ROW_EFFORT
-                if self._is_plain(row, one, through):
-                    effort += self._add_row(row)
+                if not self._is_plain(row, one, through):
+                    entries = list(_entries([row], one, through))
+                    if earlier:
+                        counted = _Queued(txn, earlier)
+                        entries = [pair for pair in entries if pair[0].offset not in counted]
+                        effort += counted.effort
+                    effort += sum(self._consider(blocks, *pair) for pair in entries)
+                elif earlier:
+                    effort += self._add_rest(txn, row, one, earlier)
                 else:
-                    for entry, is_own in _entries([row], one, through):
-                        effort += self._consider(blocks, entry, is_own)
+                    effort += self._add_row(row)
                 self._counted_through[one.filter] = min(row.bound, through)
                 yield effort
                 if row.bound >= through:
                     break
             self._counted_through[one.filter] = through
-        if len(merged) > 1:  # last, because its progress stands for all filters
-            yield from self._count_merged(txn, blocks, merged, through)
+
+    def _put_in_order(self, txn: ReadTxn) -> None:
+        """Find the earlier filters of each. One with No Local is never before one without."""
+
+        def rank(one: _Range) -> tuple[bool, int]:
+            filter_state = read_filter_state(txn, one.filter) if is_wild(one.filter) else None
+            return one.own is not None, -filter_state.subscribers if filter_state else 0
+
+        before: list[_Range] = []
+        wild: list[_Range] = []
+        for one in sorted((self._ranges[name] for name in self._counted_through), key=rank):
+            others = before if is_wild(one.filter) else wild
+            self._earlier[one.filter] = [w for w in others if overlap(w.filter, one.filter)]
+            before.append(one)
+            if is_wild(one.filter):
+                wild.append(one)
+        self._counted_through = {name: self._counted_through[name] for name in self._earlier}
+
+    def _add_rest(self, txn: ReadTxn, row: IndexRow, one: _Range, earlier: list[_Range]) -> int:
+        """Count what the earlier filters leave of a plain row. Returns the effort."""
+        effort, counts_qos0 = 0, row.summary.first > self._qos0_after
+        key = (one.filter, *(w.filter for w in earlier)), row.summary, counts_qos0
+        if (rest := self._rests.get(key)) is None:
+            counted = _Queued(txn, earlier)
+            left = [entry for entry in row.entries() if entry.offset not in counted]
+            left = [entry for entry in left if counts_qos0 or not entry.kind & QOS0]
+            qos0 = [entry.bytes for entry in left if entry.kind & QOS0]
+            size, oldest = sum(entry.bytes for entry in left), left[0].offset if left else OPEN
+            rest = ConsumerBacklog(len(left), size, len(qos0), sum(qos0), oldest)
+            effort = counted.effort + row.summary.messages
+            if len(self._rests) < RESTS_MAX:
+                self._rests[key] = rest
+        self._messages += rest.messages
+        self._bytes += rest.bytes
+        self._qos0_messages += rest.qos0_messages
+        self._qos0_bytes += rest.qos0_bytes
+        self._oldest = min(self._oldest, rest.oldest)
+        return effort
 
     def _count_merged(
         self, txn: ReadTxn, blocks: BlockFinder, ranges: list[_Range], through: int
     ) -> Iterator[int]:
-        """Count the indexed messages of filters that overlap. Raises IndexDamaged."""
+        """Count the indexed messages of many filters that overlap. Raises IndexDamaged."""
         merged = merge(*(_entries(_rows(txn, one), one, through) for one in ranges))
         # first comes a filter without No Local
         entries = (next(same) for _, same in groupby(merged, itemgetter(0)))
@@ -333,6 +427,7 @@ class Tally:
             and max(self._plain_after, one.start) < summary.first
             and summary.last <= through
             and not summary.kinds & ~QOS0
+            and all(w.start < summary.first for w in self._earlier.get(one.filter, ()))
             and not (summary.qos0 and summary.first <= self._qos0_after < summary.last)
             and not 0 < summary.expires_ms <= self._now_ms
             and (one.own is None or not row.may_be_from(one.own))
@@ -379,12 +474,19 @@ class Tally:
             for at, entry in zip(positions, block.index_entries(positions), strict=True):
                 topic = block.topics[at]
                 owns = [one.own for one in ranges_of(topic) if one.start < entry.offset]
-                if owns and entry.offset <= self._through:
+                if owns and entry.offset <= self._through and not self._has_counted(entry, topic):
                     self._consider(blocks, entry, set(owns) == {entry.origin}, topic)
             # whether another block is yielded at all depends on a cache, and the effort must not
             if positions or not self._uses_index:
                 self._all_counted_through = last
                 yield ROW_EFFORT + 2 * len(positions)
+
+    def _has_counted(self, entry: IndexEntry, topic: bytes) -> bool:
+        """Return whether an earlier filter has counted an entry, before the index has failed."""
+        return bool(self._earlier) and any(
+            one.start < entry.offset <= self._counted_through.get(one.filter, 0)
+            for one in self._ranges.match(topic)
+        )
 
     def _consider(
         self, blocks: BlockFinder, entry: IndexEntry, is_own: bool, topic: bytes | None = None
@@ -413,8 +515,9 @@ class Tally:
                 for one in self._ranges.match(topic)
             )
         if topic is not None and is_replaceable:
-            self._latest[topic, QOS0] = None  # see storage.engine.latest
-            self._latest[topic, kind & QOS0] = entry if is_owed else None
+            for key in {(topic, QOS0), (topic, kind & QOS0)}:  # see storage.engine.latest
+                if offset > self._latest.get(key, (0,))[0]:
+                    self._latest[key] = offset, entry if is_owed and key[1] == kind & QOS0 else None
         elif is_owed:
             self._add(entry)
         return effort

@@ -3,7 +3,8 @@
 Most messages are acknowledged within seconds and deleted before they are indexed. Compaction
 indexes the others, up to ``Ends.indexed``. ``storage.rows.index`` has the layout of the rows.
 
-    RANK  ``Measure`` u8, value u64, filter id u64 -> nothing
+    RANK        ``Measure`` u8, value u64, filter id u64 -> nothing
+    QOS0_INDEX  the key of an index row -> nothing
 
 Rule 1. Up to ``Ends.indexed``, a filter has an index entry for each message that its slowest
         subscriber has not passed.
@@ -11,6 +12,8 @@ Rule 2. An index entry is deleted with its message, or when the slowest subscrib
 Rule 3. A filter with index entries has the task RELEASE while its slowest position may move.
 Rule 4. A filter with index entries has a RANK row for each measure, so the largest backlogs are
         found without a look at the others.
+Rule 5. QOS0_INDEX names each row with QoS 0 entries but the open one, so a few of them are found
+        among millions of others.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
+from itertools import chain
 from operator import attrgetter
 from struct import Struct
 from typing import Final
@@ -100,6 +104,16 @@ def places(txn: ReadTxn, filter_id: int, after: int) -> Iterator[tuple[int, int]
         yield from found[bisect_left(found, (after + 1, 0)) :]
 
 
+def qos0_entries(txn: ReadTxn, filter_id: int, after: int) -> Iterator[IndexEntry]:
+    """Yield the index entries with QoS 0 above an offset. Raises IndexDamaged."""
+    named = txn.scan(Space.QOS0_INDEX, key_of_row(filter_id, after + 1), U64.pack(filter_id + 1))
+    for bound in chain((int.from_bytes(key[8:], "big") for key, _ in named), [OPEN]):
+        if (raw := txn.get(Space.FILTER_INDEX, key_of_row(filter_id, bound))) is not None:
+            row = IndexRow.unpack(filter_id, bound, raw)
+            if row.summary.qos0:
+                yield from (entry for entry in row.entries_after(after) if entry.kind & QOS0)
+
+
 def last_offset(txn: ReadTxn, filter_id: int) -> int:
     """Return an offset above which a filter has no index entry."""
     try:
@@ -135,8 +149,9 @@ def watch(txn: WriteTxn, filter_state: FilterState) -> None:
 def forget(txn: WriteTxn, filter_state: FilterState) -> None:
     """Delete all rows of a filter, some of which are damaged."""
     packed_id = U64.pack(filter_state.id)
-    for key, _ in list(txn.scan(Space.FILTER_INDEX, packed_id, U64.pack(filter_state.id + 1))):
-        txn.delete(Space.FILTER_INDEX, key)
+    for space in (Space.FILTER_INDEX, Space.QOS0_INDEX):
+        for key, _ in list(txn.scan(space, packed_id, U64.pack(filter_state.id + 1))):
+            txn.delete(space, key)
     for key in [key for key, _ in txn.scan(Space.RANK) if key.endswith(packed_id)]:
         txn.delete(Space.RANK, key)
     filter_state.is_indexed, filter_state.first_indexed = False, 0
@@ -253,6 +268,8 @@ class FilterIndex:
             self._open = pack_entries(new)
         else:
             self._txn.delete(Space.FILTER_INDEX, key_of_row(self._id, row.bound))
+            if row.summary.qos0:
+                self._txn.delete(Space.QOS0_INDEX, key_of_row(self._id, row.bound))
             self._put_rows(new)
 
     def _put_rows(self, entries: list[IndexEntry]) -> None:
@@ -260,6 +277,8 @@ class FilterIndex:
             some = entries[begin : begin + ROW_ENTRIES_MAX]
             row = IndexRow(some[-1].offset, IndexSums.of(some), pack_entries(some))
             self._txn.put(Space.FILTER_INDEX, key_of_row(self._id, row.bound), row.pack(self._id))
+            if row.summary.qos0:
+                self._txn.put(Space.QOS0_INDEX, key_of_row(self._id, row.bound), b"")
 
     def _count(self, entries: Sequence[IndexEntry], sign: int) -> None:
         self._messages += sign * len(entries)

@@ -13,7 +13,7 @@ from storage.engine.filter_state import FilterStates
 from storage.engine.tasks import CompactionTask
 from storage.outbox.check import missing, surplus
 from storage.rows.blocks import Block
-from storage.rows.index import OPEN, IndexDamaged, IndexEntry, IndexSums
+from storage.rows.index import OPEN, IndexDamaged, IndexEntry, IndexSums, key_of_row
 from storage.rows.kv import ReadTxn, Space
 from storage.rows.meta import Ends
 
@@ -69,7 +69,7 @@ class IndexCheck:
 
         has_seen_all: no block was left out.
         """
-        txn, ranks = self._txn, Counter[Space]()
+        txn, leading = self._txn, Counter[Space]()
         keys = (int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.FILTER_INDEX))
         for number in [number for number, _ in groupby(keys)]:
             filter_state = self._filter_states.by_id.get(number)
@@ -86,10 +86,15 @@ class IndexCheck:
                 found = self._found[number]
                 yield f"the index of filter {number} names {total.messages} entries for {found}"
             rows = index.rank_rows(number, total)
-            ranks[Space.RANK] += len(rows)
+            rows |= {
+                (Space.QOS0_INDEX, key_of_row(number, row.bound)): b""
+                for row in index.rows(txn, number)
+                if row.summary.qos0 and row.bound != OPEN
+            }
+            leading.update(space for space, _ in rows)
             yield from (f"filter {number}: {fault}" for fault in missing(txn, rows))
         if has_seen_all:
-            yield from surplus(txn, (Space.RANK,), ranks, "filters")
+            yield from surplus(txn, (Space.RANK, Space.QOS0_INDEX), leading, "filters")
 
 
 def _agree(entry: IndexEntry, indexed: IndexEntry) -> bool:

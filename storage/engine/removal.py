@@ -34,12 +34,13 @@ from storage.engine.records import (
 from storage.engine.stale import unmark
 from storage.engine.tasks import CompactionTask
 from storage.rows.blocks import Block, encode_sparse
-from storage.rows.index import QOS0, IndexDamaged, IndexEntry
+from storage.rows.index import IndexDamaged, IndexEntry
 from storage.rows.kv import U64, Space, WriteTxn
 
 DROP_MAX: Final = 2048
 DROP_BYTES_MAX: Final = 4 << 20
-"""Messages with QoS 0, and their bytes, that one operation drops."""
+DROP_BLOCKS_MAX: Final = 64
+"""Messages with QoS 0 that one operation drops, their bytes, and the blocks that it rewrites."""
 
 Matches: TypeAlias = dict[FilterState, list[int]]
 """The positions in a block of the entries of each filter."""
@@ -344,10 +345,13 @@ def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
     """See storage.api.DropQos0."""
     before, removal = history.ends.messages, Removal(txn, history)
     sizes: dict[int, int] = {}
+    blocks: set[int] = set()
     size = 0
     for entry in _queued_qos0(txn, history, op.client_id):
         is_enough = len(sizes) >= op.messages and size >= op.bytes
-        if is_enough or len(sizes) >= DROP_MAX or size >= DROP_BYTES_MAX:
+        blocks.add(entry.offset - entry.distance)
+        is_spent = len(sizes) >= DROP_MAX or size >= DROP_BYTES_MAX or len(blocks) > DROP_BLOCKS_MAX
+        if is_enough or is_spent:
             break
         size += 0 if entry.offset in sizes else entry.bytes
         sizes[entry.offset] = entry.bytes
@@ -369,8 +373,6 @@ def _queued_qos0(txn: WriteTxn, history: WriterState, client_id: bytes) -> Itera
         starts = [(one.id, max(start_of(sub, after), record.qos0_after)) for one, sub in subs]
     for filter_id, start in starts:
         try:
-            for row in index.rows(txn, filter_id, start):
-                if row.summary.qos0:
-                    yield from (e for e in row.entries() if e.kind & QOS0 and e.offset > start)
+            yield from index.qos0_entries(txn, filter_id, start)
         except IndexDamaged:
             continue  # compaction builds it again

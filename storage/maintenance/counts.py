@@ -8,9 +8,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from storage.api import GROUP
+from storage.api import GROUP, is_client
 from storage.api.errors import RecordDamaged
-from storage.api.reports import DROPPED_PREFIX, REPORTING
 from storage.encryption.keys import Keyring
 from storage.engine import marks
 from storage.engine.journal import Journal
@@ -92,7 +91,7 @@ def _consumers(txn: ReadTxn, ends: Ends) -> dict[str, int]:
             record = ConsumerRow.unpack(int.from_bytes(key), raw)
             if record.client_id.startswith(GROUP):
                 counts["groups"] += 1
-            elif not record.client_id.startswith((REPORTING, DROPPED_PREFIX)):
+            elif is_client(record.client_id):
                 counts["sessions"] += 1
                 counts["sessions_attached"] += record.detached_ms == 0
                 counts["sessions_expiring"] += record.deadline_ms is not None

@@ -104,6 +104,8 @@ class Space(IntEnum):
     """subscriptions u64, consumer id u64 -> nothing: consumers with several subscriptions"""
     STATE = 32
     """key -> a value that a part of the broker keeps (storage.engine.states)"""
+    QOS0_INDEX = 33
+    """key in FILTER_INDEX -> nothing: the rows that have QoS 0 entries (storage.engine.index)"""
 
 
 MESSAGE_SPACES: Final = frozenset(

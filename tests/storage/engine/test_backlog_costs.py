@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from storage.api import (
+    LATEST,
     Acquire,
     Advance,
     BacklogOrder,
@@ -13,17 +14,19 @@ from storage.api import (
     Delivery,
     Detach,
     Discard,
+    DropQos0,
     Prune,
     RetainedDue,
     Subscribe,
     Subscription,
 )
 from storage.disk import store
-from storage.engine import consumers
-from storage.engine.backlogs import Tally
+from storage.engine import consumers, removal
+from storage.engine.backlogs import Tally, _Queued
 from storage.engine.filter_state import FilterState
 from storage.engine.journal import Journal
 from storage.rows.blocks import Block
+from storage.rows.index import IndexRow
 from storage.rows.kv import Space
 from tests.storage.engine.test_check import flip
 from tests.storage.engine.test_fleet import calls, compact, db, devices  # noqa: F401
@@ -175,8 +178,41 @@ async def test_filters_that_overlap_in_vain_are_not_counted_message_by_message(
     assert calls["_consider"] < 50
 
 
+async def test_a_fleet_with_filters_that_overlap_in_part_is_counted_by_rows(db, calls, monkeypatch):
+    for n in range(1, 21):
+        await db.subscriber(b"%d" % n, b"t/%d/#" % n, b"t/+/x", b"+/a/+")
+        await db.do(Detach(n, A, NOW_MS))
+    topics = [b"t/a/x", b"t/b/x", b"u/a/y"] * 700 + [b"t/1/x", b"t/1/y"] * 50
+    await db.append(*(message(topic)._replace(qos=0) for topic in topics))
+    await compact(db)
+    count_calls(monkeypatch, calls, _Queued, "__contains__")
+    counted = await db.store.backlogs(range(1, 21), NOW_MS)
+    assert [one.owed.qos0_messages for one in counted] == [2200] + [2150] * 19
+    assert calls["__contains__"] < len(topics) + 20 * 33
+
+
+@pytest.mark.parametrize("client_id", [b"", b"1"])
+async def test_dropping_qos0_reads_and_rewrites_little_of_a_long_backlog(
+    db, calls, monkeypatch, client_id
+):
+    await fleet_with_one_backlog(db, 1, [message(b"t")] * 3000, b"t")
+    for _ in range(5):
+        await db.append(message(b"t")._replace(qos=0), *[message(b"t")] * 20)
+    await compact(db)
+    monkeypatch.setattr(removal, "DROP_BLOCKS_MAX", 3)
+    count_calls(monkeypatch, calls, IndexRow, "unpack")
+    assert await db.do(DropQos0(client_id, 100, 0)) == 3
+    assert calls["unpack"] < 10
+    assert await db.do(DropQos0(client_id, 100, 0)) == 2
+
+
+def states(count):
+    """A backlog that the summaries of the index cannot count."""
+    return [message(b"t/%d" % n)._replace(flags=LATEST) for n in range(count)]
+
+
 async def test_other_reads_take_turns_with_a_long_count(db, calls, monkeypatch):
-    await fleet_with_one_backlog(db, 2, [message(b"t/1")] * 2000, b"t/#", b"+/1")
+    await fleet_with_one_backlog(db, 2, states(2000), b"t/#")
     monkeypatch.setattr(store, "TURN_EFFORT", 500)
     count_calls(monkeypatch, calls, Tally, "_consider")
     counting = asyncio.ensure_future(db.store.backlogs([1, 2], NOW_MS))
@@ -186,7 +222,7 @@ async def test_other_reads_take_turns_with_a_long_count(db, calls, monkeypatch):
 
 
 async def test_a_batch_that_deletes_many_long_backlogs_counts_only_some(db, calls, monkeypatch):
-    await fleet_with_one_backlog(db, 10, [message(b"t/1")] * 2000, b"t/#", b"+/1")
+    await fleet_with_one_backlog(db, 10, states(2000), b"t/#")
     monkeypatch.setattr(consumers, "BATCH_EFFORT", 5000)
     count_calls(monkeypatch, calls, Tally, "_consider")
     why = Cause("reset", 410, "max_bytes", NOW_MS)
