@@ -1,6 +1,6 @@
 """What became of a message, and the evidence.
 
-A recorded loss decides first, unless a recent receipt says that the message was acknowledged.
+A recorded loss decides first, unless it shows that the message had ended before.
 Otherwise the position does: what matches at or below it was delivered, unless it is in flight or a
 dead letter. The newest single drops are known with their subscribers (``events.fates``), others are
 only counted. The outcome is in doubt if there is a sign of one for this very message; otherwise the
@@ -24,11 +24,10 @@ from broker_ext.history.reader import began
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private import plain_topic, private_prefix
-from broker_ext.sinks.sink import SINK_PREFIX
 from storage.api import (
     HISTORY_CLIENT_ID,
-    NO_LOCAL,
     RETAINED,
+    SINK_PREFIX,
     BacklogOwner,
     Entry,
     LostBacklog,
@@ -64,6 +63,7 @@ class _Traced(NamedTuple):
     message: This is None if the history no longer has the message.
     given_up: Why consumers that are behind will not get the message, or None if they will.
     counted: The reasons of drops that were counted without a client, and may apply to the message.
+    forgotten: Those of them whose drops of this message would not be known any more.
     is_counted: Whether the message was stored since the start, so that its drops are in the
         counters.
     letters: The consumers that have the message as a dead letter.
@@ -77,6 +77,7 @@ class _Traced(NamedTuple):
     message: Entry | None
     given_up: answers.Outcome | None
     counted: tuple[str, ...]
+    forgotten: tuple[str, ...]
     is_counted: bool
     letters: frozenset[bytes]
     gaps: dict[bytes, LostBacklog]
@@ -100,6 +101,11 @@ class _Traced(NamedTuple):
             return _Fate("delivered or given up", f"{position}, but its ACL denies the topic now")
         if self.given_up and (self.given_up in self.counted or not self.is_counted):
             return _Fate("delivered or given up", f"{position}, but the message is {self.given_up}")
+        if self.forgotten:
+            reasons = ", ".join(self.forgotten)
+            return _Fate(
+                "delivered or given up", f"{position}, but so old a drop ({reasons}) is forgotten"
+            )
         why = f"{position}, and no drop is recorded for it"
         if self.counted:
             why += f" (counted without a client: {', '.join(self.counted)})"
@@ -176,12 +182,15 @@ async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> answer
         raise OperationRefused(404, f"message {offset} has a different topic")
     given_up = None if message is None else await _given_up(broker, message)
     name = name if message is None else message.topic
+    counted = _counted(broker, name, message, given_up)
+    forgotten = broker.announcer.fates.forgotten
     traced = _Traced(
         offset,
         name,
         message,
         given_up,
-        _counted(broker, name, message, given_up),
+        counted,
+        tuple(one for one in counted if offset <= forgotten.get(DropReason[one.upper()], 0)),
         offset > broker.opened.log.head,
         await _letters(broker, offset),
         _gaps(broker, offset) if message is None else {},
@@ -396,7 +405,6 @@ async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[Lost
 
     The subscriber's position cannot prove them, because it is gone or has moved past the loss.
     """
-    receipts = broker.announcer.fates.receipts
     for number, loss in enumerate(list(broker.losses.recent)):
         if not number % PAGE:
             await asyncio.sleep(0)
@@ -408,8 +416,10 @@ async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[Lost
             continue
         if loss.client_id in traced.letters:
             yield loss, DEAD_LETTER
-        elif receipts and receipts.recent.get((loss.client_id, traced.offset)) == "delivered":
-            yield loss, _Fate("delivered", "it was acknowledged, and has its receipt")
+        elif (
+            loss.after < traced.offset <= loss.taken_through and traced.offset not in loss.in_flight
+        ):
+            yield loss, _by_position(traced, loss.client_id, loss.taken_through)
         elif traced.offset > loss.after:
             yield loss, _lost(loss)
         else:
@@ -456,8 +466,9 @@ async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, sinc
             if needs(one) and began(one) < offset and matches(one.filter, traced.topic)
         ]
         if not wanted:
-            return _Fate("not subscribed then", "it subscribed after this message")
-        if is_own and all(one.options & NO_LOCAL for one in wanted):
+            why = "its subscription is newer, and one that it has removed would leave no trace"
+            return _Fate("not subscribed then", why)
+        if is_own and all(one.leaves_out_own(offset) for one in wanted):
             return _Fate("its own", "it published the message, and asked for No Local")
         cursor = max(snapshot.consumer.cursor, position)
         position = min(start_of(one, cursor) for one in wanted)

@@ -59,7 +59,6 @@ NEW_GENERATION = (
     "`on_generation_change: reset` they get Session Present 0 instead, and lose their backlog"
 )
 SHOWN = {
-    "consumer": "sessions and groups",
     "subscription": "subscriptions",
     "retained": "retained messages",
     "will": "wills",
@@ -326,6 +325,8 @@ def _print_findings(data: Path, found: Inspection) -> None:
         log = found.log
         typer.echo(f"  generation {log.generation}, boot {log.boot}")
         typer.echo(f"  messages: {log.messages}, {_size(log.bytes)}, up to offset {log.head}")
+    if found.rows:
+        typer.echo(f"  sessions and groups: {found.sessions}")
     for kind, name in SHOWN.items():
         if kind in found.rows:
             typer.echo(f"  {name}: {found.rows[kind][0]}")

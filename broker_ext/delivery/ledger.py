@@ -119,6 +119,11 @@ class InFlightMessage:
         """Whether any client may have received the message."""
         return self.sent or self.dup or self.was_returned
 
+    @property
+    def group_name(self) -> bytes:
+        """The shared subscription that the delivery is of, b"" = none."""
+        return b""
+
     def has_expired(self, now_ms: int) -> bool:
         """Whether the message is known to have expired."""
         message = self.entry or self.command

@@ -55,7 +55,7 @@ class Announcer:
         receipts = Receipts(self._publisher, settings.receipts, groups.takes, has_shards=has_shards)
         self.presence = self._presence if settings.events else None
         self.fates = Fates(router.metrics, receipts if settings.receipts else None)
-        self.reports = Reports(receipts, has_events=settings.events)
+        self.reports = Reports(receipts, self.fates, has_events=settings.events)
         if settings.receipts:
             router.has_receipts, router.on_routed = receipts.wants, receipts.routed
         if settings.events or settings.receipts:

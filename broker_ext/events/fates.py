@@ -34,12 +34,14 @@ class Fates:
 
     receipts: None = the option ``receipts`` is empty.
     drops: (name, offset) -> reason, the newest last.
+    forgotten: reason -> the highest offset that has left ``drops``.
     """
 
     def __init__(self, metrics: Metrics, receipts: Receipts | None = None) -> None:
         self._metrics = metrics
         self.receipts = receipts
         self.drops: OrderedDict[tuple[bytes, int], DropReason] = OrderedDict()
+        self.forgotten: dict[DropReason, int] = {}
 
     def has_receipt(self, entry: Entry) -> bool:
         """Whether a message gets receipts."""
@@ -89,7 +91,8 @@ class Fates:
         more: further fields of the receipt.
         """
         if isinstance(what, InFlightMessage):
-            self.passed_over(name, 0 if what.state & RETAINED_COPY else what.offset, reason)
+            offset = 0 if what.state & RETAINED_COPY else what.offset
+            self.passed_over(what.group_name or name, offset, reason)
             command, in_flight = self.prepare(what) if what.qos else None, what.may_be_sent
         else:
             self.passed_over(name, what.offset, reason)
@@ -103,9 +106,10 @@ class Fates:
             self.receipts.dropped(name, command, NO_SUBSCRIBER, in_flight=True)
 
     def passed_over(self, name: bytes, offset: int, reason: DropReason) -> None:
-        """Note a drop whose receipt is not made here: the store reports a stale message."""
+        """Note a drop whose receipt is not made here, if it has one."""
         self._metrics.drop(reason)
         if offset > 0:
             self.drops[name, offset] = reason
             if len(self.drops) > DROPS_MAX:
-                self.drops.popitem(last=False)
+                (_, offset), reason = self.drops.popitem(last=False)
+                self.forgotten[reason] = max(offset, self.forgotten.get(reason, 0))

@@ -12,12 +12,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker_ext.events.fates import Fates
 from broker_ext.events.receipts import Receipts
 from broker_ext.history.reader import Reader, began
 from broker_ext.history.stale import StaleMessages
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from storage.api import (
-    NO_LOCAL,
+    OWN_ONLY,
     Advance,
     Claim,
     Consumer,
@@ -41,6 +43,12 @@ from storage.topics.filters import Filters
 PAGE: Final = 256
 """After so many messages, the next ones wait for a commit. So bystanders wait for one page."""
 
+_COUNTED: Final = {
+    one.name.lower(): one
+    for one in (DropReason.EXPIRED, DropReason.SUPERSEDED, DropReason.RETENTION)
+}
+"""The drops that are counted with their receipts. A backlog is counted when it is dropped."""
+
 
 class _Owed:
     """Says which messages behind its cursor a subscriber was owed with QoS 1 or 2."""
@@ -56,8 +64,10 @@ class _Owed:
         matching = [
             one
             for one in self._subscriptions.match(entry.topic)
-            if began(one) < offset and not (is_own and one.options & NO_LOCAL)
+            if began(one) < offset and not (is_own and one.leaves_out_own(offset))
         ]
+        if not is_own and any(one.options & OWN_ONLY for one in matching):
+            return False
         has_had_none = all(one.qos and one.from_offset < offset for one in matching)
         return has_had_none and any(one.qos_at(offset) for one in matching)
 
@@ -78,7 +88,8 @@ class Pages:
     size: how many messages were looked at since the last commit.
     """
 
-    def __init__(self, receipts: Receipts, has_room: Callable[[], bool]) -> None:
+    def __init__(self, receipts: Receipts, fates: Fates, has_room: Callable[[], bool]) -> None:
+        self._count = fates.passed_over
         self._receipts = receipts
         self._committer = receipts.publisher.committer
         self._has_room = has_room
@@ -107,12 +118,12 @@ class Pages:
                     debts = [_from(entry.offset, debt), *report.debts[done + 1 :]]
                     self._committer.submit(REPORTS.put(replace(report, debts=debts), key))
                     return False
-                # only a limit ends a delivery in flight, expired or not
-                why = "retention" if in_flight and reason == "expired" else reason
-                if why == "retention" and (debt.name, entry.offset) in self._receipts.recent:
-                    continue  # it has ended otherwise while the limit deleted it
-                # an online subscriber may still send a fresh message from memory
-                in_flight |= debt.is_online and reason == "retention"
+                # only a limit ends a delivery in flight, stale or not
+                why = "retention" if in_flight and reason in _COUNTED else reason
+                if why == "retention" and debt.dropped_for:
+                    why = debt.dropped_for
+                if why in _COUNTED:
+                    self._count(debt.name, entry.offset, _COUNTED[why])
                 self._dropped(debt.name, entry, why, in_flight=in_flight)
                 self.size += 1
         self._committer.submit(DropState(key))
@@ -136,7 +147,12 @@ class Pages:
     async def _in_flight(self, consumer: Consumer, claim: Claim) -> bool:
         name, owner = consumer.user, (consumer.id, DROPPED_INCARNATION)
         left = {one.offset: one for one in claim.deliveries}
-        for command in await self._receipts.read(name, list(left)):
+        commands = await self._receipts.read(name, list(left))
+        deletions = self._committer.deletions
+        await deletions.wait()
+        for command in commands:
+            if command.offset <= deletions.through:
+                continue  # a limit has reported it meanwhile
             if self.is_full:
                 rest = claim._replace(deliveries=tuple(left.values()))
                 self._committer.submit(Advance(*owner, claims=[rest]), ignore)
@@ -158,14 +174,16 @@ class Pages:
         entries, at, lost = await reader.next(consumer.cursor)
         if lost is not None and isinstance(lost.__cause__, EntryDamaged):
             self._receipts.publisher.gap(name, "damaged")
-        stale = StaleMessages(router, consumer.id)
+        stale = StaleMessages(router)
         while any(stale.why(entry) and stale.must_end(entry) for entry in entries):
             ended = asyncio.Event()
             stale.end(entries, ended.set)
             await ended.wait()
+        await committer.deletions.wait()
+        after = committer.deletions.through  # a limit has reported the others meanwhile
         owed = _Owed(Debt(name, snapshot.subscriptions))
         for entry in entries:
-            if entry.offset <= through and entry in owed and not stale.why(entry):
+            if after < entry.offset <= through and entry in owed and not stale.why(entry):
                 if self.is_full:
                     at = entry.offset - 1
                     break

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import filterfalse
 from typing import Final
@@ -21,8 +20,6 @@ from storage.topics.filters import Filters, is_shared
 
 NO_SUBSCRIBER: Final = "no_subscriber"
 """The reason for a message that no subscriber takes with QoS 1 or 2."""
-RECENT_MAX: Final = 10_000
-"""The newest receipts that are remembered."""
 
 
 def granted_qos(audience: Audience) -> int | None:
@@ -45,7 +42,6 @@ class Receipts:
     wants: whether the messages of a topic get receipts.
     has_group: whether a group that follows the history takes a topic.
     has_shards: a message of a group may have been sent by another shard, which handed it back.
-    recent: (name, offset) -> the kind of its receipt, the newest last.
     """
 
     def __init__(
@@ -63,14 +59,9 @@ class Receipts:
             wanted[name.encode()] = True
         self.wants = remembered(lambda topic: bool(wanted.match(topic)))
         self._has_group = has_group
-        self.recent: OrderedDict[tuple[bytes, int], str] = OrderedDict()
 
     def add(self, kind: str, name: bytes, command: Command, **more: object) -> bool:
         """Publish a receipt with the open batch. Returns whether anybody subscribes to it."""
-        if name and command.offset:
-            self.recent[name, command.offset] = kind
-            if len(self.recent) > RECENT_MAX:
-                self.recent.popitem(last=False)
         name, correlation = subscriber_name(name), command.correlation
         fields = {
             "client_id": text_of(name) or None,

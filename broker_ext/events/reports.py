@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from broker_ext.events.fates import Fates
 from broker_ext.events.pages import PAGE, Pages, ignore
 from broker_ext.events.publisher import PREFIX
 from broker_ext.events.receipts import Receipts
@@ -83,11 +84,11 @@ class Reports:
     room: asks what may be published now, None = nothing.
     """
 
-    def __init__(self, receipts: Receipts, *, has_events: bool) -> None:
+    def __init__(self, receipts: Receipts, fates: Fates, *, has_events: bool) -> None:
         self.room: Callable[[], Awaitable[Room | None]] = _ample_room
         self._room_until = Room(0, 0)
         """In terms of the publisher's counts."""
-        self._pages = Pages(receipts, self._has_room)
+        self._pages = Pages(receipts, fates, self._has_room)
         self._publisher = receipts.publisher
         self._committer = receipts.publisher.committer
         self._has_events = has_events

@@ -71,6 +71,7 @@ class Cursor:
         "_committer",
         "_lost_through",
         "_pauses",
+        "_read_under",
         "_reader",
         "_ref",
         "_unoffered",
@@ -103,6 +104,8 @@ class Cursor:
         self._unoffered: list[Entry] = []
         """Entries that were read and not taken yet, the next one last."""
         self._unoffered_through = 0
+        self._read_under = 0
+        """``Deletions.through`` when they were read."""
         self.live = False
         self._was_live = False
         self.retained = retained
@@ -190,10 +193,11 @@ class Cursor:
             elif (near := self.reader.near(self._at)) is None:
                 self.reading = spawn(self._read())
             else:
-                self._keep(near)
+                self._keep(near, self._committer.deletions.through)
 
-    def _keep(self, matched: MatchedRange) -> None:
+    def _keep(self, matched: MatchedRange, read_under: int) -> None:
         """Keep a range until all of it is taken: a consumer may take one entry at a time."""
+        self._read_under = read_under
         self._unoffered, self._unoffered_through = matched.entries[::-1], matched.through
         if not matched.entries:
             self._at = matched.through
@@ -201,12 +205,13 @@ class Cursor:
     async def _read(self) -> None:
         """Read the next range from the store, offer it, and continue."""
         consumer, changes = self._consumer, self._changes
+        read_under = self._committer.deletions.through
         try:
             matched = await self.reader.next(self._at)
             if changes == self._changes and consumer.has_quota:
                 if matched.lost is not None and not self.pass_gap(matched.lost):
                     return
-                self._keep(matched)
+                self._keep(matched, read_under)
         except Exception as error:  # noqa: BLE001 - the consumer decides
             consumer.failed(error)
             return
@@ -224,6 +229,14 @@ class Cursor:
     def _offer(self) -> bool:
         """Offer the kept range, in order. Returns False if the rest has to wait."""
         consumer, reader, matched = self._consumer, self.reader, self._unoffered
+        deletions = self._committer.deletions
+        if deletions.is_pending:
+            self._pauses += 1
+            deletions.after(self._go_on)
+            return False
+        if self._read_under < matched[-1].offset <= deletions.through:
+            self._unoffered = []  # the next read finds the loss
+            return True
         granted, options, newest, stale = (
             reader.granted,
             reader.options,
@@ -242,7 +255,7 @@ class Cursor:
                 continue
             if (entry.expires_ms or newest) and stale and (reason := stale.why(entry)):
                 if not stale.must_end(entry):
-                    stale.on_passed(entry.offset, reason)
+                    stale.pass_over(entry, reason)
                     continue
                 self._pauses += 1
                 stale.end([entry, *matched], self._go_on)

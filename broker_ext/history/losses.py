@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
-from itertools import count
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, islice
 from typing import Final
 
 from broker_ext.history.resume import (
@@ -22,7 +22,7 @@ from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.events import Events
 from broker_ext.routing.private import PRIVATE
 from broker_ext.wire import ReasonString
-from storage.api import LOSSES_MAX, LostBacklog, RecordLoss, Snapshot, Subscription
+from storage.api import EXTENDED_MAX, LOSSES_MAX, LostBacklog, RecordLoss, Snapshot, Subscription
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 
@@ -121,13 +121,37 @@ class Losses:
     def gap(
         self, client_id: bytes, position: int, lost_through: int, reason: str = "history-pruned"
     ) -> None:
-        """Record a consumer that resumes after a gap. The gap counts as one dropped message."""
+        """Record a consumer that resumes after a gap. Damage counts as one dropped message; what a
+        limit has deleted is counted already."""
         self._metrics.gaps += 1
-        self._metrics.drop(DropReason.DAMAGED if reason == "damaged" else DropReason.RETENTION)
+        if reason == "damaged":
+            self._metrics.drop(DropReason.DAMAGED)
         why = f"history after {position} is lost through {lost_through}"
         self.events.add("skipped", client_id, why=why)
         now_ms = self._committer.clock.now_ms()
-        self.record(LostBacklog(client_id, now_ms, "skipped", 410, reason, position, lost_through))
+        lost = LostBacklog(client_id, now_ms, "skipped", 410, reason, position, lost_through)
+        earlier = (one for _, one in self._newest() if one.client_id == client_id)
+        if any(
+            one.messages and one.after <= position < lost_through <= one.through for one in earlier
+        ):
+            self.on_recorded(lost, False)
+        else:
+            self.record(lost)
+
+    def forced(self, lost: LostBacklog) -> None:
+        """Note what the store has recorded: a limit has deleted messages of a sink or bridge."""
+        for number, earlier in self._newest():
+            if lost.continues(earlier):
+                self._by_number[number] = earlier.plus(lost)
+                return
+        self._remember(lost)
+        why = f"{lost.reason} deletes its oldest queued messages"
+        self.events.add("skipped", lost.client_id, why=why)
+
+    def _newest(self) -> Iterator[tuple[int, LostBacklog]]:
+        """Yield the losses that a later one may continue, with their numbers."""
+        numbers = islice(reversed(self._unwanted), EXTENDED_MAX)
+        return ((number, self._by_number[number]) for number in numbers)
 
     def skipped(self, client_id: bytes, error: ResumeHistoryUnavailable) -> None:
         """Record the ``gap`` that a read has found."""

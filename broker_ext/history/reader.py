@@ -16,7 +16,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import FOUND_BYTES_MAX, FOUND_MAX, remembered
-from storage.api import NO_LOCAL, Entry, Subscription
+from storage.api import Entry, Subscription
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 from storage.rows.names import NameCache
@@ -79,7 +79,9 @@ class Reader:
         self._served = Filters[Subscription]()
         self._newest_from = 0
         for subscription in subscriptions:
-            self._newest_from = max(self._newest_from, subscription.from_offset)
+            self._newest_from = max(
+                self._newest_from, subscription.from_offset, subscription.own_after
+            )
             if not subscription.denied_ms:
                 wanted[subscription.filter] = subscription
             if subscription.qos and subscription.subscribed_at is not None:
@@ -142,7 +144,7 @@ class Reader:
         return [
             w
             for w in subscriptions.match(entry.topic)
-            if began(w) < entry.offset and not (own and w.options & NO_LOCAL)
+            if began(w) < entry.offset and not (own and w.leaves_out_own(entry.offset))
         ]
 
     def near(self, after: int) -> MatchedRange | None:
@@ -150,7 +152,7 @@ class Reader:
         committer = self._committer
         if not self._filters:
             return MatchedRange([], committer.last)
-        if after < committer.deleted_through:
+        if after < committer.deletions.some_through:
             return None  # only the store knows what is left, and what is lost
         found = committer.since(after, self.accepts, self._filters, ranges_max=RANGES_MAX)
         if found is None:
@@ -196,7 +198,8 @@ class Reader:
         wanted = self._wanted.match(topic) if topic else self._wanted.values()
         own = origin and origin == self._client_id
         return any(
-            w.qos and w.from_offset < offset and not (own and w.options & NO_LOCAL) for w in wanted
+            w.qos and w.from_offset < offset and not (own and w.leaves_out_own(offset))
+            for w in wanted
         )
 
 

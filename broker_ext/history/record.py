@@ -19,6 +19,7 @@ from broker_ext.history.retained import RetainedBacklog
 from broker_ext.metrics.counters import Metrics
 from broker_ext.routing.router import Router
 from storage.api import (
+    RETAINED_COPY,
     UNCHANGED,
     Acquire,
     Acquired,
@@ -58,7 +59,7 @@ async def acquire(
     committer = router.committer
     op = Acquire(client_id, incarnation, user, committer.clock.now_ms(), **how)
     outcome = await committer.apply(op)
-    committer.note_deleted(outcome.log.forced)  # compaction may not have heard of it yet
+    committer.deletions.note(outcome.log)  # compaction may not have heard of it yet
     router.deleted(outcome.dropped_id, outcome.dropped)
     return outcome
 
@@ -216,8 +217,23 @@ class Record(Ledger):
             return
         self.metrics.settled += changes.ended
         self.committed(changes)
+        if self.committer.deletions.through and consumer_id == self.consumer_id:
+            self._drop_deleted(changes)
         if self._owner is not None and consumer_id == self.consumer_id:
             self._owner.saved(changes)
+
+    def _drop_deleted(self, changes: Changes) -> None:
+        """End the new deliveries whose messages are deleted. On a full disk a limit goes before the
+        claims that wait, so the store has reported these messages as queued."""
+        through, now_ms = self.committer.deletions.through, self.committer.clock.now_ms
+        for row in changes.rows:
+            for one in row.inflights:
+                if 0 < one.offset <= through and one.row is row and not one.state & RETAINED_COPY:
+                    lost = ResumeHistoryUnavailable(one.offset - 1, through)
+                    owner = self._owner
+                    if owner is None or not (one.has_expired(now_ms()) or owner.lost(lost)):
+                        return
+                    owner.drop(one)
 
     def submit(self, op: Op, then: Callable[[Any], None] | None = None) -> None:
         """Write another operation.

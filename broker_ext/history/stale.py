@@ -18,31 +18,32 @@ from storage.api import EndStale, Entry
 class StaleMessages:
     """The stale messages that one reader comes to.
 
-    consumer_id: the reader's record.
-    on_passed: is called with the offset of each message that is passed over.
+    on_passed: counts a message without receipts that is passed over, by its offset.
     """
 
-    __slots__ = ("_consumer_id", "_ended", "_router", "on_passed", "why")
+    __slots__ = ("_ended", "_on_passed", "_router", "why")
 
     def __init__(
         self,
         router: Router,
-        consumer_id: int,
         on_passed: Callable[[int, DropReason], None] = lambda *_: None,
     ) -> None:
         self._router = router
-        self._consumer_id = consumer_id
         self._ended: Collection[int] = ()
         self.why = router.why_stale
-        self.on_passed = on_passed
+        self._on_passed = on_passed
 
     def must_end(self, entry: Entry) -> bool:
         """Whether the reader has to call ``end`` before it passes over a stale message."""
-        return (
-            entry.qos > 0
-            and entry.offset not in self._ended
-            and self._router.has_receipts(plain_topic(entry.topic))
-        )
+        return entry.offset not in self._ended and self._has_receipts(entry)
+
+    def pass_over(self, entry: Entry, reason: DropReason) -> None:
+        """Count a stale message, unless it is counted with its receipt."""
+        if not self._has_receipts(entry):
+            self._on_passed(entry.offset, reason)
+
+    def _has_receipts(self, entry: Entry) -> bool:
+        return entry.qos > 0 and self._router.has_receipts(plain_topic(entry.topic))
 
     def end(self, entries: Iterable[Entry], then: Callable[[], None]) -> None:
         """Have the store end the stale ones of some entries. Calls ``then`` when it will."""
@@ -52,7 +53,7 @@ class StaleMessages:
         superseded = [offset for offset in reasons if reasons[offset] is DropReason.SUPERSEDED]
 
         def submit() -> None:
-            committer.submit(EndStale(self._consumer_id, expired, superseded))
+            committer.submit(EndStale(expired, superseded))
             self._ended = reasons
             then()
 

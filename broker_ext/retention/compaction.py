@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from enum import Enum, auto
 from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.metrics.counters import DropReason, Metrics
-from storage.api import LogState, Prune
+from storage.api import LogState, LostBacklog, Prune, Pruned
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, Committer, Pace
 
 PRUNE_BLOCKS_MAX: Final = 256
@@ -51,6 +52,7 @@ class Compaction:
 
     bytes_max, messages_max: the limits of the history, 0 = none.
     wake: starts a run when enough has been published.
+    on_lost: is called with what a sink or bridge has lost.
     state: the history after the last commit of a run, None = there was none yet.
     """
 
@@ -64,6 +66,7 @@ class Compaction:
     ) -> None:
         self._committer = committer
         self._settings = settings
+        self.on_lost: Callable[[LostBacklog], None] = lambda _: None
         self._metrics = metrics
         self._wake = wake
         self.bytes_max = bytes_max
@@ -111,19 +114,45 @@ class Compaction:
                 topics_max = max(PRUNE_TOPICS_MIN, 2 * arrived)
                 is_urgent = indexes_all or forces or committer.full or committer.is_nearly_full
                 revisits = is_urgent or not self._is_fleet_returning  # it may have begun meanwhile
-                outcome = await committer.delete(
+                more, state = await self._step(
                     replace(prune, upto=head, topics_max=topics_max, revisits=revisits)
                 )
-                self._metrics.pruned_blocks += outcome.blocks
-                self._metrics.drop(DropReason.EXPIRED, outcome.expired)
-                self._metrics.drop(DropReason.SUPERSEDED, outcome.superseded)
                 self._ahead_at += STEP_BYTES_MAX
-                state = self.state = await committer.store.log()
-                committer.note_deleted(state.forced)
                 self.admit(self._admission)
-                if not outcome.more:
+                if not more:
                     return state
                 await asyncio.sleep(min(committer.clock.monotonic() - begun_s, PAUSE_S))
+
+    async def _step(self, prune: Prune) -> tuple[bool, LogState]:
+        """Commit one operation, and return whether work is left and the state of the history.
+
+        Readers wait if the operation may make receipts of their queued messages.
+        """
+        committer = self._committer
+        has_receipts = bool(self._settings.receipts)
+        if has_receipts and prune.older_than_ms and self.state is not None:
+            oldest_ms = await committer.store.stored_ms(self.state.floor + 1)
+            prune = prune if oldest_ms < prune.older_than_ms else replace(prune, older_than_ms=0)
+        with ExitStack() as stack:
+            if has_receipts and (prune.older_than_ms or prune.bytes_max or prune.messages_max):
+                stack.enter_context(committer.deletions.pending())
+                await committer.barrier()  # the store has to know all claims
+            outcome = await committer.delete(prune)
+            self._count(outcome)
+            state = self.state = await committer.store.log()
+            committer.deletions.note(state)
+        return outcome.more, state
+
+    def _count(self, outcome: Pruned) -> None:
+        metrics = self._metrics
+        metrics.pruned_blocks += outcome.blocks
+        metrics.drop(DropReason.EXPIRED, outcome.expired)
+        metrics.drop(DropReason.SUPERSEDED, outcome.superseded)
+        metrics.drop(DropReason.RETENTION, outcome.forced)
+        if outcome.expired or outcome.superseded:  # a reader would count them again
+            self._committer.deletions.note_some(self._committer.head)
+        for lost in outcome.lost:
+            self.on_lost(lost)
 
     def _prune(self, *, indexes_all: bool, forces: bool) -> Prune:
         now_ms, max_age_s = self._committer.clock.now_ms(), self._settings.max_age_s

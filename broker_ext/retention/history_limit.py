@@ -61,7 +61,7 @@ async def drop_qos0(
     """Drop some queued messages with QoS 0 (see ``DropQos0``). Returns whether there were any."""
     dropped = await committer.delete(DropQos0(client_id, messages, size))
     if dropped:
-        committer.note_deleted(committer.head)
+        committer.deletions.note_some(committer.head)
     metrics.drop(DropReason.RETENTION, dropped)
     return dropped > 0
 
@@ -107,6 +107,7 @@ class HistoryLimit:
         self._resets = resets
         self._enforcing = asyncio.Lock()
         self.forced_by = ""
+        compaction.on_lost = losses.forced
 
     async def enforce(self) -> None:
         """Make the history fit, and let publishers go on, also if it does not. Raises

@@ -256,14 +256,10 @@ class Denials:
 
     # ------------------------------------------------------------------------- deliveries
 
-    def _group_of(self, inflight: InFlightMessage) -> bytes | None:
-        member = self._subscriber.member
-        return None if member is None else member.group_of(inflight)
-
     def subscriptions_of(self, inflight: InFlightMessage, entry: Entry) -> list[Subscription]:
         """Return the subscriptions that a delivery is for."""
-        subscriptions, group = self._subscriber.subscriptions, self._group_of(inflight)
-        if group is not None:
+        subscriptions, group = self._subscriber.subscriptions, inflight.group_name
+        if group:
             return [subscriptions[group]] if group in subscriptions else []
         return [s for s in subscriptions.match(entry.topic) if s.qos or not inflight.qos]
 
@@ -279,9 +275,7 @@ class Denials:
         if not inflight.qos:
             self.forbid(inflight, inflight.entry)
         elif (
-            member is not None
-            and self._group_of(inflight)
-            and not (inflight.dup and inflight.qos == 2)
+            member is not None and inflight.group_name and not (inflight.dup and inflight.qos == 2)
         ):
             member.hand_back(inflight)
         elif inflight.dup or inflight.state & RETAINED_COPY:
@@ -296,7 +290,7 @@ class Denials:
             self._client.fates.dropped(self._client.id, inflight, DropReason.FORBIDDEN)
             # complete the handshake, or the next message with this id would look like a duplicate
             subscriber.sender.pubrec(inflight.packet_id)
-        elif subscriber.member is not None and self._group_of(inflight):
+        elif subscriber.member is not None and inflight.group_name:
             subscriber.member.forbidden(inflight, entry)
         else:
             subscriber.sender.drop(inflight, DropReason.FORBIDDEN)

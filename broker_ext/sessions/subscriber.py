@@ -6,10 +6,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from broker_ext.delivery.latest import LatestQueued
 from broker_ext.delivery.ledger import Changes, InFlightMessage
 from broker_ext.delivery.window import PACKET_IDS, Window
 from broker_ext.history.cursor import Cursor
@@ -64,6 +65,7 @@ class Subscriber:
         "__weakref__",
         "_is_verified",
         "_last_missed",
+        "_latest",
         "_needs_bind",
         "_pace",
         "client",
@@ -100,6 +102,7 @@ class Subscriber:
         self._needs_bind = needs_bind
         self._is_verified = False
         self._last_missed = 0
+        self._latest: LatestQueued[InFlightMessage] | None = None
         size = min(client.parts.settings.max_inflight, client.peer.receive_maximum)
         self.window = Window(size, max(size, AHEAD_MIN) if self.durable else 0, record)
         self.window.ahead = 0
@@ -214,6 +217,15 @@ class Subscriber:
         waits: the message is not sent before the commit of the open batch.
         """
         window, settings = self.window, self.client.parts.settings
+        latest = None
+        if len(window.inflights) >= window.size and self.client.router.rules.keeps_latest(
+            entry.topic
+        ):
+            latest = self._latest = self._latest or LatestQueued(lambda one: not one.sent)
+            if (older := latest.superseded(entry.topic)) is not None:
+                with suppress(ValueError):  # the ACL has parked it
+                    window.ready.remove(older)
+                self.sender.drop(older, DropReason.SUPERSEDED)
         # those that only a commit keeps out of the window do not count as queued
         in_window = (
             window.size if waits or (window.ready and not window.ready[0].is_due) else window.sent
@@ -224,10 +236,13 @@ class Subscriber:
             or len(window.inflights) >= PACKET_IDS
         ):
             self.client.fates.dropped(self.client_id, entry, DropReason.QUEUE_FULL)
-        elif waits:
-            self.sender.send_after_commit(window.queue(entry, qos, options))
+            return
+        inflight = window.queue(entry, qos, options)
+        if latest is not None:
+            latest.add(entry.topic, inflight)
+        if waits:
+            self.sender.send_after_commit(inflight)
         else:
-            window.queue(entry, qos, options)
             self.sender.send()
 
     def send_more(self) -> None:
@@ -327,7 +342,7 @@ class Subscriber:
         own = (s for s in self.subscriptions.values() if not is_shared(s.filter))
         client = self.client
         on_passed = partial(client.fates.passed_over, client.id)
-        stale = StaleMessages(client.router, self.consumer_id, on_passed)
+        stale = StaleMessages(client.router, on_passed)
         return Reader(client.committer, own, client_id=client.id, router=client.router, stale=stale)
 
     def reached(self) -> None:
@@ -413,6 +428,8 @@ class Subscriber:
         """Rewind a session that goes on. Live QoS 0 messages keep their places."""
         self.sender.defer_behind_unsent()
         self.rewind()
+        if (record := self.client.record) is not None and record.joined:
+            record.collect()  # before the cursor moves again: see ``storage.engine.stale``, rule 3
 
     def rewind(self) -> None:
         """Give back the claimed entries that were never sent, and move the cursor before them."""

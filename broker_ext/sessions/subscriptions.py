@@ -6,6 +6,8 @@ changes nothing is answered without a write: most devices send one at every conn
 A subscription that is made again with QoS 0 keeps its backlog [MQTT-3.8.4-3]. It is *downgraded*:
 it goes on as before, in the store and in the router, and only its later messages are sent with QoS
 0 (AT_MOST_ONCE). When all that it was owed is sent, a plain subscription with QoS 0 replaces it.
+
+A change of No Local brings none of the client's own messages that were published before it.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from broker_ext.sessions.peer import REFUSED, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import NO_REASON_STRING, Reason, ReasonString
 from storage.api import (
+    NO_LOCAL,
     RetainedDue,
     Subscribe,
     Subscription,
@@ -47,6 +50,10 @@ def _filters(names: Iterable[bytes]) -> Filters[bytes]:
 
 def _joins_group(grant: Grant) -> bool:
     return grant.qos > 0 and not grant.code and is_shared(grant.filter)
+
+
+def _only_first_has_no_local(first: Subscription, second: Subscription) -> bool:
+    return bool(first.options & ~second.options & NO_LOCAL)
 
 
 def downgraded(wanted: Subscription, had: Subscription, last: int) -> Subscription:
@@ -155,7 +162,11 @@ class Subscriptions:
                 had = self._subscriber.subscriptions.get(name)
                 if had is not None and had.qos:  # messages that it missed are still to be sent
                     subscription = subscription._replace(
-                        from_offset=had.from_offset, subscribed_at=had.subscribed_at
+                        from_offset=had.from_offset,
+                        subscribed_at=had.subscribed_at,
+                        own_after=due.behind
+                        if _only_first_has_no_local(had, subscription)
+                        else had.own_after,
                     )
                     if not (qos or is_shared(name)) and self._client.record is not None:
                         subscription = downgraded(subscription, had, due.behind)
@@ -188,6 +199,15 @@ class Subscriptions:
         asked = self._asked(grants, due)
         if not asked:
             return False
+        if (
+            subscriber.window.has_unsent
+            and self._client.state is not ENDED
+            and any(
+                _only_first_has_no_local(one, subscriber.subscriptions.get(name, one))
+                for name, one in asked.items()
+            )
+        ):
+            subscriber.give_back()  # so the store drops all own messages that were not sent
         has_qos0 = len(self._counted) - len(joined) < len(subscriber.subscriptions)
         own = self._count(name for name, one in asked.items() if one.qos)
         gained = [*own, *joined]

@@ -1,9 +1,8 @@
 """One sink: a consumer of the history that puts its messages into the outbox.
 
 The sink's record has a client id that no MQTT client can have. At each start the sink checks its
-position as a session does, with the same options: ``on_history_pruned`` and
-``on_generation_change``. After a reset the sink continues with new messages. The broker logs and
-counts the reset, because there is no client to inform.
+position as a session does. There is no client to inform, so it skips what is gone or damaged, and
+after a reset (``on_generation_change``) it continues with new messages. Both are logged.
 
 Rule 1. The cursor moves in the operation that enqueues the messages that it passed, under the
         sink's incarnation. So a message is enqueued once, whatever fails.
@@ -49,7 +48,6 @@ from storage.api import (
 from storage.api.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import Backlog
 from storage.system.clock import Clock
-from storage.system.tasks import Tasks
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -140,7 +138,6 @@ class Sink:
         self._outstanding = 0
         """Messages in the outbox that have not ended."""
         self._outstanding_bytes = 0
-        self._tasks = Tasks()
 
     # ------------------------------------------------------------------------ life cycle
 
@@ -170,7 +167,6 @@ class Sink:
     async def stop(self) -> None:
         """Take no more messages, and give those that are being sent GRACE_S to end."""
         self.record.close()
-        self._tasks.cancel_nowait()
         await self.dispatcher.stop(GRACE_S)
         await self.sender.close()
 
@@ -242,16 +238,10 @@ class Sink:
         return True
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
-        """Skip history that is gone or damaged, or reset the sink, as configured."""
-        if self._policy.on_history_pruned == "skip":
-            self.metrics.gaps += 1
-            self.losses.skipped(self.client_id, error)
-            return True
-        self.collect()  # enqueue what it has taken
-        self.record.close()
-        cause = self._note_reset(Finding(Verdict.RESET, "history-unavailable", error))
-        self._tasks.spawn(self._reset(cause))
-        return False
+        """Skip history that is gone or damaged."""
+        self.metrics.gaps += 1
+        self.losses.skipped(self.client_id, error)
+        return True
 
     def failed(self, error: BaseException) -> None:
         """Try again later: the store could not be read or written."""
@@ -364,7 +354,7 @@ class Sink:
                 snapshot,
                 outcome.log,
                 on_generation_change=self._policy.on_generation_change,
-                on_history_pruned=self._policy.on_history_pruned,
+                on_history_pruned="skip",
             )
         if finding.verdict is Verdict.RESET:
             await self._acquire(self._note_reset(finding))
@@ -417,15 +407,6 @@ class Sink:
         log.warning("sink %r starts after offset %d: older messages are incomplete", self.name, at)
         await self.committer.apply(Advance(consumer.id, consumer.incarnation, cursor=at))
         return at
-
-    async def _reset(self, cause: Cause) -> None:
-        """Continue from the head, as soon as the store can write."""
-        while not self.record.consumer_id:
-            try:
-                await self._acquire(cause)
-            except StoreError as error:
-                log.debug("sink %r waits: %s", self.name, error)
-                await asyncio.sleep(AGAIN_S)
 
     def _note_reset(self, finding: Finding) -> Cause:
         self.metrics.resets += 1

@@ -388,8 +388,10 @@ class Pruned(NamedTuple):
 
     blocks: how many blocks were deleted or rewritten.
     more: work is left.
-    expired: how many messages were deleted that were queued and had expired.
-    superseded: how many were deleted that were queued and had a newer one (``Entry.flags``).
+    expired, superseded, forced: how many queued messages were deleted that had expired, had a newer
+        one (``Entry.flags``), or neither. Those for which each subscriber gets a receipt are left
+        out.
+    lost: what sinks and bridges have lost. The store has recorded it (``LostBacklog.continues``).
     """
 
     floor: int
@@ -397,6 +399,8 @@ class Pruned(NamedTuple):
     more: bool
     expired: int = 0
     superseded: int = 0
+    forced: int = 0
+    lost: tuple[LostBacklog, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,12 +424,10 @@ class EndStale(Operation[None]):
 
     The entries stay in the history. See ``storage.engine.stale``.
 
-    consumer_id: the consumer that is about to pass over them.
     expired, superseded: their offsets.
     Outcome: None.
     """
 
-    consumer_id: int
     expired: Sequence[int] = ()
     superseded: Sequence[int] = ()
 

@@ -73,6 +73,9 @@ SINK_PREFIX: Final = ConsumerKind.SINK.value
 
 NO_LOCAL: Final = 0x04
 """Bit in Subscription.options: the client does not get its own messages [MQTT5-3.8.3-3]."""
+OWN_ONLY: Final = 0x80
+"""Bit in Subscription.options of a dropped backlog: its subscriber has given up only its own
+messages."""
 
 HISTORY_CLIENT_ID: Final = b"\x00history"
 """The consumer behind ``history_filters``. It stands for readers that keep their own positions."""
@@ -178,6 +181,7 @@ class Subscription(NamedTuple):
     subscribed_at: the original ``from_offset``, if that was raised. The store only keeps it.
     downgraded_at: the head when the client subscribed again with QoS 0, None = it has not. Later
         entries arrive with QoS 0. ``qos`` stays until all are sent. The store only keeps it.
+    own_after: the head when No Local was switched off. It still holds for the entries up to there.
     A shared filter ($share/...) makes the consumer a member of a group. The group is a consumer,
     too, and needs the matching entries.
     """
@@ -191,6 +195,11 @@ class Subscription(NamedTuple):
     denied_ms: int = 0
     subscribed_at: int | None = None
     downgraded_at: int | None = None
+    own_after: int = 0
+
+    def leaves_out_own(self, offset: int) -> bool:
+        """Return whether No Local holds for the entry at an offset."""
+        return bool(self.options & NO_LOCAL) or offset <= self.own_after
 
     def qos_at(self, offset: int) -> int:
         """Return the highest QoS with which the entry at an offset is delivered."""
@@ -399,6 +408,9 @@ class Headroom(NamedTuple):
 
 LOSSES_MAX: Final = 10_000
 """Lost backlogs that the store remembers: so many requested ones, and so many others."""
+EXTENDED_MAX: Final = 256
+"""The newest of the others, which a later loss may continue."""
+LOST_IN_FLIGHT_MAX: Final = 128
 
 
 class LostBacklog(NamedTuple):
@@ -412,6 +424,8 @@ class LostBacklog(NamedTuple):
     messages: how many messages were lost; 0 means none, or that it is not known.
     filters: (filter, from_offset) each. The store keeps the first 100, within 4 KiB.
     publishers: (client id, messages, bytes) of those that had published most before the loss.
+    taken_through: up to this offset only the messages ``in_flight`` are lost. The others had ended.
+    in_flight: the offsets of the first LOST_IN_FLIGHT_MAX unacknowledged deliveries.
     """
 
     client_id: bytes
@@ -424,6 +438,17 @@ class LostBacklog(NamedTuple):
     messages: int = 0
     filters: tuple[tuple[bytes, int], ...] = ()
     publishers: tuple[tuple[bytes, int, int], ...] = ()
+    taken_through: int = 0
+    in_flight: tuple[int, ...] = ()
+
+    def continues(self, earlier: LostBacklog) -> bool:
+        """Whether a limit has gone on deleting while the consumer has not moved."""
+        is_alike = (self.client_id, self.reason) == (earlier.client_id, earlier.reason)
+        return is_alike and self.after == earlier.after and earlier.kind == "skipped"
+
+    def plus(self, later: LostBacklog) -> LostBacklog:
+        """Return it with a loss that continues it."""
+        return self._replace(through=later.through, messages=self.messages + later.messages)
 
     @property
     def is_requested(self) -> bool:

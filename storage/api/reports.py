@@ -48,13 +48,13 @@ class Debt(NamedTuple):
     subscriptions: each was owed its messages above ``from_offset``, and has had those between
         ``subscribed_at`` and there. One with QoS 0 goes on, so its messages are not lost.
     in_flight: the offsets of the deliveries that were not acknowledged.
-    is_online: the subscriber may have read messages that it has not claimed yet.
+    dropped_for: the reason, if the subscriber has dropped this backlog already.
     """
 
     name: bytes
     subscriptions: Sequence[Subscription]
     in_flight: Sequence[int] = ()
-    is_online: bool = False
+    dropped_for: str = ""
 
 
 class SessionDeleted(msgspec.Struct, tag=1, array_like=True, frozen=True):
@@ -88,6 +88,14 @@ class MessagesDeleted(msgspec.Struct, tag=2, array_like=True, frozen=True):
     scope: Scope = Scope.ALL
 
 
+class Unresolved(msgspec.Struct, array_like=True, frozen=True):
+    """A ``MessagesDeleted`` whose debts the store has yet to work out (storage.engine.stale)."""
+
+    messages: Sequence[tuple[Entry, str]]
+    scope: Scope
+    consumer_ids: Sequence[int]
+
+
 class StoredReport(NamedTuple):
     """A report, and the key of its state."""
 
@@ -112,3 +120,6 @@ Reported: TypeAlias = StoredReport | DroppedBacklog
 REPORTS: Final = StateKind[SessionDeleted | MessagesDeleted](
     b"\x00report\x00", SessionDeleted | MessagesDeleted
 )
+UNRESOLVED: Final = StateKind[Unresolved](b"\x00unresolved\x00", Unresolved)
+AWAITED: Final = StateKind[Unresolved](b"\x00awaited\x00", Unresolved)
+"""Its keys go on with the id of its one consumer."""

@@ -47,6 +47,7 @@ from storage.api import (
 )
 from storage.api.errors import StoreError, StoreFull, StoreUnavailable
 from storage.api.reports import Reported
+from storage.commit.deletions import Deletions
 from storage.commit.recent import Recent
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
@@ -186,8 +187,6 @@ def _call(done: Done, outcome: Outcome) -> None:
 class Committer:
     """The queue of everything that is written. All methods are called from the event loop."""
 
-    deleted_through = 0
-    """``since`` may return messages up to this offset that a limit has deleted."""
     is_replicated = False
     """The store is that of a cluster."""
 
@@ -227,14 +226,15 @@ class Committer:
         self._is_due = False
         self._waits_for_next = False
         self._gathers = False
-        self._sent_s = 0.0
+        self._sent_s = self._took_s = 0.0
         self._gap_s = 1.0
-        self._took_s = 0.0
         self._retry_ms = RETRY_MS_MIN
         self.appended_bytes = 0
         """About how much the committed batches have added to the history since the start."""
         self._pace = Pace()
         self._recent = Recent()
+        self.deletions = Deletions()
+        """``since`` also returns messages that are deleted."""
         self._waiting_subscribers: list[Callable[[], None]] = []
         self._waiting: list[Callable[[], None]] = []
         self._watchers: list[asyncio.Future[None]] = []
@@ -697,10 +697,6 @@ class Committer:
         return self.appended_bytes + self.waiting_bytes > self._pace.pause_at
 
     # ------------------------------------------------------------------ recent messages
-
-    def note_deleted(self, through: int) -> None:
-        """Note that a limit may have deleted messages up to an offset, whoever was owed them."""
-        self.deleted_through = max(self.deleted_through, through)
 
     def since(
         self,

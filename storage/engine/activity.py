@@ -64,6 +64,8 @@ def take_offline(
 ) -> None:
     """Move a consumer to its rows. The caller writes its record."""
     if progress.id in history.journal.online:
+        if progress.id in history.awaited:
+            DeletionReports(txn, history).follow(progress.id, has_left=True)
         history.journal.end(progress)
         history.pins.loosen(progress.claims.values())
     progress.unsent_after = None

@@ -188,13 +188,18 @@ def tally_of(
 class _Range(NamedTuple):
     """A subscription has had its messages from ``began`` to ``start``, and is owed later ones.
 
-    own: the origin whose messages it does not get, None = it gets all.
+    own: the origin whose messages it does not get up to ``own_through``, None = it gets all.
     """
 
     filter: bytes
     began: int
     start: int
     own: int | None
+    own_through: int
+
+    def leaves_out(self, entry: IndexEntry) -> bool:
+        """Return whether No Local holds for an entry."""
+        return entry.origin == self.own and entry.offset <= self.own_through
 
 
 def _without_covered(ranges: Iterable[_Range]) -> list[_Range]:
@@ -259,8 +264,9 @@ class Tally:
             start = (
                 MAX_OFFSET if only and sub.filter not in only else start_of(sub, progress.cursor)
             )
-            own = crc32(record.client_id) if sub.options & NO_LOCAL else None
-            self._ranges[sub.filter] = _Range(sub.filter, began, start, own)
+            own_through = MAX_OFFSET if sub.options & NO_LOCAL else sub.own_after
+            own = crc32(record.client_id) if own_through else None
+            self._ranges[sub.filter] = _Range(sub.filter, began, start, own, own_through)
         self._overlaps = self._ranges.may_overlap()
         counted = list(self._ranges.values())
         self._merges = self._overlaps and sum(self._ranges.patterns.values()) > COMPARED_MAX
@@ -371,9 +377,9 @@ class Tally:
     def _put_in_order(self, txn: ReadTxn) -> None:
         """Find the earlier filters of each. One with No Local is never before one without."""
 
-        def rank(one: _Range) -> tuple[bool, int]:
+        def rank(one: _Range) -> tuple[int, int]:
             filter_state = read_filter_state(txn, one.filter) if is_wild(one.filter) else None
-            return one.own is not None, -filter_state.subscribers if filter_state else 0
+            return one.own_through, -filter_state.subscribers if filter_state else 0
 
         before: list[_Range] = []
         wild: list[_Range] = []
@@ -473,9 +479,11 @@ class Tally:
             positions = matching(block, after, prefilter, lambda topic: len(ranges_of(topic)))
             for at, entry in zip(positions, block.index_entries(positions), strict=True):
                 topic = block.topics[at]
-                owns = [one.own for one in ranges_of(topic) if one.start < entry.offset]
+                owns = [
+                    one.leaves_out(entry) for one in ranges_of(topic) if one.start < entry.offset
+                ]
                 if owns and entry.offset <= self._through and not self._has_counted(entry, topic):
-                    self._consider(blocks, entry, set(owns) == {entry.origin}, topic)
+                    self._consider(blocks, entry, all(owns), topic)
             # whether another block is yielded at all depends on a cache, and the effort must not
             if positions or not self._uses_index:
                 self._all_counted_through = last
@@ -495,7 +503,7 @@ class Tally:
 
         is_own: No Local keeps it from the consumer. It still supersedes others.
         """
-        offset, _, _, kind, origin, expires_ms = entry
+        offset, _, _, kind, _, expires_ms = entry
         is_owed = not (
             is_own
             or kind == UNKNOWN
@@ -511,7 +519,7 @@ class Tally:
             effort += ROW_EFFORT
         if topic is not None and is_owed and offset <= self._served_through:
             is_owed = not any(
-                one.began < offset <= one.start and one.own != origin
+                one.began < offset <= one.start and not one.leaves_out(entry)
                 for one in self._ranges.match(topic)
             )
         if topic is not None and is_replaceable:
@@ -546,4 +554,4 @@ def _entries(
         for entry in row.entries_after(one.start):
             if entry.offset > through:
                 return
-            yield entry, entry.origin == one.own
+            yield entry, one.leaves_out(entry)

@@ -14,27 +14,25 @@ Rule 3. An operation that finds no work changes no row.
 from __future__ import annotations
 
 from bisect import bisect_right
-from functools import cached_property
 from itertools import islice, takewhile
 from math import ceil
 from typing import Final
 from zlib import crc32
 
-from storage.api import SINK_PREFIX, Prune, Pruned
-from storage.api.errors import RecordDamaged
-from storage.engine import index, marks, tasks
+from storage.api import Prune, Pruned
+from storage.engine import index, losses, marks, tasks
 from storage.engine.block_ranges import BlockRange, block_range_at, block_ranges_after
-from storage.engine.filter_state import FilterState, needs, start_of
+from storage.engine.filter_state import FilterState
 from storage.engine.history import WriterState
 from storage.engine.index import FilterIndex
-from storage.engine.records import client_id_of, progress_of, records, subscriptions_of
+from storage.engine.records import client_id_of
 from storage.engine.removal import Matches, Removal
+from storage.engine.skippers import Skippers
 from storage.engine.stale import DeletionReports
 from storage.engine.tasks import CompactionTask
 from storage.rows.blocks import Block
 from storage.rows.index import UNKNOWN, IndexEntry
 from storage.rows.kv import MAX_OFFSET, Space, WriteTxn
-from storage.topics.filters import Filters
 
 WORK_BYTES_MAX: Final = 4 << 20
 """Blocks that one operation looks at."""
@@ -71,7 +69,13 @@ def prune(txn: WriteTxn, history: WriterState, op: Prune) -> Pruned:
     more = pruning.close() or more or has_more_tasks or pruning.reports.has_more
     ends = history.ends
     marks.fold(txn, ends, op.marks_max)
-    return Pruned(ends.floor, pruning.removal.blocks, more, pruning.expired, pruning.superseded)
+    dropped = pruning.expired, pruning.superseded, pruning.forced
+    lost = tuple(losses.extend(txn, one) for one in pruning.skippers.lost.values())
+    return Pruned(ends.floor, pruning.removal.blocks, more, *dropped, lost)
+
+
+def _reasons(expired: set[int], superseded: set[int]) -> dict[int, str]:
+    return dict.fromkeys(expired, "expired") | dict.fromkeys(superseded, "superseded")
 
 
 class _Pruning:
@@ -85,11 +89,15 @@ class _Pruning:
         self._op = op
         self._upto = self._ends.head if op.upto is None else op.upto
         self._topics = self._bytes = self._waste = 0
+        self._young_ms = op.young_ms
+        self._waits = False
+        """The sweep has come to a young block."""
         self._to_revisit: list[int] = []
         self._matched: set[FilterState] = set()
         self.removal = Removal(txn, history, op.now_ms)
         self.reports = DeletionReports(txn, history)
-        self.expired = self.superseded = 0
+        self.skippers = Skippers(txn, history.journal)
+        self.expired = self.superseded = self.forced = 0
 
     def close(self) -> bool:
         """Write what the steps have collected."""
@@ -135,30 +143,65 @@ class _Pruning:
             return False
         for block_range in block_ranges_after(self._txn, self._ends, 0):
             block = block_range.block
-            count = self._forced(block_range)
-            if not count:
+            count, limit = self._forced(block_range)
+            if not count or block_range.last > self._upto:
                 break
             if self._is_spent:
                 return True
             if block is None:
                 removal.drop_damaged(block_range)
                 continue
-            matches = self._match(block)
-            self.reports.forced(block, count, op.now_ms)
-            removal.lose(block, range(count), matches, self._superseded(block, set(range(count))))
-            removal.keep_only(block_range, block, range(count, block.count), matches)
+            if block.replaceable() and self._index_all():
+                return True
+            self._lose(block_range, block, count, limit)
             if count < block.count:
                 break
         return False
 
-    def _forced(self, block_range: BlockRange) -> int:
-        """Return how many entries of the oldest block the limits delete."""
+    def _forced(self, block_range: BlockRange) -> tuple[int, str]:
+        """Return how many entries of the oldest block the limits delete, and the option."""
         op, ends, block = self._op, self._ends, block_range.block
         offsets, stored_ms = (block.offsets, block.stored_ms) if block else ([block_range.first], 0)
-        if stored_ms < op.older_than_ms or 0 < op.bytes_max < ends.bytes:
-            return len(offsets)
+        if stored_ms < op.older_than_ms:
+            return len(offsets), "max_age"
+        if 0 < op.bytes_max < ends.bytes:
+            return len(offsets), "max_bytes"
         surplus = ends.messages - op.messages_max if op.messages_max else 0
-        return max(bisect_right(offsets, op.through), min(surplus, len(offsets)))
+        return max(bisect_right(offsets, op.through), min(surplus, len(offsets))), "max_messages"
+
+    def _index_all(self) -> bool:
+        """Index the young blocks, too: they may supersede what a limit is about to delete. Returns
+        whether there were any. Their entries are in the index only after this operation."""
+        indexed, self._young_ms = self._ends.indexed, 0
+        return self._pass(cleans=False) or self._ends.indexed > indexed
+
+    def _lose(self, block_range: BlockRange, block: Block, count: int, limit: str) -> None:
+        """Delete the first entries of a block for a limit."""
+        removal, now_ms, matches = self.removal, self._op.now_ms, self._match(block)
+        going = set(range(count))
+        expired = {at for at, ms in block.deadlines().items() if 0 < ms <= now_ms} & going
+        superseded = {
+            at
+            for at in (going - expired).intersection(block.replaceable())
+            if removal.latest.supersedes(block.topics[at], block.offsets[at], block.qos(at))
+        }
+        reasons = dict.fromkeys(going, "retention") | _reasons(expired, superseded)
+        self.reports.forced(block, reasons)
+        queued = removal.needed(block, removal.ahead(block, matches)) & going
+        lost = {at for at in queued - expired - superseded if block.qos(at)}
+        self.expired += self._without_receipts(block, queued & expired)
+        self.superseded += self._without_receipts(block, queued & superseded)
+        self.forced += self._without_receipts(block, lost)
+        self.skippers.lose(block, lost, superseded, limit, now_ms)
+        removal.lose(block, range(count), matches, superseded)
+        removal.keep_only(block_range, block, range(count, block.count), matches)
+
+    def _without_receipts(self, block: Block, dropped: set[int]) -> int:
+        """Return how many of these queued entries a consumer drops without a receipt."""
+        with_receipts = self.reports.with_receipts(block, dropped)
+        return len(dropped) - sum(
+            not self.skippers.sinks_that_need(block, at) for at in with_receipts
+        )
 
     # ------------------------------------------------------------------------- tasks that are due
 
@@ -262,8 +305,8 @@ class _Pruning:
         txn, sink_id, more = self._txn, 0, False
         while (found := CompactionTask.SINK.next(txn, sink_id + 1)) is not None:
             sink_id = found
-            starts = self._sinks.get(sink_id)
-            bound = sink_id, min(starts.values()) if starts else MAX_OFFSET
+            sink = self.skippers.sinks.get(sink_id)
+            bound = sink_id, MAX_OFFSET if sink is None else sink.position
             passed = takewhile(bound.__ge__, CompactionTask.SINK.scan(txn, sink_id))
             due = list(islice(passed, TASKS_MAX))
             for _, last in due:
@@ -271,22 +314,6 @@ class _Pruning:
                 self._to_revisit.append(last)
             more |= len(due) == TASKS_MAX
         return more
-
-    @cached_property
-    def _sinks(self) -> dict[int, Filters[int]]:
-        """Consumer id of each sink -> where it needs each of its filters from."""
-        txn, found = self._txn, {}
-        names = txn.scan(Space.CLIENT, SINK_PREFIX, SINK_PREFIX + b"\xff")
-        for record in records(txn, [packed_id for _, packed_id in names]):
-            starts: Filters[int] = Filters()
-            try:
-                cursor = progress_of(txn, self._history.journal, record).cursor
-                for sub in filter(needs, subscriptions_of(txn, record.id)):
-                    starts[sub.filter] = start_of(sub, cursor)
-            except RecordDamaged:
-                continue  # it cannot resume, and check reports it
-            found[record.id] = starts
-        return found
 
     # ------------------------------------------------------------------- blocks that survived
 
@@ -336,20 +363,24 @@ class _Pruning:
 
     def sweep(self) -> bool:
         """Clean the blocks that have become old enough, then index the newer ones."""
+        return self._pass(cleans=True) or (not self._waits and self._pass(cleans=False))
+
+    def _pass(self, *, cleans: bool) -> bool:
+        """Move one frontier."""
         ends = self._ends
-        for cleans in (True, False):
-            frontier = ends.cleaned if cleans else ends.indexed
-            for block_range in block_ranges_after(self._txn, ends, frontier):
-                if block_range.last > self._upto or (cleans and not self._is_old(block_range)):
-                    break
-                if self._is_spent:
-                    return True
-                if not self._visit(block_range, cleans=cleans):
-                    return False
-                ends.indexed = max(ends.indexed, block_range.last)
-                ends.watermark = max(ends.watermark, block_range.last)
-                if cleans:
-                    ends.cleaned = block_range.last
+        frontier = ends.cleaned if cleans else ends.indexed
+        for block_range in block_ranges_after(self._txn, ends, frontier):
+            if block_range.last > self._upto or (cleans and not self._is_old(block_range)):
+                break
+            if self._is_spent:
+                return True
+            if not self._visit(block_range, cleans=cleans):
+                self._waits = True
+                break
+            ends.indexed = max(ends.indexed, block_range.last)
+            ends.watermark = max(ends.watermark, block_range.last)
+            if cleans:
+                ends.cleaned = block_range.last
         return False
 
     def _is_old(self, block_range: BlockRange) -> bool:
@@ -366,7 +397,7 @@ class _Pruning:
         bytes_max = min(YOUNG_BYTES_MAX, op.fit_bytes // 4 or YOUNG_BYTES_MAX)
         entries_max = min(YOUNG_ENTRIES_MAX, op.fit_messages // 4 or YOUNG_ENTRIES_MAX)
         return (
-            0 < op.young_ms <= block.stored_ms
+            0 < self._young_ms <= block.stored_ms
             and behind <= min(entries_max, YOUNG_BLOCKS_MAX * block.count)
             and behind * self._ends.bytes <= bytes_max * self._ends.messages
             and not self._is_near_limit
@@ -421,9 +452,9 @@ class _Pruning:
             now_ms = self._op.now_ms
             expired = {at for at, ms in block.deadlines().items() if ms <= now_ms} & needed
             superseded = self._superseded(block, needed - expired)
-            self.expired += len(expired - in_flight)
-            self.superseded += len(superseded - in_flight)
-            self.reports.stale(block, expired, superseded, in_flight)
+            self.expired += self._without_receipts(block, expired - in_flight)
+            self.superseded += self._without_receipts(block, superseded - in_flight)
+            self.reports.end(block, _reasons(expired, superseded), staying=in_flight)
             owed = needed - expired - superseded
         for at in sorted(in_flight - owed):
             # one of an offline consumer gets its task when that consumer returns, or is deleted
@@ -438,11 +469,7 @@ class _Pruning:
         for at in needed.intersection(block.replaceable()):
             topic, offset, qos = block.topics[at], block.offsets[at], block.qos(at)
             if self.removal.latest.supersedes(topic, offset, qos):
-                sinks = [
-                    sink_id
-                    for sink_id, starts in self._sinks.items()
-                    if qos and any(start < offset for start in starts.match(topic))
-                ]
+                sinks = self.skippers.sinks_that_need(block, at)
                 waiting_sinks.update(sinks)
                 if not sinks:
                     found.add(at)

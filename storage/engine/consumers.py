@@ -18,6 +18,7 @@ from itertools import islice
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
     INCARNATION_BYTES,
+    LOST_IN_FLIGHT_MAX,
     UNCHANGED,
     UNCLAIMED,
     Acquire,
@@ -57,6 +58,7 @@ from storage.engine.records import (
     subscriptions_of,
 )
 from storage.engine.retained_copies import delete_copy, put_copy
+from storage.engine.stale import DeletionReports
 from storage.outbox import operations as outbox
 from storage.outbox.tables import Tables
 from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
@@ -251,6 +253,8 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
     history.journal.steps.append(
         (progress.id, cursor, next_packet_id, claims, settled, received, released, unsent_after)
     )
+    if progress.id in history.awaited:
+        DeletionReports(txn, history).follow(progress.id)
 
 
 def _advance_with_rows(txn: WriteTxn, history: WriterState, op: Advance) -> None:
@@ -298,7 +302,7 @@ def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
         ]
         if position < was_at:
             moved += [sub for sub in subscriptions_of(txn, record.id) if sub.filter not in wanted]
-        reports.denied_backlogs(txn, history, record, progress.cursor, had=had, wanted=wanted)
+        reports.replaced(txn, history, record, progress.cursor, had=had, wanted=wanted)
         for sub in wanted.values():
             _replace_subscription(txn, history, progress, had[sub.filter], sub)
             if sub != had[sub.filter]:
@@ -538,4 +542,13 @@ def _lose(
     after, filters = (owner.after, owner.filters) if owner else (progress.cursor, ())
     cause = why.at_ms, why.kind, why.code, why.reason
     lost = after, last, messages, filters
-    return losses.add(txn, LostBacklog(record.client_id, *cause, *lost, why.publishers))
+    taken = _taken(progress, subs) if after < progress.cursor else ()
+    return losses.add(txn, LostBacklog(record.client_id, *cause, *lost, why.publishers, *taken))
+
+
+def _taken(progress: ConsumerProgress, subs: Sequence[Subscription]) -> tuple[int, tuple[int, ...]]:
+    """Return ``taken_through`` and ``in_flight`` of a lost backlog."""
+    in_flight = sorted(progress.unacknowledged())
+    through = min([progress.cursor, *in_flight[LOST_IN_FLIGHT_MAX - 1 :]])
+    through = min([through, *(sub.from_offset for sub in subs if sub.denied_ms)])
+    return through, tuple(offset for offset in in_flight if offset <= through)

@@ -79,8 +79,10 @@ class FilterLoss(NamedTuple):
 
     def of(self, client_id: bytes, sub: Subscription) -> Loss:
         """Return the highest lost entry that a subscription would have received."""
-        is_own = sub.options & NO_LOCAL and self.origin and self.origin == client_id
-        return self.of_others if is_own else self.last
+        is_own = self.origin and self.origin == client_id
+        return (
+            self.of_others if is_own and sub.leaves_out_own(self.last.pruned_through) else self.last
+        )
 
 
 _NOTHING_LOST: Final = FilterLoss()

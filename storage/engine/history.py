@@ -8,7 +8,8 @@ from typing import Final, TypeVar
 
 from storage.api import Entry, Subscription
 from storage.api.errors import RecordDamaged
-from storage.api.reports import Reported
+from storage.api.reports import AWAITED, Reported
+from storage.engine import states
 from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.filter_state import FilterState, FilterStates
 from storage.engine.journal import Journal
@@ -32,6 +33,7 @@ class WriterState:
 
     lends: retained copies may need payloads of retained ones (storage.engine.retained_copies).
     has_unresolved: there may be unresolved reports (storage.engine.stale).
+    awaited: the consumers that may have awaited reports (storage.engine.stale).
     with_claims: the consumers that may have rows in CLAIM or INBOUND. Most leave without any.
     acquired: record and subscriptions of some online consumers, as their Acquire has left them.
         Whatever changes one of these rows takes the consumer out.
@@ -45,6 +47,7 @@ class WriterState:
         self.pins = Pins()
         self.unindexed = UnindexedBlocks()
         self.lends = self.has_unresolved = True
+        self.awaited: set[int] = set()
         self.with_claims: set[int] = set()
         self.acquired: NameCache[int, tuple[ConsumerRow, Sequence[Subscription]]] = NameCache(
             ACQUIRED_MAX, ACQUIRED_SUBSCRIPTIONS_MAX
@@ -73,6 +76,7 @@ class WriterState:
         self.unindexed = UnindexedBlocks()
         self.lends = any(txn.scan(Space.LENT))
         self.has_unresolved = True
+        self.awaited = {report.consumer_ids[0] for _, report in states.of_kind(txn, AWAITED)}
         self.with_claims = {
             int.from_bytes(key[: U64.size], "big")
             for space in (Space.CLAIM, Space.INBOUND)

@@ -9,12 +9,12 @@ value  ``LostBacklog`` as an array of MessagePack; if it is requested, u64 numbe
 
 from __future__ import annotations
 
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Final
 
 import msgspec
 
-from storage.api import LOSSES_MAX, LostBacklog
+from storage.api import EXTENDED_MAX, LOSSES_MAX, LostBacklog
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 
@@ -38,6 +38,17 @@ def add(txn: WriteTxn, lost: LostBacklog) -> LostBacklog:
     if number - ring > LOSSES_MAX:
         txn.delete(Space.LOSS, U64.pack(number - LOSSES_MAX))
     return lost
+
+
+def extend(txn: WriteTxn, lost: LostBacklog) -> LostBacklog:
+    """Add a loss to a recent one that it continues, or else store it. Returns the loss itself."""
+    rows = txn.scan(Space.LOSS, stop=U64.pack(_REQUESTED), reverse=True)
+    for key, raw in list(islice(rows, EXTENDED_MAX)):
+        if not fault(key, raw) and lost.continues(earlier := _decode(raw[:-CRC_BYTES])):
+            packed = msgspec.msgpack.encode(earlier.plus(lost))
+            txn.put(Space.LOSS, key, with_crc(packed, _seed(int.from_bytes(key, "big"))))
+            return lost
+    return add(txn, lost)
 
 
 def _last(txn: ReadTxn, ring: int) -> int:

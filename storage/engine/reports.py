@@ -7,6 +7,8 @@ from typing import Final
 
 from storage.api import (
     GROUP_COPY,
+    NO_LOCAL,
+    OWN_ONLY,
     RECEIVED,
     RETAINED_COPY,
     Cause,
@@ -31,7 +33,6 @@ from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
 from storage.engine.records import subscriptions_of
 from storage.engine.retained_copies import copies_of
-from storage.engine.stale import DeletionReports
 from storage.rows.blocks import Damage
 from storage.rows.kv import U64, Space, WriteTxn, get_u64, replace_rows
 from storage.rows.names import key_of, subscription_key
@@ -108,26 +109,30 @@ def subscriptions_given_up(
     *,
     through: int | None,
     reason: str = "unsubscribed",
+    options: int = 0,
 ) -> None:
     """Keep the backlog of some subscriptions of a consumer, before they lose it.
 
     names: the filters of these subscriptions.
     through: they lose it up to this offset. None = until the router hears that they are gone.
+    options: OWN_ONLY, or 0.
     Raises RecordDamaged, before any change.
     """
     filters = receipt_filters(txn)
     if not any(overlap(name, one) for name in names for one in filters):
         return
     subs = subscriptions_of(txn, record.id)
-    DeletionReports(txn, history).resolve(record.id)
     name = name_of(record, subs)
     subs = from_cursor(subs, cursor, filters)
-    debt = Debt(name, [sub if sub.filter in names else sub._replace(qos=0) for sub in subs])
+    subs = [
+        sub._replace(options=sub.options | options) if sub.filter in names else sub._replace(qos=0)
+        for sub in subs
+    ]
     if name:
-        _drop_backlog(txn, history, debt, reason, through=through)
+        _drop_backlog(txn, history, Debt(name, subs), reason, through=through)
 
 
-def denied_backlogs(
+def replaced(
     txn: WriteTxn,
     history: WriterState,
     record: ConsumerRow,
@@ -136,7 +141,17 @@ def denied_backlogs(
     had: Mapping[bytes, Subscription | None],
     wanted: Mapping[bytes, Subscription],
 ) -> None:
-    """Keep the backlogs that a Subscribe drops: those of denied subscriptions whose start rises."""
+    """Keep the backlogs that a Subscribe drops: those of denied subscriptions whose start rises,
+    and the own messages of those that get No Local."""
+    local = [
+        name
+        for name, new in wanted.items()
+        if (old := had[name]) is not None and new.options & ~old.options & NO_LOCAL
+    ]
+    if local:
+        subscriptions_given_up(
+            txn, history, record, cursor, local, through=history.ends.head, options=OWN_ONLY
+        )
     starts = {
         name: new.from_offset
         for name, new in wanted.items()

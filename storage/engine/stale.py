@@ -5,27 +5,29 @@ Rule 1. Only the store ends a queued message, for all its subscribers at once. A
         to a stale one has it ended (``EndStale``), and passes over it without a receipt.
 Rule 2. A stale message may stay in the history: for ``retain_for``, or because it is in flight. The
         task ENDED marks it, so that it is ended once.
-Rule 3. A delivery in flight is ended by its consumer. If the consumer may still give it back
-        unsent, it stays *unresolved* until it has done one or the other.
-Rule 4. One operation looks at DEBTS_MAX offline subscribers. The others stay unresolved for later
+Rule 3. An online consumer ends its deliveries itself, also those whose messages a limit deletes. A
+        report of these is *awaited*, until the consumer has ended them, has given them back
+        unsent, or is offline.
+Rule 4. One operation looks at DEBTS_MAX offline subscribers. The others stay *unresolved* for later
         ones. Whatever changes a consumer resolves it first, so each is judged as it was.
 
-An unresolved report is a state of the kind UNRESOLVED. The broker never sees it.
+Such reports are states of the kinds AWAITED and UNRESOLVED. The broker never sees them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property, partial
 from itertools import groupby, islice, takewhile
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
-from storage.api import EndStale, Entry, StateKind
+from storage.api import EndStale, Entry
 from storage.api.errors import RecordDamaged
-from storage.api.reports import Debt, MessagesDeleted, Scope
+from storage.api.reports import AWAITED, UNRESOLVED, Debt, MessagesDeleted, Scope, Unresolved
 from storage.engine import states
 from storage.engine.block_ranges import block_range_at
 from storage.engine.debts import debt_of, new_key, receipt_filters, store_report
@@ -46,22 +48,10 @@ EXPIRING_MAX: Final = 256
 _Messages = Sequence[tuple[Entry, str]]
 
 
-class _Unresolved(msgspec.Struct, array_like=True, frozen=True):
-    """A report whose subscribers were not looked at yet. See ``MessagesDeleted``."""
-
-    messages: _Messages
-    scope: Scope
-    consumer_ids: Sequence[int]
-
-
-UNRESOLVED: Final = StateKind[_Unresolved](b"\x00unresolved\x00", _Unresolved)
-
-
 def end_stale(txn: WriteTxn, history: WriterState, op: EndStale) -> None:
     """See storage.api.EndStale."""
     reports, ends = DeletionReports(txn, history), history.ends
     reasons = dict.fromkeys(op.expired, "expired") | dict.fromkeys(op.superseded, "superseded")
-    reports.resolve(op.consumer_id)
     done = ends.floor
     for offset in sorted(reasons):
         if done < offset <= ends.head:
@@ -116,11 +106,9 @@ class DeletionReports:
     def catch_up(self, now_ms: int) -> None:
         """Go on with unresolved reports, and end what has expired."""
         for key, report in states.of_kind(self._txn, UNRESOLVED):
-            first, *others = report.consumer_ids
-            if others:
-                self._resolve(key, report, self._take(report.consumer_ids))
-            elif not self._unsent(first, report):  # it may be online, and move without a call
-                self._resolve(key, report, [first])
+            self._resolve(key, report, self._take(report.consumer_ids))
+        for consumer_id in sorted(self._history.awaited.difference(self._history.journal.online)):
+            self.follow(consumer_id)  # a repair or a split has taken it offline
         ends, tasks = self._history.ends, CompactionTask.END.scan(self._txn)
         due = list(islice(takewhile(lambda task: task[0] <= now_ms, tasks), EXPIRING_MAX))
         self.has_more |= len(due) == EXPIRING_MAX
@@ -135,11 +123,6 @@ class DeletionReports:
                 self.end(block, dict.fromkeys(expired, "expired"), staying=set(expired))
                 self.watch(block, now_ms, after_ms=now_ms)
 
-    def stale(self, block: Block, expired: set[int], superseded: set[int], kept: set[int]) -> None:
-        """End the stale entries at these positions. Only those in ``kept`` stay in the history."""
-        reasons = dict.fromkeys(expired, "expired") | dict.fromkeys(superseded, "superseded")
-        self.end(block, reasons, staying=kept)
-
     def end(self, block: Block, reasons: Mapping[int, str], staying: Collection[int]) -> None:
         """End the entries at some positions for those who have them queued, unless that is done."""
         messages = [one for one in self._messages(block, reasons) if not self._is_ended(one[0])]
@@ -148,18 +131,17 @@ class DeletionReports:
                 CompactionTask.ENDED.add(self._txn, entry.offset)
         self._add(messages, Scope.QUEUED)
 
-    def forced(self, block: Block, count: int, now_ms: int) -> None:
-        """End the first entries of a block, which a limit deletes, whoever has them."""
-        if not self._filters:
-            return
-        deadlines = block.deadlines()
-        reasons = {
-            at: "expired" if 0 < deadlines.get(at, 0) <= now_ms else "retention"
-            for at in range(count)
-        }
-        messages = self._messages(block, reasons)
+    def forced(self, block: Block, reasons: Mapping[int, str]) -> None:
+        """End the entries at some positions, which a limit deletes, whoever has them."""
+        messages = self._messages(block, reasons) if self._filters else ()
         for is_ended, same in groupby(messages, lambda one: self._is_ended(one[0])):
             self._add(list(same), Scope.IN_FLIGHT if is_ended else Scope.ALL)
+
+    def with_receipts(self, block: Block, positions: set[int]) -> set[int]:
+        """Return those of some positions whose entries get receipts."""
+        if not self._filters:
+            return set()
+        return {at for at in positions if block.qos(at) and self._has_receipts(block, at)}
 
     def _has_receipts(self, block: Block, at: int) -> bool:
         return any(matches(one, block.topics[at]) for one in self._filters)
@@ -184,16 +166,18 @@ class DeletionReports:
         if not messages:
             return
         online, offline = self._candidates([entry for entry, _ in messages], scope)
-        report, taken = _Unresolved(messages, scope, ()), self._take(offline)
-        certain = []
+        taken, certain = self._take(offline), []
         for consumer_id in online:
-            if unsent := self._unsent(consumer_id, report):
-                self._report([one for one in messages if one not in unsent], scope, [consumer_id])
-                self._put(b"", _Unresolved(unsent, scope, [consumer_id]))
+            awaited, others = _split(messages, self._left_to(consumer_id, scope))
+            if awaited:
+                self._report(others, scope, [consumer_id])
+                key = new_key(self._txn, self._history, AWAITED.prefix + U64.pack(consumer_id))
+                states.put(self._txn, AWAITED.put(Unresolved(awaited, scope, [consumer_id]), key))
+                self._history.awaited.add(consumer_id)
             else:
                 certain.append(consumer_id)
         self._report(messages, scope, [*certain, *taken])
-        self._put(b"", _Unresolved(messages, scope, offline[len(taken) :]))
+        self._put(b"", Unresolved(messages, scope, offline[len(taken) :]))
 
     def _take(self, consumer_ids: Sequence[int]) -> Sequence[int]:
         """Return the first of some consumers, as many as this operation may look at (rule 4)."""
@@ -213,13 +197,13 @@ class DeletionReports:
             online.update(
                 progress.id
                 for progress, sub in (filter_state.online or {}).items()
-                if sub.denied_ms
-                or progress.position() < last
-                or (progress.claims and Scope.IN_FLIGHT in scope)
+                if sub.denied_ms or progress.position() < last
             )
             start = U64.pack(filter_state.id)
             offline.update(_consumer_ids(txn.scan(Space.POSITION, start, start + U64.pack(last))))
         offsets = {entry.offset for entry in entries if Scope.IN_FLIGHT in scope}
+        for offset in offsets:  # also of subscriptions that are gone
+            online.update(self._in_flight_online.get(offset, ()))
         for bucket in {offset // BUCKET for offset in offsets}:
             rows = txn.scan(Space.IN_FLIGHT, U64.pack(bucket), U64.pack(bucket + 1))
             offline.update(
@@ -231,14 +215,22 @@ class DeletionReports:
             )
         return sorted(online), sorted(offline)
 
-    def _unsent(self, consumer_id: int, report: _Unresolved) -> _Messages:
-        """Return the messages that an online consumer has claimed, and may give back (rule 3)."""
+    @cached_property
+    def _in_flight_online(self) -> dict[int, list[int]]:
+        """Offset -> the ids of the online consumers that have not acknowledged it."""
+        found = defaultdict(list)
+        for progress in self._history.journal.online.values():
+            for offset in progress.unacknowledged():
+                found[offset].append(progress.id)
+        return found
+
+    def _left_to(self, consumer_id: int, scope: Scope) -> set[int]:
+        """Return the offsets of the deliveries whose end an online consumer has yet to decide."""
         progress = self._history.journal.online.get(consumer_id)
-        if progress is None or Scope.IN_FLIGHT in report.scope:
-            return []
-        position = progress.position()
-        unsent = {offset for offset in progress.in_flight() if offset > position}
-        return [one for one in report.messages if one[0].offset in unsent]
+        if progress is None:
+            return set()
+        sent_through = 0 if Scope.IN_FLIGHT in scope else progress.position()
+        return {offset for offset in progress.unacknowledged() if offset > sent_through}
 
     def _report(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
         """Store the reports of some messages for these consumers, as they are now."""
@@ -269,23 +261,39 @@ class DeletionReports:
     # ---------------------------------------------------------------------- unresolved reports
 
     def resolve(self, consumer_id: int) -> None:
-        """Report what has ended for one consumer, which is about to change (rule 4)."""
+        """Report all that has ended for a consumer whose owner changes (rules 3 and 4)."""
+        if consumer_id in self._history.awaited:
+            self.follow(consumer_id, has_left=True)
         if not self._history.has_unresolved:
             return
         unresolved = list(states.of_kind(self._txn, UNRESOLVED))
         self._history.has_unresolved = bool(unresolved)
         for key, report in unresolved:
-            if consumer_id in report.consumer_ids and not self._unsent(consumer_id, report):
+            if consumer_id in report.consumer_ids:
                 self._resolve(key, report, [consumer_id])
 
-    def _resolve(self, key: bytes, report: _Unresolved, consumer_ids: Sequence[int]) -> None:
+    def follow(self, consumer_id: int, *, has_left: bool = False) -> None:
+        """Report the awaited messages that are not left to their consumer any more (rule 3)."""
+        left_to = cache(partial(self._left_to, consumer_id))
+        self._history.awaited.discard(consumer_id)
+        for key, report in states.of_kind(self._txn, AWAITED, U64.pack(consumer_id)):
+            awaited, others = _split(report.messages, () if has_left else left_to(report.scope))
+            self._report(others, report.scope, [consumer_id])
+            if not awaited:
+                states.drop(self._txn, key)
+                continue
+            self._history.awaited.add(consumer_id)
+            if others:
+                states.put(self._txn, AWAITED.put(replace(report, messages=awaited), key))
+
+    def _resolve(self, key: bytes, report: Unresolved, consumer_ids: Sequence[int]) -> None:
         if consumer_ids:
             self._report(report.messages, report.scope, consumer_ids)
             resolved = set(consumer_ids)
             left = [one for one in report.consumer_ids if one not in resolved]
-            self._put(key, _Unresolved(report.messages, report.scope, left))
+            self._put(key, Unresolved(report.messages, report.scope, left))
 
-    def _put(self, key: bytes, report: _Unresolved) -> None:
+    def _put(self, key: bytes, report: Unresolved) -> None:
         """Store an unresolved report, or delete one without subscribers. key: b"" = it is new."""
         if report.consumer_ids:
             key = key or new_key(self._txn, self._history, UNRESOLVED.prefix)
@@ -293,6 +301,14 @@ class DeletionReports:
             self._history.has_unresolved = True
         elif key:
             states.drop(self._txn, key)
+
+
+def _split(messages: _Messages, offsets: Container[int]) -> tuple[_Messages, _Messages]:
+    """Return the messages with these offsets, and the others."""
+    if not offsets:
+        return (), messages
+    theirs = [one for one in messages if one[0].offset in offsets]
+    return theirs, [one for one in messages if one[0].offset not in offsets]
 
 
 def _consumer_ids(rows: Iterable[tuple[bytes, bytes]]) -> list[int]:

@@ -37,9 +37,13 @@ def keys(txn: ReadTxn) -> tuple[bytes, ...]:
     return tuple(key for key, _ in txn.scan(Space.STATE))
 
 
-def of_kind(txn: ReadTxn, kind: StateKind[T]) -> Iterator[tuple[bytes, T]]:
-    """Yield key and value of each sound state of a kind. The caller may change them meanwhile."""
-    for key, raw in list(txn.scan(Space.STATE, kind.prefix, kind.prefix + b"\xff")):
+def of_kind(txn: ReadTxn, kind: StateKind[T], infix: bytes = b"") -> Iterator[tuple[bytes, T]]:
+    """Yield key and value of each sound state of a kind. The caller may change them meanwhile.
+
+    infix: what the keys have behind the prefix of the kind.
+    """
+    start = kind.prefix + infix
+    for key, raw in list(txn.scan(Space.STATE, start, start + b"\xff")):
         if not fault(key, raw) and (value := kind.decode(raw[:-CRC_BYTES])) is not None:
             yield key, value
 

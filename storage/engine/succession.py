@@ -29,11 +29,10 @@ from storage.api import (
     Unsubscribe,
     is_client,
 )
-from storage.api.reports import DROPPED_INCARNATION, REPORTING, DroppedBacklog
+from storage.api.reports import AWAITED, DROPPED_INCARNATION, REPORTING, UNRESOLVED, DroppedBacklog
 from storage.engine import consumers, states
 from storage.engine.history import WriterState
 from storage.engine.records import load
-from storage.engine.stale import UNRESOLVED
 from storage.rows.kv import U64, Space, WriteTxn, replace_rows
 from storage.rows.meta import FORMAT
 from storage.rows.names import key_of
@@ -90,5 +89,5 @@ def after(txn: WriteTxn, history: WriterState) -> None:
             consumers.discard(txn, history, Discard(made.consumer_id, DROPPED_INCARNATION))
         else:
             states.drop(txn, made.key)
-    for key, _ in states.of_kind(txn, UNRESOLVED):
+    for key, _ in (*states.of_kind(txn, UNRESOLVED), *states.of_kind(txn, AWAITED)):
         states.drop(txn, key)

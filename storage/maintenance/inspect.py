@@ -9,7 +9,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TypeVar
 
-from storage.api import LogState
+from storage.api import ConsumerKind, LogState
 from storage.api.errors import StoreCorrupt, StoreFull
 from storage.disk.identity import Sidecar, changed
 from storage.encryption.cipher import is_encrypted
@@ -38,6 +38,7 @@ class Inspection:
     violations: a sentence for each fault.
     log: the identity and the ends of the history; None means that they are damaged.
     rows: kind of row -> how many there are, and their bytes.
+    sessions: how many of the consumers are sessions of clients, or groups.
     mints: why the next opening will mint a generation; "" means that it will not.
     key_ids: the keys that the database is encrypted with.
     unseen: how many rows are encrypted with keys that were not given.
@@ -54,6 +55,7 @@ class Inspection:
     unseen: int = 0
     applied: int = 0
     content: str = ""
+    sessions: int = 0
 
 
 def inspect(data: Path, keyring: Keyring | None = None) -> Inspection:
@@ -96,6 +98,7 @@ def _walk(database: Database, found: Inspection) -> None:
     try:
         found.violations += database.read(findings)
         found.rows, found.unseen = database.read(_count)
+        found.sessions = database.read(_sessions)
         if found.applied and not found.unseen:
             found.content = database.read(_content)
     except Exception as error:  # noqa: BLE001 - a damaged file raises what it likes
@@ -117,6 +120,11 @@ def _count(txn: ReadTxn) -> tuple[dict[str, tuple[int, int]], int]:
             unseen += space in MESSAGE_SPACES and is_encrypted(raw)
         found[space.name.lower()] = rows, size
     return found, unseen
+
+
+def _sessions(txn: ReadTxn) -> int:
+    kinds = (ConsumerKind.of(name) for name, _ in txn.scan(Space.CLIENT))
+    return sum(kind in {ConsumerKind.SESSION, ConsumerKind.GROUP} for kind in kinds)
 
 
 def _content(txn: ReadTxn) -> str:

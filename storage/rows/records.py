@@ -8,7 +8,7 @@
                   u8 attempts
     SUBSCRIPTION  u8 qos, u8 options, u32 identifier, u64 from_offset, u64 behind (NONE = no
                   retained message is due), u64 through, u64 denied_ms, u64 subscribed_at (or NONE),
-                  u64 downgraded_at (or NONE), u16 topic_bytes, topic (after), filter
+                  u64 downgraded_at (or NONE), u64 own_after, u16 topic_bytes, topic (after), filter
     WILL          u32 delay_s, u64 due_ms, u64 number, u16 client_bytes, u16 user_bytes, client id,
                   user, message (storage.rows.blocks)
 
@@ -54,7 +54,7 @@ NONE: Final = 0xFFFF_FFFF_FFFF_FFFF
 _CONSUMER: Final = Struct(">16sQHHH16sQQQHQQBQI")
 _MEMBER: Final = Struct(">Q")
 _DELIVERY: Final = Struct(">QHBBB")
-_SUBSCRIPTION: Final = Struct(">BBIQQQQQQH")
+_SUBSCRIPTION: Final = Struct(">BBIQQQQQQQH")
 _WILL: Final = Struct(">IQQHH")
 _decode_notice: Final = msgspec.msgpack.Decoder(Notice).decode
 
@@ -188,7 +188,9 @@ def encode_subscription(consumer_id: int, sub: Subscription) -> bytes:
     subscribed_at = NONE if sub.subscribed_at is None else sub.subscribed_at
     numbers = sub.qos, sub.options, sub.identifier, sub.from_offset, behind, through
     downgraded_at = NONE if sub.downgraded_at is None else sub.downgraded_at
-    packed = _SUBSCRIPTION.pack(*numbers, sub.denied_ms, subscribed_at, downgraded_at, len(after))
+    packed = _SUBSCRIPTION.pack(
+        *numbers, sub.denied_ms, subscribed_at, downgraded_at, sub.own_after, len(after)
+    )
     return with_crc(packed + after + sub.filter, consumer_id)
 
 
@@ -196,7 +198,7 @@ def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
     """Raises RecordDamaged."""
     head, names = _opened(_SUBSCRIPTION, raw, consumer_id, consumer_id)
     qos, options, identifier, from_offset, behind, through, denied_ms = head[:7]
-    subscribed_at, downgraded_at, topic_bytes = head[7:]
+    subscribed_at, downgraded_at, own_after, topic_bytes = head[7:]
     after, topic_filter = names[:topic_bytes], names[topic_bytes:]
     due = None if behind == NONE else RetainedDue(behind, through, after)
     return Subscription(
@@ -209,6 +211,7 @@ def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
         denied_ms,
         None if subscribed_at == NONE else subscribed_at,
         None if downgraded_at == NONE else downgraded_at,
+        own_after,
     )
 
 

@@ -8,19 +8,6 @@ from __future__ import annotations
 OUTAGE_S = 8.0
 """Longer than an uplink is cut for."""
 
-NO_LOCAL_RULES = {"no-receipt", "receipt-twice", "false-receipt", "not-subscribed", "wrong-count"}
-
-
-def _no_local_changed(finding, evidence):
-    """A client changes No Local of a subscription while messages of its own are behind its cursor.
-    The new value then applies to them, too: they come although they had no subscriber, or are left
-    out without a receipt."""
-    client = finding.message.publisher if finding.message else finding.client
-    own = [one for one in evidence.subscriptions if one.client == client]
-    return finding.rule in NO_LOCAL_RULES and any(
-        one.name == other.name and one.no_local != other.no_local for one in own for other in own
-    )
-
 
 def _wider_filter_beside_own_ones(finding, evidence):
     """A remote broker has refused the filter that covers a bridge's patterns, and later grants it.
@@ -67,7 +54,6 @@ def _accounts_differ(finding, _evidence):
 
 KNOWN = {
     "accounts-differ": _accounts_differ,
-    "no-local-changed": _no_local_changed,
     "wider-filter-beside-own-ones": _wider_filter_beside_own_ones,
     "fetch-skips-a-newer-value": _fetch_skips_a_newer_value,
     "receipts-overrun-a-reader-of-shards": _receipts_overrun_a_reader_of_shards,

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from broker_ext.delivery.latest import LatestQueued
 from broker_ext.delivery.ledger import PAST, SETTLED, Changes, Command, InFlightMessage
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.reader import Reader
@@ -89,6 +90,7 @@ class Group:
         self.subscription = Subscription(topic_filter, QOS, 0)
         """The group's own subscription. Each member has another one."""
         self._last_from_memory = -(1 << 62)
+        self._latest = LatestQueued[GroupDelivery](lambda one: one.is_unassigned)
 
     def __repr__(self) -> str:
         return f"<group {self.name!r}>"
@@ -201,15 +203,21 @@ class Group:
         self.record.close()
 
     def stop(self) -> None:
-        """Save the position: the broker stops."""
+        """Save the position: the broker stops. Deliveries that are in memory only end with it."""
+        for inflight in [f for f in self.unassigned.inflights if f.offset < 0]:
+            self._drop(inflight, DropReason.SESSION_ENDED)
         if self.record.consumer_id:
             self.record.leave(self.committer.clock.now_ms())
 
     def checkpoint(self) -> None:
-        """End what has expired, save the position, and read again if that failed (periodic)."""
-        now_ms = self.committer.clock.now_ms()
-        for inflight in [f for f in self.unassigned.inflights if f.has_expired(now_ms)]:
-            self._drop(inflight, DropReason.EXPIRED)
+        """End what has expired or is deleted, save the position, and read again if that failed
+        (periodic)."""
+        now_ms, deleted_through = self.committer.clock.now_ms(), self.committer.deletions.through
+        for inflight in self.unassigned.inflights[:]:
+            if inflight.has_expired(now_ms):
+                self._drop(inflight, DropReason.EXPIRED)
+            elif 0 < inflight.offset <= deleted_through:
+                self._drop(inflight, DropReason.RETENTION)
         if self.durable:
             self.record.checkpoint()
             self.use_quota()
@@ -402,13 +410,17 @@ class Group:
         The limits are those of a transient session.
         """
         unassigned, settings = self.unassigned, self.settings
+        if (older := self._latest.superseded(entry.topic)) is not None:
+            self._drop(older, DropReason.SUPERSEDED)
         if (
             len(unassigned) >= settings.max_queued_messages
             or unassigned.memory_bytes >= settings.max_queued_bytes
         ):
             self._drop(entry, DropReason.QUEUE_FULL)
         else:
-            unassigned.put(self._new_delivery(entry))
+            unassigned.put(inflight := self._new_delivery(entry))
+            if self.router.rules.keeps_latest(entry.topic):
+                self._latest.add(entry.topic, inflight)
 
     def _too_large(self, entry: Entry, inflight: GroupDelivery | None = None) -> None:
         """Give up a message that is too large for all online members [MQTT5-3.1.2-25]."""
@@ -523,7 +535,7 @@ class Group:
 
     def reader(self) -> Reader:
         on_passed = partial(self.fates.passed_over, self.name)
-        stale = StaleMessages(self.router, self.record.consumer_id, on_passed)
+        stale = StaleMessages(self.router, on_passed)
         return Reader(self.committer, [self.subscription], router=self.router, stale=stale)
 
     def read(self, inflights: Iterable[InFlightMessage]) -> None:

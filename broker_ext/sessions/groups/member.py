@@ -85,6 +85,10 @@ class GroupDelivery(InFlightMessage):
         self.kept_for = 0
 
     @property
+    def group_name(self) -> bytes:
+        return self.group.name
+
+    @property
     def begun(self) -> bool:
         """Whether a client may have received the message."""
         return self.sent or self.dup
@@ -206,10 +210,6 @@ class Member:
             self.reopen()
 
     # ------------------------------------------------------------------------------ ACL
-
-    def group_of(self, inflight: InFlightMessage) -> bytes | None:
-        """Return the shared subscription of a delivery, None = it is the session's own."""
-        return inflight.group.name if isinstance(inflight, GroupDelivery) else None
 
     def forbidden(self, inflight: InFlightMessage, entry: Entry) -> None:
         """Offer a message that the ACL denies this client to the other members."""

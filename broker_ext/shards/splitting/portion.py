@@ -25,12 +25,11 @@ from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
 from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client
 from storage.api.outbox import SESSIONS
-from storage.api.reports import REPORTING, REPORTS, SessionDeleted
+from storage.api.reports import AWAITED, REPORTING, REPORTS, UNRESOLVED, SessionDeleted
 from storage.engine import losses, marks, states
 from storage.engine.filter_state import FilterLoss, FilterState, needs, start_of
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.records import progress_of, rows_of, subscriptions_of
-from storage.engine.stale import UNRESOLVED
 from storage.maintenance.builder import Builder
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow
 from storage.outbox.tables import Tables
@@ -189,7 +188,8 @@ class Portion:
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None
         if isinstance(report, SessionDeleted):
             return self._is_here(report.client_id)
-        return UNRESOLVED.has(key) or self._is_here(key)  # each resolves it for its own consumers
+        # each resolves these for its own consumers
+        return UNRESOLVED.has(key) or AWAITED.has(key) or self._is_here(key)
 
     def _outbox(self) -> None:
         """A dead letter of a session or a group goes where it can be reissued."""

@@ -2,7 +2,8 @@
 
 import pytest
 
-from broker_ext.wire import Publish
+from broker_ext.admin.trace import trace
+from broker_ext.wire import Puback, Publish
 from tests.broker_ext.events.backend import heard, receipts, send, settled
 from tests.broker_ext.events.test_receipts import ONE_AT_A_TIME, broker  # noqa: F401 - a fixture
 
@@ -61,3 +62,21 @@ async def test_a_job_that_a_worker_has_had_was_in_flight(broker, end, restarts):
     else:
         await broker.core.forget(b"offline")
     assert await drops(broker) == [(GROUP.decode(), b"1", end, True)]
+
+
+async def test_a_job_in_memory_ends_with_the_broker_although_its_group_stays(broker):
+    worker = await broker.subscriber(b"worker", GROUP, clean=True)
+    await send(broker, b"cmd/jobs", b"1")
+    await worker.next(Publish)
+    await broker.sleeper(b"offline", GROUP)
+    await broker.restart()
+    assert await drops(broker) == [(GROUP.decode(), b"1", "session_ended", True)]
+
+
+async def test_trace_knows_a_job_that_a_member_has_rejected(broker):
+    worker = await broker.subscriber(b"worker", GROUP, version=5)
+    await send(broker, b"cmd/jobs", b"1")
+    worker.send(Puback((await worker.next(Publish)).packet_id, 0x80))
+    await worker.quiet()
+    await settled(broker)
+    assert (await trace(broker.core, topic="cmd/jobs"))["counts"] == {"lost": 1}

@@ -12,7 +12,7 @@ from broker_ext.config.filters import FilterRule
 from broker_ext.connections.ends import LOST
 from broker_ext.events import pages
 from broker_ext.wire import Properties, Property, Puback, Publish, Pubrec, Pubrel, Unsubscribe
-from storage.api import Prune
+from storage.api import NO_LOCAL, Prune
 from storage.api.errors import StoreUnavailable
 from storage.engine import stale
 from tests.broker_ext.events.backend import (
@@ -463,36 +463,161 @@ async def test_a_queued_command_that_max_age_has_deleted_is_not_sent(broker, is_
     ]
 
 
-async def test_an_acknowledgement_that_overtakes_the_report_of_a_limit_is_the_only_end(broker):
+async def outlive_max_age(broker):
+    """Have ``max_age`` (100 s) delete what was sent so far, and no event that the backend needs."""
+    for _ in range(2):
+        assert await receipts(broker) == []
+        await compact(broker, 60)
+
+
+@with_options(max_age_s=100)
+@pytest.mark.parametrize("then", ["acknowledges", "leaves", "unsubscribes", "is deleted", "crash"])
+async def test_a_command_in_flight_that_a_limit_deletes_has_one_end(broker, then):
     device = await broker.subscriber(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     packet = await device.next(Publish)
-    through = broker.core.committer.head  # later events are still owed to the backend
-    await heard(broker)
-    async with broker.core.announcer.reports._changing:
-        await broker.core.committer.delete(Prune(through, 0, 100))
+    if then == "unsubscribes":
+        await device.unsubscribe(b"cmd/dev")
+    await outlive_max_age(broker)
+    assert await receipts(broker) == []
+    if then == "acknowledges":
         device.send(Puback(packet.packet_id))
         await device.quiet()
-    assert await receipts(broker) == [("dev", b"1", "delivered")]
+    if then == "crash":
+        await broker.crash_and_restart()
+    elif then == "is deleted":
+        await broker.core.forget(b"dev")
+    else:
+        await device.cut()
+    end = "delivered" if then == "acknowledges" else "retention"
+    assert await receipts(broker) == [("dev", b"1", end)]
 
 
+@with_options(max_age_s=100, on_history_pruned="skip")
+@pytest.mark.parametrize("ahead", [0, 10])
+async def test_a_command_that_was_read_and_then_deleted_has_one_end(broker, ahead):
+    await broker.sleeper(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"1", b"2")
+    device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
+    subscriber = broker.session(b"dev").subscriber
+    subscriber.window.ahead = ahead
+    subscriber.send_more()
+    first = await device.next(Publish)
+    await outlive_max_age(broker)
+    subscriber.give_back()
+    device.send(Puback(first.packet_id))
+    await device.quiet()
+    events = await heard(broker, "delivered", "dropped")
+    assert sorted((e["id"], e.get("reason"), e.get("in_flight")) for e in events) == [
+        (b"1", None, None),
+        (b"2", "retention", False),
+    ]
+    assert broker.core.metrics.dropped_retention == 1
+
+
+@with_options(max_age_s=100, on_history_pruned="skip")
+async def test_a_claim_that_a_limit_overtakes_on_a_full_disk_is_not_sent(broker):
+    await broker.sleeper(b"dev", b"cmd/dev", b"other")
+    device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
+    await send(broker, b"other", b"blocks")
+    await send(broker, b"cmd/dev", b"1")
+    blocks = await device.next(Publish)
+    await heard(broker)
+    await compact(broker, 60)
+    await heard(broker)
+    broker.store.fill()
+    device.send(Puback(blocks.packet_id))
+    await broker.turns(lambda: broker.core.committer.full)
+    await compact(broker, 60)
+    broker.store.heal()
+    await settled(broker)
+    await device.quiet()
+    assert await receipts(broker) == [
+        ("dev", b"1", "retention"),
+        ("dev", "gap", "history-pruned"),
+    ]
+
+
+@with_options(max_age_s=100)
 async def test_a_limit_that_deletes_a_dropped_backlog_as_it_is_read_repeats_no_receipt(
     broker, monkeypatch
 ):
     await broker.sleeper(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await heard(broker)
+    await compact(broker, 60)
+    await heard(broker)
     read = pages.Reader.next
 
     async def read_and_delete(reader, after):
         matched = await read(reader, after)
         monkeypatch.undo()
-        await broker.core.committer.delete(Prune(matched.entries[0].offset, 0, 100))
+        broker.clock.advance(ms=60_000)
+        await broker.core.retention.compaction.run()
         return matched
 
     monkeypatch.setattr(pages.Reader, "next", read_and_delete)
     await broker.connect(b"dev", clean=True)
     assert await receipts(broker) == [("dev", b"1", "session_ended")]
+
+
+@with_options(max_age_s=100, filters=(FilterRule(b"cmd/state", keep_latest=True),))
+async def test_max_age_resets_no_session_for_a_command_that_was_just_superseded(broker):
+    await broker.sleeper(b"dev", b"cmd/state")
+    await send(broker, b"cmd/state", b"old")
+    await heard(broker)
+    await compact(broker, 99)
+    await heard(broker)
+    await send(broker, b"cmd/state", b"new")
+    await compact(broker, 2)
+    assert await receipts(broker) == [("dev", b"old", "superseded")]
+    assert await (await broker.connect(b"dev")).payloads(1) == [b"new"]
+
+
+@with_options(filters=(FilterRule(b"+/state", keep_latest=True),))
+@pytest.mark.parametrize(("topic", "drops"), [(b"cmd/state", 4), (b"other/state", 2)])
+async def test_stale_messages_are_not_counted_again_when_their_subscriber_returns(
+    broker, topic, drops
+):
+    for name in (b"one", b"two"):
+        await broker.sleeper(name, topic)
+    await send(broker, topic, b"1", b"2", b"3")
+    await compact(broker, 10)
+    assert await (await broker.connect(b"one")).payloads(1) == [b"3"]
+    await settled(broker)
+    assert broker.core.metrics.superseded == drops
+
+
+@with_options(filters=(FilterRule(b"cmd/state", keep_latest=True),), max_queued_messages=2)
+@pytest.mark.parametrize("name", [b"cmd/state", b"$share/g/cmd/state"])
+async def test_a_slow_clean_session_gets_the_latest(broker, name):
+    device = await broker.subscriber(b"dev", name, clean=True, version=5, properties=ONE_AT_A_TIME)
+    await send(broker, b"cmd/state", *numbers(6))
+    assert await device.payloads(2) == [b"0", b"5"]
+    await device.quiet()
+    reasons = {one: reason for _, one, reason in await receipts(broker)}
+    assert [reasons[one] for one in numbers(6)] == ["delivered", *["superseded"] * 4, "delivered"]
+
+
+@pytest.mark.parametrize("first", [0, NO_LOCAL])
+async def test_a_change_of_no_local_brings_no_own_message_and_each_has_one_receipt(broker, first):
+    await broker.sleeper(b"other", b"cmd/dev")
+    device = await broker.subscriber(
+        b"dev", (b"cmd/dev", 1 | first), version=5, properties=ONE_AT_A_TIME
+    )
+    await send(broker, b"cmd/dev", b"blocks", b"foreign")
+    blocks = await device.next(Publish)
+    own = Properties(((Property.CORRELATION_DATA, b"own"),))
+    device.publish(b"cmd/dev", b"own", properties=own)
+    await device.next(Puback)
+    await device.subscribe((b"cmd/dev", 1 | first ^ NO_LOCAL))
+    await settled(broker)
+    assert (await broker.store.backlog(b"dev")).messages == 2
+    device.send(Puback(blocks.packet_id))
+    assert await device.payloads(1) == [b"foreign"]
+    await device.quiet()
+    ends = [(one, reason) for _, one, reason in await receipts(broker) if reason != "delivered"]
+    assert ends == ([] if first else [(b"own", "unsubscribed")])
 
 
 @with_options(retain_for_s=600.0)
@@ -503,6 +628,7 @@ async def test_trace_agrees_with_the_receipts_of_a_deleted_session(broker):
     device.send(Puback(second.packet_id))
     await device.quiet()
     await broker.connect(b"dev", clean=True)
+    await broker.restart()
     outcomes = {}
     for event in await heard(broker, "delivered", "dropped"):
         outcomes[event["id"]] = (await trace(broker.core, offset=event["offset"]))["counts"]

@@ -33,7 +33,7 @@ from tests.broker_ext.sinks.steps import (
     sink,
     until,
 )
-from tests.storage.harness import Backend
+from tests.storage.harness import Backend, OnDisk
 
 SECRET = b"hunter2-the-secret"
 
@@ -591,8 +591,31 @@ async def test_history_that_is_pruned_behind_a_sink_is_told(
             assert metrics.resets == 0, "at a limit a sink skips its oldest messages"
             assert 39 <= skipped < 49
         else:
-            assert metrics.gaps == broker.core.router.metrics.dropped_retention > 0
+            assert metrics.gaps == 1
         assert "skipped client=" in caplog.text
+    await receiver.stop()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.promise("P17")
+async def test_max_age_takes_only_the_old_messages_of_a_sink_and_records_them_at_once(
+    tmp_path, restarts
+):
+    receiver = await Receiver().start()
+    await receiver.stop()
+    options = {"sinks": hook(receiver, outstanding=1), "max_age_s": 100}
+    async with running(OnDisk("sqlite", tmp_path), **options) as broker:
+        for payload in (b"0", b"1", b"2", b"3", b"4"):
+            await publish(broker, payload)
+            broker.clock.advance(ms=40_000)
+            await broker.core.retention.prune()
+        assert broker.core.metrics.dropped_retention == 2
+        if restarts:
+            await broker.restart()
+        await receiver.start()
+        await after_pauses(broker, lambda: set(bodies(receiver)) == {b"0", b"3", b"4"})
+        for losses in (broker.core.losses.recent, await broker.store.losses()):
+            assert [(one.reason, one.messages) for one in losses] == [("max_age", 2)]
     await receiver.stop()
 
 

@@ -133,13 +133,10 @@ class _Receipts:
                 text = f"has the receipt {_said(receipt)}, but {problem}"
                 yield "false-receipt", text, receipt.at, receipt.fields["client_id"] or ""
         counts = Counter(one.fields["client_id"] for one in receipts)
-        is_beside = any(one.fields.get("reason") == "retention" for one in receipts[:-1])
         own = {one.client for one in takers if not one.group}
         most = message.copies * max(len(own) + len(groups), 1)
         for client, count in counts.items():
             if count > message.copies * (1 + len(groups)) or len(receipts) > most:
-                if is_beside and self._evidence.grants(manual.BESIDE_DELIVERED):
-                    break
                 text = f"has too many receipts: {', '.join(map(_said, receipts))}"
                 yield "receipt-twice", text, receipts[-1].at, client or ""
                 break

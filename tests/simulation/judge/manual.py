@@ -56,10 +56,6 @@ RESET_REPEATED = cite("reset repeated", "details", "So each CONNACK repeats a re
 STATE_DISCARDED = cite("state discarded", "details", "may receive a QoS 2 message twice")
 IN_FLIGHT_EXPIRED = cite("expired in flight", "mqtt5", "is retransmitted, even with 0 seconds left")
 
-BESIDE_DELIVERED = cite(
-    "retention and another receipt", "events", "`retention` may precede its other receipt"
-)
-
 # Why a receipt or a will is missing
 CLEAN_CRASH = cite(
     "no receipt after a crash", "events", "or for a clean session that dies with the broker"

@@ -291,7 +291,8 @@ async def test_backlogs_are_those_of_the_model_whatever_is_compacted(db, seed, m
         await model.acquire(name)
         await db.acquire(name)
         wanted = rng.sample(FILTERS, rng.randint(1, 3))
-        subs = tuple(Subscription(one, 1, 0, rng.choice((0, NO_LOCAL))) for one in wanted)
+        options = (0, 0 if name.startswith(SINK_PREFIX) else NO_LOCAL)
+        subs = tuple(Subscription(one, 1, 0, rng.choice(options)) for one in wanted)
         await both(Subscribe(number, A, subs), Detach(number, A, NOW_MS))
     for _ in range(30):
         entries = [anything() for _ in range(rng.randrange(1, 8))]

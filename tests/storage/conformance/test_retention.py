@@ -263,8 +263,8 @@ async def test_what_is_older_than_a_time_is_forced_though_it_is_needed(db: Datab
     for n in range(5):
         await db.append(message(), stored_ms=NOW_MS + n)
     assert (await db.prune(older_than_ms=NOW_MS)).floor == 0
-    assert (await db.prune(older_than_ms=NOW_MS + 3, blocks_max=2)) == Pruned(2, 2, True)
-    assert (await db.prune(older_than_ms=NOW_MS + 3)) == Pruned(3, 1, False)
+    assert (await db.prune(older_than_ms=NOW_MS + 3, blocks_max=2)) == Pruned(2, 2, True, forced=2)
+    assert (await db.prune(older_than_ms=NOW_MS + 3)) == Pruned(3, 1, False, forced=1)
     assert await loss(db, b"dev") == Loss(b"t", 3)
     assert (await db.prune(through=4, older_than_ms=NOW_MS + 1)).floor == 4
     assert (await db.prune(through=1, older_than_ms=NOW_MS + 100)).floor == 5

@@ -372,7 +372,7 @@ async def test_the_newest_losses_survive_a_restart_with_a_bounded_size(db, monke
     *_, lost = await db.write(
         RecordLoss(gap), RecordLoss(gap), Discard(1, A, why=Cause("reset", 410, "max_bytes", 5))
     )
-    assert lost == (b"1", 5, "reset", 410, "max_bytes", 0, 3, 2, ((b"f/1/+", 0),), ())
+    assert lost == (b"1", 5, "reset", 410, "max_bytes", 0, 3, 2, ((b"f/1/+", 0),), (), 1, (1,))
     await db.reopen()
     assert await db.store.losses() == [gap._replace(filters=gap.filters[:1]), lost]
 

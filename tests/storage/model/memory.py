@@ -380,6 +380,11 @@ class MemoryStore:
             _filters(snapshot),
             why.publishers,
         )
+        if lost.after < snapshot.consumer.cursor:
+            denied = [sub.from_offset for sub in snapshot.subscriptions if sub.denied_ms]
+            taken = min([snapshot.consumer.cursor, *denied])
+            in_flight = sorted(one for one in _unacknowledged(snapshot) if one <= taken)
+            lost = lost._replace(taken_through=taken, in_flight=tuple(in_flight))
         self._record_loss(RecordLoss(lost))
         return lost
 
@@ -398,7 +403,7 @@ class MemoryStore:
                 (sub, entry.offset > _start(sub, consumer.cursor) and sub.filter in names)
                 for sub in subs
                 if _matches(sub.filter, entry.topic)
-                and not (sub.options & NO_LOCAL and entry.origin == consumer.client_id)
+                and not (sub.leaves_out_own(entry.offset) and entry.origin == consumer.client_id)
             ]
             return (
                 any(is_due for _, is_due in gets)
@@ -607,26 +612,29 @@ class MemoryStore:
 
     @_apply.register
     def _prune(self, op: Prune) -> Pruned:
-        blocks, more, expired, superseded = 0, False, 0, 0
+        blocks, more, expired, superseded, forced = 0, False, 0, 0, 0
         for entry, is_forced in self._prunable(op):
             if blocks == op.blocks_max or blocks > op.topics_max:
                 more = True
                 break
             blocks += 1
-            if not is_forced and self._wanted_by(entry):
-                has_expired = 0 < entry.expires_ms <= op.now_ms
-                expired, superseded = expired + has_expired, superseded + (not has_expired)
+            if self._wanted_by(entry):
+                if 0 < entry.expires_ms <= op.now_ms:
+                    expired += 1
+                elif entry.flags & LATEST and entry.offset in self._superseded():
+                    superseded += 1
+                else:
+                    forced += entry.qos > 0
             self.prune_one(entry, op.now_ms, is_forced=is_forced)
         self._fold_marks(op.marks_max)
-        return Pruned(self._tables.ends.floor, blocks, more, expired, superseded)
+        return Pruned(self._tables.ends.floor, blocks, more, expired, superseded, forced)
 
     def prune_one(self, entry, now_ms, *, is_forced):
         """Delete an entry that ``_prunable`` has named."""
         wanted_by = self._wanted_by(entry)
         is_stale = bool(wanted_by) and not is_forced
         if wanted_by and is_forced and entry.flags & LATEST:
-            is_for_sink = any(name.startswith(SINK_PREFIX) for name in wanted_by)
-            is_stale = not is_for_sink and entry.offset in self._superseded()
+            is_stale = entry.offset in self._superseded()
         is_marked = not 0 < entry.expires_ms <= now_ms
         self._remove(entry, is_marked=is_marked, is_stale=is_stale, is_forced=is_forced)
 
@@ -637,6 +645,8 @@ class MemoryStore:
         size, messages = log.bytes, log.messages
         is_forced = True
         for offset, stored in sorted(self._tables.history.items()):
+            if op.upto is not None and offset > op.upto:
+                return
             is_forced = is_forced and (
                 offset <= op.through
                 or stored.stored_ms < op.older_than_ms
@@ -646,7 +656,7 @@ class MemoryStore:
             if not is_forced:
                 is_pressed = 0 < op.fit_bytes < size or 0 < op.fit_messages < messages
                 is_old = stored.stored_ms < op.before_ms or is_pressed
-                if not is_old or (op.upto is not None and offset > op.upto):
+                if not is_old:
                     return
                 if self._is_needed(stored.entry, op.now_ms, is_superseded=offset in superseded):
                     continue
