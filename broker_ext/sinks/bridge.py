@@ -14,6 +14,8 @@ Rule 4. If LOSSES_MAX connections in a row end without an acknowledgement, the f
         continue.
 Rule 5. The bridge obeys the CONNACK: Receive Maximum, Maximum Packet Size, Maximum QoS, Retain
         Available and Server Keep Alive.
+Rule 6. MQTT keeps the order only within one QoS: Mosquitto passes QoS 2 on at its PUBREL. So a
+        message waits while one of its topic with another QoS is in flight.
 """
 
 from __future__ import annotations
@@ -249,6 +251,8 @@ class BridgeSinkSender:
         while self.is_ready and self._waiting and len(self._in_flight) < self.window:
             if self._in_flight and next(iter(self._in_flight.values())).is_resent:
                 return
+            if self._limits.qos_max == 2 and self._may_overtake(self._waiting[0]):
+                return
             inflight = self._waiting.popleft()
             if inflight.settled.done():
                 continue
@@ -259,6 +263,11 @@ class BridgeSinkSender:
                 continue
             self._in_flight[inflight.packet_id] = inflight
             self._write(data)
+
+    def _may_overtake(self, inflight: _BridgeMessage) -> bool:
+        message = inflight.outgoing.message
+        earlier = (one.outgoing.message for one in self._in_flight.values())
+        return any(one.qos != message.qos and one.topic == message.topic for one in earlier)
 
     def _packet(self, inflight: _BridgeMessage) -> bytes:
         """Encode the PUBLISH of a message, or its PUBREL. Raises UnencodablePacket."""
@@ -296,7 +305,9 @@ class BridgeSinkSender:
             # Mosquitto repeats its PUBRECs on resume. A PUBREL now would free the packet id, and
             # the PUBLISH that still waits to be resent would count as a new message.
             return
-        if isinstance(packet, Pubrec) and packet.reason < 0x80:
+        # EMQX says so if it has the message
+        is_known = inflight.is_resent and packet.reason == Reason.PACKET_IDENTIFIER_IN_USE
+        if isinstance(packet, Pubrec) and (packet.reason < 0x80 or is_known):
             inflight.is_received = True
             self._write(PUBREL_HEAD + PACKET_ID[packet.packet_id])
             return

@@ -66,6 +66,29 @@ async def test_messages_arrive_in_order_and_are_done_when_acknowledged(
         assert remote.connects[0].version == version
 
 
+async def test_a_message_waits_for_one_of_its_topic_with_another_qos() -> None:
+    async with scripted() as remote, running(sinks=to(remote, qos=2)) as broker:
+        remote.decide = lambda _: "keep"
+        for topic, qos in [(b"alerts/a", 2), (b"alerts/b", 1), (b"alerts/a", 1)]:
+            broker.core.router.publish(topic, b"x", qos)
+        await remote.until(lambda r: len(r.kept) >= 2)
+        await drained(broker)
+        assert [one.qos for one in remote.seen] == [2, 1]
+        remote.decide = lambda _: 0
+        remote.answer_kept()
+        await done(broker, 3, "up")
+
+
+async def test_packet_identifier_in_use_confirms_a_repetition() -> None:
+    async with scripted() as remote, running(sinks=to(remote, qos=2)) as broker:
+        remote.decide = lambda _: "keep"
+        await publish(broker, b"1", qos=2)
+        await remote.until(lambda r: r.kept)
+        remote.decide = lambda _: 0x91
+        remote.cut()
+        await done(broker, 1, "up")
+
+
 async def test_nothing_is_done_before_it_is_acknowledged(backend: Backend) -> None:
     async with scripted() as remote, running(backend, sinks=to(remote)) as broker:
         remote.decide = lambda _: "keep"
