@@ -31,6 +31,7 @@ from broker_ext.bridges.handshake import (
     RemoteLoss,
     adapted,
     connect_packet,
+    generation_of,
     limits_of,
     loss_of,
 )
@@ -249,6 +250,8 @@ class Bridge:
             options.window, options.max_packet_bytes, 2, options.retain, options.keep_alive
         )
         limits = limits_of(connack, wanted)
+        if self._is_of_new_store(connack, has_read_all=is_subscribed):
+            connack = connack._replace(session_present=False)
         left_as = self.session.remote_client_id
         expects_session = not options.clean_start and left_as == self.client_id
         # MQTT 3.1 has no Session Present
@@ -283,6 +286,19 @@ class Bridge:
         remote = RemoteSession.SAME if is_subscribed and can_tell else RemoteSession.UNSURE
         link.start(RemoteSession.NEW if is_new else remote)
         return link
+
+    def _is_of_new_store(self, connack: Connack, *, has_read_all: bool) -> bool:
+        """Return whether Session Present 1 is for a session whose first CONNACK was lost.
+
+        A broker of this kind repeats Session Present 0 after a reset. A new store knows of none.
+        has_read_all: no CONNACK can have been missed since the last connection.
+        """
+        notes, generation = self.parts.notes, generation_of(connack)
+        is_other = bool(generation) and notes.remote.generation not in (b"", generation)
+        notes.note_generation(generation)
+        is_same_broker = len(self.options.addresses) == 1 or self._connected_at == self.address
+        is_reported = loss_of(connack, expects_session=False) is not None
+        return is_other and is_same_broker and not (has_read_all or is_reported)
 
     def _check_resume(self, connack: Connack, *, expects_session: bool) -> bool:
         """Apply rule 2. The loss is stored before the session notes the new remote session.

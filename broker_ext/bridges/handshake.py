@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from broker_ext.bridges.errors import BridgeError
 from broker_ext.config.bridges import BridgeOptions
-from broker_ext.connections.mqtt5 import FOR_EVER
+from broker_ext.connections.mqtt5 import ASKS_FOR_GENERATION, FOR_EVER
 from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.wire import (
     CONNACK_CODES,
@@ -84,7 +84,11 @@ def connect_packet(
     # No Maximum Packet Size: the remote broker would drop larger messages in silence.
     expiry_s = 0 if options.clean_start else options.session_expiry or FOR_EVER
     properties = Properties(
-        ((Property.SESSION_EXPIRY_INTERVAL, expiry_s), (Property.RECEIVE_MAXIMUM, receive_maximum))
+        (
+            (Property.SESSION_EXPIRY_INTERVAL, expiry_s),
+            (Property.RECEIVE_MAXIMUM, receive_maximum),
+            (Property.USER_PROPERTY, ASKS_FOR_GENERATION),
+        )
     )
     return Connect(
         options.version,
@@ -146,6 +150,12 @@ def failure_of(reason: int) -> Failure:
     if reason == Reason.QUOTA_EXCEEDED:
         return Failure.THROTTLED
     return Failure.REJECTED if reason in _REJECTED else Failure.INDETERMINATE
+
+
+def generation_of(connack: Connack) -> bytes:
+    """Return the generation of the remote store, b"" = the remote broker does not tell it."""
+    pairs = (connack.properties or _NO_PROPERTIES).all(Property.USER_PROPERTY)
+    return next((value for name, value in pairs if name == b"generation"), b"")
 
 
 def loss_of(connack: Connack, *, expects_session: bool) -> RemoteLoss | None:

@@ -4,7 +4,7 @@ The notes are states (``storage.api.states``), and change with the open batch:
 
     NOTES + name + "/"            what the bridge has yet to do
     NOTES + name + "/" + number   a changed topic and a checksum, or a deleted topic
-    NOTES + name + "/filters"     how the remote session has overlapping patterns
+    NOTES + name + "/remote"      what is known of the remote session
 
 The store does not encrypt a key, so a topic is not part of one.
 """
@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Container, Iterable, Iterator, Mapping
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from storage.api import DropState, PutState, StateKind
@@ -52,9 +52,20 @@ class Todo(Enum):
     """This store was restored, so it may have own values that were deleted after the backup."""
 
 
+class RemoteNote(NamedTuple):
+    """What is known of the remote session.
+
+    is_split: see ``RemoteSubscriptions``.
+    generation: that of the remote store, b"" = the remote broker is not of this kind.
+    """
+
+    is_split: dict[bytes, bool]
+    generation: bytes
+
+
 _TODO: Final = StateKind[set[Todo]](NOTES, set[Todo])
 _TOPIC: Final = StateKind[tuple[bytes, int]](NOTES, tuple[bytes, int])
-_FILTERS: Final = StateKind[dict[bytes, bool]](NOTES, dict[bytes, bool])
+_REMOTE: Final = StateKind[RemoteNote](NOTES, RemoteNote)
 
 
 def checksum_of(payload: bytes) -> int:
@@ -92,7 +103,7 @@ class BridgeNotes:
     topics: see ``MirroredRetained``. Change them with ``put`` and ``remove``.
     topic_bytes: their size.
     deleted: the topics whose deletion has crossed, oldest first. None is among ``topics``.
-    is_split: see ``RemoteSubscriptions``. Change it with ``note_filters``.
+    remote: change it with ``note_filters`` and ``note_generation``.
     is_new: no earlier run has left notes.
     """
 
@@ -100,12 +111,12 @@ class BridgeNotes:
         self.topics: dict[bytes, int] = {}
         self.topic_bytes = 0
         self.deleted: dict[bytes, None] = {}
-        self.is_split: dict[bytes, bool] = {}
+        self.remote = RemoteNote({}, b"")
         self.is_new = True
         self._deleted_bytes = 0
         self._committer = committer
         self._prefix = _prefix(name)
-        self._filters_key = self._prefix + b"filters"
+        self._remote_key = self._prefix + b"remote"
         self._todo: set[Todo] = set()
         self._numbers: dict[bytes, int] = {}
         self._last_number = 0
@@ -118,8 +129,8 @@ class BridgeNotes:
         store, prefix = self._committer.store, self._prefix
         todo = await _TODO.read(store, prefix)
         self.is_new, self._todo = todo is None, todo or set()
-        self.is_split = await _FILTERS.read(store, self._filters_key) or {}
-        own = sorted({key for key in keys if key.startswith(prefix)} - {prefix, self._filters_key})
+        self.remote = await _REMOTE.read(store, self._remote_key) or self.remote
+        own = sorted({key for key in keys if key.startswith(prefix)} - {prefix, self._remote_key})
         for begin in range(0, len(own), READS_MAX):
             some = own[begin : begin + READS_MAX]
             notes = await asyncio.gather(*(_TOPIC.read(store, key) for key in some))
@@ -150,10 +161,17 @@ class BridgeNotes:
         self._committer.submit(_TODO.put(self._todo, self._prefix), lazy=True)
 
     def note_filters(self, is_split: dict[bytes, bool]) -> None:
-        """Replace ``is_split``."""
-        if is_split != self.is_split:
-            self.is_split = is_split
-            self._committer.submit(_FILTERS.put(is_split, self._filters_key))
+        """Replace ``remote.is_split``."""
+        self._note_remote(self.remote._replace(is_split=is_split))
+
+    def note_generation(self, generation: bytes) -> None:
+        """Replace ``remote.generation``."""
+        self._note_remote(self.remote._replace(generation=generation))
+
+    def _note_remote(self, remote: RemoteNote) -> None:
+        if remote != self.remote:
+            self.remote = remote
+            self._committer.submit(_REMOTE.put(remote, self._remote_key))
 
     def put(self, topic: bytes, checksum: int) -> None:
         """Note a changed topic, unless it is noted."""

@@ -46,8 +46,8 @@ class RemoteSubscriptions:
 
     qos_max: the highest QoS of the remote broker.
     window: has the packet ids of the messages in flight.
-    notes: their ``is_split`` has each wider filter that the remote session has (False), or in whose
-        place it may have the own ones (True).
+    notes: ``remote.is_split`` has each wider filter that the remote session has (False), or in
+        whose place it may have the own ones (True).
     wanted: the filters to have at the remote broker, each with its QoS.
     refused: those that it has refused, each with the reason code.
     is_complete: the remote session certainly has all subscriptions, with all their options.
@@ -79,9 +79,9 @@ class RemoteSubscriptions:
         self._reported: set[bytes] = set()
         self._lacks_no_local = False
         notes.note_filters(
-            {name: one for name, one in notes.is_split.items() if name in self.wanted}
+            {name: one for name, one in notes.remote.is_split.items() if name in self.wanted}
         )
-        for wide in filter(notes.is_split.get, self._covering):
+        for wide in filter(notes.remote.is_split.get, self._covering):
             del self.wanted[wide]
             self.wanted |= self._narrower(wide)
 
@@ -179,7 +179,7 @@ class RemoteSubscriptions:
         self._granted[asked.filter] = granted
         self.refused.pop(asked.filter, None)
         if asked.filter not in self._own:
-            self._notes.note_filters(self._notes.is_split | {asked.filter: False})
+            self._notes.note_filters(self._notes.remote.is_split | {asked.filter: False})
         elif asked.filter in self._covering:
             for narrower in self._narrower(asked.filter):
                 self._unwant(narrower)
@@ -194,12 +194,12 @@ class RemoteSubscriptions:
             return
         self._granted.pop(name, None)
         self.refused[name] = reason
-        if name in self._covering and name not in notes.is_split:
+        if name in self._covering and name not in notes.remote.is_split:
             narrower = self._narrower(name)
             if name not in self._own:
                 self._unwant(name)
                 self._just_split.add(name)
-                notes.note_filters(notes.is_split | {name: True})
+                notes.note_filters(notes.remote.is_split | {name: True})
             missing = [one for one in narrower if one not in self.wanted]
             self.wanted |= narrower
             self.subscribe(missing, fetches=not asked.options & _NO_RETAINED)
@@ -220,7 +220,7 @@ class RemoteSubscriptions:
                 for name in narrower:
                     self._unwant(name)
                 self.wanted[wide], self.refused[wide] = self._covering[wide], reason
-                others = self._notes.is_split.items()
+                others = self._notes.remote.is_split.items()
                 self._notes.note_filters({name: one for name, one in others if name != wide})
 
 

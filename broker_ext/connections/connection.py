@@ -315,7 +315,8 @@ class Connection(asyncio.Protocol):
         if self.mqtt5 is None:
             self.channel.write(_CONNACKS[session_present])
         else:
-            self.send(self.mqtt5.connack(connect, session_present, reason_string))
+            generation = self.registry.parts.history.generation
+            self.send(self.mqtt5.connack(connect, session_present, reason_string, generation))
         self.hooks.connected(session)
 
     def _open(self, connect: Connect) -> None:

@@ -40,6 +40,8 @@ from storage.topics.filters import is_shared, unshared
 FOR_EVER: Final = 0xFFFF_FFFF
 """Session Expiry Interval: the session does not expire."""
 RECEIVE_MAX_DEFAULT: Final = 65_535
+ASKS_FOR_GENERATION: Final = b"tell", b"generation"
+"""A User Property of CONNECT."""
 OVERHEAD_BYTES: Final = 20
 """More than the bytes of a PUBLISH beside topic, properties and payload: 17 with an alias."""
 _EXPIRY: Final = bytes((Property.MESSAGE_EXPIRY_INTERVAL,))
@@ -338,12 +340,18 @@ class Mqtt5:
         connect: Connect,
         session_present: bool = False,
         reason_string: ReasonString = NO_REASON_STRING,
+        generation: str = "",
     ) -> Connack:
         """Return the CONNACK that accepts.
 
         connect: the CONNECT, with the final client id.
+        generation: that of the store, for a client that asks.
         """
         pairs = _connack_properties(self.settings, self.options, connect, assigned=self._assigns)
+        asked = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
+        if ASKS_FOR_GENERATION in asked and b"generation" not in dict(reason_string.pairs):
+            told = *reason_string.pairs, (b"generation", generation.encode())
+            reason_string = reason_string._replace(pairs=told)
         if self.authentication.connack_properties is not None:
             pairs = (*pairs, *self.authentication.connack_properties.pairs)
         return Connack(session_present, Reason.SUCCESS, reason_properties(reason_string, pairs))

@@ -204,3 +204,15 @@ async def test_a_message_that_no_pattern_takes_is_acknowledged_and_counted(remot
         assert await end.next(Puback) == Puback(4)
         assert bridge(edge).metrics.unmatched == 1
         assert await edge.history() == []
+
+
+@pytest.mark.promise("P17")
+async def test_a_new_store_whose_first_connack_is_lost_is_a_recorded_loss(broker):
+    async with running() as new_hub, gateway(broker, OUT, client_id="site") as edge:
+        await connected(edge)
+        await publish(edge, b"out/a", b"value", retain=True)
+        await until(lambda: bridge(edge).metrics.sent)
+        await (await new_hub.connect(b"site")).cut()
+        await edge.restart(bridges=bridged(new_hub.port, OUT, client_id="site"))
+        await until(lambda: new_hub.core.retained.get(b"out/a"))
+        assert await losses(edge) == [(SESSION, 410, "remote-session-lost")]
