@@ -49,10 +49,10 @@ class Announcer:
         self._settings = settings
         self._groups = groups
         self._left = list(states)
-        self._publisher = EventPublisher(router)
-        self._presence = Presence(self._publisher)
+        self.publisher = EventPublisher(router)
+        self._presence = Presence(self.publisher)
         has_shards = settings.shards is not None
-        receipts = Receipts(self._publisher, settings.receipts, groups.takes, has_shards=has_shards)
+        receipts = Receipts(self.publisher, settings.receipts, groups.takes, has_shards=has_shards)
         self.presence = self._presence if settings.events else None
         self.fates = Fates(router.metrics, receipts if settings.receipts else None)
         self.reports = Reports(receipts, self.fates, has_events=settings.events)
@@ -74,7 +74,7 @@ class Announcer:
 
     async def close(self) -> None:
         """Publish no more receipts of reports, and stop the timers. Events are still published."""
-        self._publisher.close()
+        self.publisher.close()
         await self.reports.close()
 
     def _loss_recorded(self, lost: LostBacklog, is_remote: bool) -> None:
@@ -83,9 +83,9 @@ class Announcer:
             if self._settings.events:
                 name = name.removeprefix(BRIDGE)
                 fields = {"bridge": text_of(name), "code": lost.code, "reason": lost.reason}
-                self._publisher.add("bridge_session_lost", name, fields)
+                self.publisher.add("bridge_session_lost", name, fields)
             return
         if name.startswith(GROUP):
             name = self._groups.name_of(name)
         if lost.kind == "skipped" and (is_client(name) or name.startswith(BRIDGE)):
-            self._publisher.gap(name, lost.reason, lost.messages)
+            self.publisher.gap(name, lost.reason, lost.messages)

@@ -55,7 +55,8 @@ class Retention:
         )
         self.session_limits = SessionLimits(consumers, self.compaction, settings, losses, metrics)
         self.urgency = Urgency(consumers, self.compaction, settings)
-        consumers.reports.room = ReportPace(consumers, self.compaction, settings).room
+        self.report_pace = ReportPace(consumers, self.compaction, settings)
+        consumers.reports.room = self.report_pace.room
         self._tasks = Tasks()
         self._running: set[str] = set()
         self._is_closed = False

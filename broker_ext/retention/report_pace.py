@@ -34,9 +34,14 @@ def _share(of_session: int, of_history: int) -> int:
 
 
 class ReportPace:
-    """Measures the backlogs of the readers."""
+    """Measures the backlogs of the readers.
+
+    half: of the share. So much may be published if no reader has more.
+    has_reader_elsewhere: a reader is online on another shard.
+    """
 
     def __init__(self, consumers: Consumers, compaction: Compaction, settings: Settings) -> None:
+        self.has_reader_elsewhere = False
         self._consumers = consumers
         self._committer = consumers.committer
         self._compaction = compaction
@@ -44,7 +49,7 @@ class ReportPace:
             _share(settings.max_held_messages, compaction.messages_max),
             _share(settings.max_held_bytes, compaction.bytes_max),
         )
-        self._half = Room(self._share.messages // 2, self._share.bytes // 2)
+        self.half = Room(self._share.messages // 2, self._share.bytes // 2)
         self._full: CountedBacklog | None = None
         """The reader that was last found without room."""
         self._full_since_s = 0.0
@@ -53,16 +58,16 @@ class ReportPace:
     async def room(self) -> Room | None:
         """Return what may be published now, None = nothing. Raises StoreError."""
         if self._committer.is_nearly_full or self._committer.full:
-            return self._half  # dropped backlogs have to free their space
+            return self.half  # dropped backlogs have to free their space
         if self._full is not None and await self._is_still_full(self._full):
             return None
         self._full = None
         state = await self._committer.store.log()
-        if state.messages <= self._half.messages and state.bytes <= self._half.bytes:
-            return self._half
+        if state.messages <= self.half.messages and state.bytes <= self.half.bytes:
+            return self.half
         readers = await self._readers_above_half()
         self._abandoned &= {one.consumer_id for one in readers}
-        messages, size = self._half
+        messages, size = self.half
         for reader in readers:
             if reader.consumer_id in self._abandoned:
                 continue
@@ -81,13 +86,15 @@ class ReportPace:
         if not self._is_full(await self._consumers.recount(reader)):
             return False
         waited_s = self._committer.clock.monotonic() - self._full_since_s
-        if waited_s >= PATIENCE_S and self._consumers.reports.has_reader_beside(reader.client_id):
+        if waited_s >= PATIENCE_S and (
+            self.has_reader_elsewhere or self._consumers.reports.has_reader_beside(reader.client_id)
+        ):
             self._abandoned.add(reader.consumer_id)
             return False
         return True
 
     async def _readers_above_half(self) -> list[CountedBacklog]:
-        consumers, half = self._consumers, self._half
+        consumers, half = self._consumers, self.half
         await consumers.save_positions()
         await self._compaction.run(indexes_all=True)
         stored = await self._committer.store.candidates_above(*half)

@@ -47,6 +47,7 @@ from broker_ext.shards.passed_over import (
 )
 from broker_ext.shards.position import PositionKeeper, read_position
 from broker_ext.shards.reader import LogGap, SharedLogReader
+from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.records import HEADER_BYTES
 from broker_ext.shards.rejoin import StateExchange
 from broker_ext.shards.rows import LogPosition
@@ -158,6 +159,7 @@ class LogMembership:
         effects.on_given_up = reader.forget_fragments
         self._writer.on_stored = reader.note_stored
         self._exchange = StateExchange(stream, effects.codec, broker.retained, self._state)
+        self._receipt_room = ReceiptRoom(broker, stream, reader, effects.outgoing, self.watch)
         self._bypass.use(stream)
         stream.listen(stream.subjects.pushed, reader.pushed)
         stream.listen(stream.subjects.heartbeat, self.watch.heard)
@@ -230,6 +232,7 @@ class LogMembership:
             await _patiently(lambda: stream.mark_given_up(self._index, is_given_up=False))
         self._phase = "up"
         effects.groups.run()
+        self._tasks.spawn(self._receipt_room.answer())
         await self._beat()
 
     async def _continue(self) -> None:

@@ -70,8 +70,10 @@ class OutgoingRows:
         self._left = dict.fromkeys(keys)
         """The rows that wait for ``send_left``, in their order."""
         self._is_sending = False
-        self._sending_bytes = 0
-        self._serial = 0
+        self._storing = self._sending_bytes = 0
+        self.last = 0
+        """The number of the last row that this process has added."""
+        self._written = 0
 
     @property
     def _has_capacity(self) -> bool:
@@ -79,12 +81,14 @@ class OutgoingRows:
 
     def add(self, outgoing: OutgoingRow) -> None:
         """Store a row with the open batch."""
-        self._serial += 1
-        key = self._prefix + U64.pack(self._serial)
+        self.last += 1
+        key = self._prefix + U64.pack(self.last)
+        self._storing += 1
         stored = partial(self._stored, key, outgoing)
         self._committer.submit(OUTGOING.put(outgoing, key), stored)
 
     def _stored(self, key: bytes, outgoing: OutgoingRow, _: Outcome) -> None:
+        self._storing -= 1
         if self._is_sending and self._has_capacity and not self._left:
             self._send(key, outgoing)
         else:
@@ -104,8 +108,14 @@ class OutgoingRows:
         contents.handed_back += outgoing.handed_back
         contents.outgoing.append(key)
 
-    def _sent(self, size: int, _key: bytes) -> None:
+    def _sent(self, size: int, key: bytes) -> None:
         self._sending_bytes -= size
+        if key.startswith(self._prefix):
+            (self._written,) = U64.unpack(key.removeprefix(self._prefix))
+
+    def has_written(self, row: int) -> bool:
+        """Return whether the shard has read this row from the log, and all before it."""
+        return 0 < row <= self._written or not (self._left or self._sending_bytes or self._storing)
 
     async def send_left(self) -> None:
         """Send rows that wait in the store (periodic, once the log is read). Raises StoreError."""

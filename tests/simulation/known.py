@@ -35,17 +35,6 @@ def _fetch_skips_a_newer_value(finding, evidence):
     )  # fmt: skip
 
 
-def _has_shards(evidence):
-    return any(evidence.time.values("shards"))
-
-
-def _receipts_overrun_a_reader_of_shards(finding, evidence):
-    """With shards, the receipts of a reset do not wait for their reader, who is then reset too."""
-    has_receipts = any(evidence.time.values("receipts"))
-    is_reader = finding.client == "backend" and "max_held" in finding.text
-    return finding.rule == "needless-reset" and is_reader and has_receipts and _has_shards(evidence)
-
-
 def _accounts_differ(finding, _evidence):
     """Messages that expire, are superseded or deleted while they are queued are counted twice or
     not at all, and traced as delivered."""
@@ -56,7 +45,6 @@ KNOWN = {
     "accounts-differ": _accounts_differ,
     "wider-filter-beside-own-ones": _wider_filter_beside_own_ones,
     "fetch-skips-a-newer-value": _fetch_skips_a_newer_value,
-    "receipts-overrun-a-reader-of-shards": _receipts_overrun_a_reader_of_shards,
 }
 
 

@@ -36,6 +36,7 @@ from broker_ext.shards.delivery import LogDelivery
 from broker_ext.shards.membership import LogMembership
 from broker_ext.shards.pacing import CatchUpPace
 from broker_ext.shards.polls import Polls
+from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.shard import Shard
 from storage.commit.committer import Committer
 from storage.engine.backlogs import BacklogCount, Tally
@@ -271,6 +272,12 @@ MUTATIONS = {
         ),
         "not-served",
         "disk_faults,wills",
+        "shards",
+    ),
+    "receipts-overrun-a-reader-of-shards": Mutation(
+        source(ReceiptRoom, "__init__", "self._reports.room = self.room", "pass"),
+        "needless-reset",
+        "max_held,receipts",
         "shards",
     ),
     "shards-do-not-ask-for-subscribers": Mutation(
