@@ -191,7 +191,7 @@ async def test_clients_resume_from_a_backup(tmp_path, name):
     assert "resume unchecked" in site.command("restore", tmp_path / "backup", "--force")
     async with site.serving():
         assert (await site.ask("figures"))["history"]["generation"] != site.generation
-        await traffic.come_back(site, site.packet_ids)
+        await traffic.come_back(site, site.packet_ids, is_restored=True)
 
 
 def _upgrade_until_killed(data, calls):

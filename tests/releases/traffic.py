@@ -88,11 +88,13 @@ async def dead_letter(site):
     return (await site.ask("outbox_dead_letters", queue="hook"))["dead_letters"][0]["id"]
 
 
-async def come_back(site, ids):
+async def come_back(site, ids, *, is_restored=False):
     """Every client resumes exactly where it was."""
     sender = await site.resume(b"sender")
-    sender.publish(b"cmd/c", b"exactly once", qos=2, packet_id=77, dup=True)
-    sender.send(Pubrel((await sender.next(Pubrec)).packet_id))
+    if not is_restored:  # else this could be a later message with the same id
+        sender.publish(b"cmd/c", b"exactly once", qos=2, packet_id=77, dup=True)
+        await sender.next(Pubrec)
+    sender.send(Pubrel(77))
     await sender.next(Pubcomp)
     await sender.deliver(b"cmd/c", b"last", qos=2)
 
