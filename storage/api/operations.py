@@ -34,7 +34,7 @@ UNCHANGED: Final = -1
 """Detach.expiry_s: the record keeps its own."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Acquire(Operation["Acquired"]):
     """Make ``incarnation`` the owner of the consumer of a client id, and read its record.
 
@@ -73,7 +73,7 @@ class Assign(Operation[bool]):
     user: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Snapshot:
     """A consumer with all that is stored for it.
 
@@ -93,7 +93,7 @@ class Snapshot:
     gone: frozenset[int] = frozenset()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Acquired:
     """The outcome of Acquire.
 
@@ -210,7 +210,7 @@ class Notify(Operation[None]):
     notice: Notice | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Detach(Operation[None]):
     """The last save of an owner: it leaves at ``now_ms``, and the expiry of the record starts. Also
     a checkpoint.

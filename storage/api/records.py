@@ -231,7 +231,7 @@ DOUBT: Final = "doubt"
 """Notice.kind: the session has resumed unchecked, or after a gap."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Consumer:
     """The record of one consumer, as stored.
 
@@ -317,7 +317,7 @@ class Will:
         return WillHeader(*owner, self.delay_s, self.due_ms, self.number, self.message.size)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LogState:
     """The identity of the database and the state of its history, as one transaction saw them.
 

@@ -117,6 +117,7 @@ _PUT: Final = _for_spaces("put")
 _DELETE: Final = _for_spaces("delete")
 _SCAN_UP: Final = _for_spaces("scan_up")
 _SCAN_DOWN: Final = _for_spaces("scan_down")
+_PREFIXES: Final = [bytearray(prefix) for prefix in PREFIXES]
 _BEGIN_WRITE: Final = _SQL["begin_write"]
 _BEGIN_READ: Final = _SQL["begin_read"]
 _COMMIT: Final = _SQL["commit"]
@@ -128,7 +129,7 @@ def _place(space: Space, key: bytes) -> bytearray | int:
     the next one. Else it is a ``bytearray``: for ``bytes`` sqlite3 would look for an adapter each
     time, which takes as long as SQLite needs to find a row."""
     if space not in NUMBERED_SPACES:
-        return bytearray(PREFIXES[space] + key)
+        return _PREFIXES[space] + key
     return min(int.from_bytes(key[:8], "big") + (len(key) > U64.size), MAX_OFFSET)
 
 

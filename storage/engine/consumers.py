@@ -4,7 +4,7 @@ Each reads a record, compares the incarnation, and changes rows.
 
 Rule 1. An operation raises refusals before its first change. So before that it also reads all rows
         that may be damaged (``tests/storage/engine/test_refusals.py``).
-Rule 2. ``_save`` keeps the rows that lead to a consumer in line with its record.
+Rule 2. Whoever writes a record keeps the rows that lead to it in line, as ``_save`` does.
 Rule 3. Only an online consumer changes (storage.engine.journal). It is online from Acquire to
         Detach. Any other operation brings an offline one online, for as long as it takes.
 """
@@ -68,6 +68,7 @@ from storage.rows.records import (
     decode_subscription,
     encode_subscription,
     indexes,
+    presence_rows,
 )
 
 
@@ -80,12 +81,12 @@ def _owned(txn: ReadTxn, history: WriterState, consumer_id: int, incarnation: by
     return record
 
 
-def _save(txn: WriteTxn, record: ConsumerRow, before: Rows, *, is_online: bool = False) -> None:
+def _save(txn: WriteTxn, record: ConsumerRow, before: Rows) -> None:
     """Write a record, and change the rows that lead to it.
 
     before: the rows that lead to the record now.
     """
-    replace_rows(txn, before, indexes(record, is_online=is_online))
+    replace_rows(txn, before, indexes(record))
     _put(txn, record)
 
 
@@ -144,7 +145,7 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
         record = None
     existed = record is not None
     is_online = record is not None and record.id in history.journal.online
-    before = {} if record is None else indexes(record, is_online=is_online)
+    before = {} if record is None else presence_rows(record, is_online=is_online)
     log = history.ends.log(history.identity)
     if record is None:
         if not op.create:
@@ -166,7 +167,8 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
     progress.incarnation = op.incarnation
     if not bring_online(txn, history, progress, found.subscriptions):
         found = read_snapshot(txn, record, progress, history.filter_states.get, history.ends)
-    _save(txn, record, before, is_online=True)
+    replace_rows(txn, before, {} if existed else indexes(record, is_online=True))
+    _put(txn, record)
     history.acquired.keep(record.id, (record, found.subscriptions), record.subscriptions)
     return Acquired(existed, found, log, dropped, dropped_id, lost)
 
@@ -391,7 +393,7 @@ def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
         subs = subscriptions_of(txn, record.id)
     progress = progress_of(txn, history.journal, record)
     is_online = record.id in history.journal.online
-    before = indexes(record, is_online=is_online)
+    before = presence_rows(record, is_online=is_online)
     if not is_online:
         bring_online(txn, history, progress, subs)
     if op.cursor is not None:
@@ -403,7 +405,8 @@ def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
         record.qos0_after = op.qos0_after
     if op.expiry_s != UNCHANGED:
         record.expiry_s = op.expiry_s
-    _save(txn, record, before)
+    replace_rows(txn, before, presence_rows(record))
+    _put(txn, record)
 
 
 def restore(

@@ -168,13 +168,16 @@ class FilterState:
         """Add an online subscriber, or replace its subscription."""
         if self.online is None:
             self.online = {}
-        self.no_local += _has_no_local(sub) - _has_no_local(self.online.get(progress))
+        if self.no_local or sub.options & NO_LOCAL:
+            self.no_local += _has_no_local(sub) - _has_no_local(self.online.get(progress))
         self.online[progress] = sub
 
     def leave(self, progress: ConsumerProgress) -> None:
         """Remove an online subscriber, if it is one."""
         if self.online is not None:
-            self.no_local -= _has_no_local(self.online.pop(progress, None))
+            sub = self.online.pop(progress, None)
+            if self.no_local:
+                self.no_local -= _has_no_local(sub)
             self.online = self.online or None
 
     def slowest_offline(self, txn: ReadTxn) -> int:
@@ -251,7 +254,7 @@ class FilterStates:
 
     def get(self, topic_filter: bytes) -> FilterState | None:
         """Return the filter state of a filter."""
-        return self._table(topic_filter).get(topic_filter)
+        return self._matched.get(topic_filter) or self._shared.get(topic_filter)
 
     def count(self, txn: WriteTxn, ends: Ends, topic_filter: bytes, change: int) -> FilterState:
         """Add or remove a subscriber. A filter state lasts as long as it has one."""
@@ -268,11 +271,13 @@ class FilterStates:
             txn.delete(Space.FILTER, topic_key(txn, topic_filter))
         return filter_state
 
-    def of(self, subs: Iterable[Subscription]) -> Iterator[tuple[FilterState, Subscription]]:
-        """Yield the subscriptions that need history, with their filter states."""
+    def of(self, subs: Iterable[Subscription]) -> list[tuple[FilterState, Subscription]]:
+        """Return the subscriptions that need history, with their filter states."""
+        found = []
         for sub in subs:
             if sub.qos and (filter_state := self._matched.get(sub.filter)) is not None:
-                yield filter_state, sub
+                found.append((filter_state, sub))  # noqa: PERF401 - that would be a call more
+        return found
 
     def match(self, topic: bytes) -> list[FilterState]:
         """Return the filter states of a topic. b"" stands for any topic."""
@@ -304,14 +309,11 @@ class FilterStates:
     def waiting_rows(self, progress: ConsumerProgress, subs: Iterable[Subscription]) -> Rows:
         """Return the rows that say what an offline consumer needs."""
         position = progress.position()
-        rows: Rows = {
-            (
-                Space.POSITION,
-                _POSITION.pack(filter_state.id, start_of(sub, position), progress.id),
-            ): b"\1" if _has_no_local(sub) else b""
-            for filter_state, sub in self.of(subs)
-        }
-        for offset in sorted(progress.in_flight()):
+        rows: Rows = {}
+        for filter_state, sub in self.of(subs):
+            key = _POSITION.pack(filter_state.id, start_of(sub, position), progress.id)
+            rows[Space.POSITION, key] = b"\1" if sub.options & NO_LOCAL else b""
+        for offset in sorted(progress.in_flight()) if progress.claims else ():
             at = Space.IN_FLIGHT, U64_U64.pack(offset // BUCKET, progress.id)
             rows[at] = rows.get(at, b"") + _U16.pack(offset % BUCKET)
         return rows

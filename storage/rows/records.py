@@ -42,7 +42,7 @@ from storage.api import (
 from storage.api.errors import RecordDamaged
 from storage.rows.blocks import Damage, decode_message, encode_message
 from storage.rows.checksum import checked, with_crc
-from storage.rows.kv import U64, Rows, Space
+from storage.rows.kv import U64, U64_U64, Rows, Space
 from storage.rows.names import key_of
 
 R = TypeVar("R")
@@ -98,7 +98,7 @@ class ConsumerRow:
 
     @property
     def consumer(self) -> Consumer:
-        """The record as an immutable value."""
+        """A copy of the record, which later changes leave alone."""
         return Consumer(*_SEEN(self))
 
     @property
@@ -139,13 +139,19 @@ def indexes(record: ConsumerRow, *, is_online: bool = False) -> Rows:
     """
     packed_id = U64.pack(record.id)
     found: Rows = {(Space.CLIENT, key_of(record.client_id)): packed_id}
-    if (deadline_ms := record.deadline_ms) is not None:
-        found[Space.EXPIRY, U64.pack(deadline_ms) + packed_id] = b""
-    if record.detached_ms == 0 and not is_online:
-        found[Space.ATTACHED, packed_id] = b""
+    found |= presence_rows(record, is_online=is_online)
     if record.subscriptions > 1:
         found[Space.WIDE, U64.pack(record.subscriptions) + packed_id] = b""
     return found
+
+
+def presence_rows(record: ConsumerRow, *, is_online: bool = False) -> Rows:
+    """Return those of the ``indexes`` that change when an owner comes or leaves."""
+    if record.detached_ms == 0:
+        return {} if is_online else {(Space.ATTACHED, U64.pack(record.id)): b""}
+    if (deadline_ms := record.deadline_ms) is None:
+        return {}
+    return {(Space.EXPIRY, U64_U64.pack(deadline_ms, record.id)): b""}
 
 
 _SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)))
