@@ -107,6 +107,7 @@ class Search:
         self._memory_left = memory_bytes
         self._slice_left = min(slice_bytes, SLICE_BYTES_MAX)
         self._bytes_left = query.bytes_max
+        self._entries_max = query.entries_max
         self._through = max(query.after, ends.floor)
         self._taken: list[tuple[Entry, int]] = []
 
@@ -224,20 +225,28 @@ class Search:
         if block is None:
             raise EntryDamaged(max(first, self._query.after + 1))
         self._slice_left -= cost
-        positions: Sequence[int]
+        positions: Iterable[int | None]
         if offsets is None:
-            positions = matching(block, self._through, self._prefilter, self._grant)
-            are_few = len(positions) * PICK_PART < block.count
+            positions = found = matching(block, self._through, self._prefilter, self._grant)
+            are_few = len(found) * PICK_PART < block.count
         else:
-            positions = [at for at in map(block.position_of, offsets) if at is not None]
-        taken, grant, entries_max = self._taken, self._grant, self._query.entries_max
-        for entry in _entries(block, positions, are_few=are_few):
-            if qos := grant(entry.topic):
+            positions = map(block.position_of, offsets)
+        taken = self._taken
+        for position in positions:
+            if position is None:
+                continue
+            try:
+                entry = block.pick(position) if are_few else block.entry(position)
+            except Damage as damage:
+                if block.is_promised(position):
+                    raise EntryDamaged(damage.offset, block.topics[position]) from None
+                continue
+            if qos := self._grant(entry.topic):
                 size = len(entry.topic) + len(entry.payload)
                 self._bytes_left -= size
                 self._memory_left -= size + len(entry.properties) + ENTRY_BYTES
                 if taken and (
-                    len(taken) == entries_max or self._bytes_left < 0 or self._memory_left < 0
+                    len(taken) == self._entries_max or self._bytes_left < 0 or self._memory_left < 0
                 ):
                     raise _Full(entry.offset - 1)
                 taken.append((entry, qos))
@@ -283,19 +292,6 @@ def matching(block: Block, after: int, prefilter: Prefilter, accept: Accept) -> 
     found = [block.positions()[topic] for topic in topics if accept(topic)]
     positions = found[0] if len(found) == 1 else sorted(chain.from_iterable(found))
     return positions[bisect_left(positions, begin) :]
-
-
-def _entries(block: Block, positions: Sequence[int], *, are_few: bool) -> Iterator[Entry]:
-    left = iter(positions)
-    while True:
-        try:
-            yield from map(block.pick, left) if are_few else block.entries(left)
-        except Damage as damage:
-            position = block.offsets.index(damage.offset)
-            if block.is_promised(position):
-                raise EntryDamaged(damage.offset, block.topics[position]) from None
-        else:
-            return
 
 
 def fetch(txn: ReadTxn, offsets: Sequence[int]) -> list[Entry]:

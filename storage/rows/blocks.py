@@ -57,6 +57,7 @@ _HAS_PROPERTIES: Final = 0x20
 _HAS_MORE: Final = _HAS_EXPIRY | _HAS_PROPERTIES
 _BITS_AT: Final = 8
 _MASK: Final = 0xFFFFFFFF
+_new: Final = tuple.__new__  # a named tuple's own __new__ is a Python function
 
 
 PICK_PART: Final = 32
@@ -291,12 +292,27 @@ class Block:
     def position_of(self, offset: int) -> int | None:
         """Return the position of an entry, None = the block does not have it."""
         distances, distance = self._distances, offset - self.first
+        if type(distances) is range:
+            return distance if 0 <= distance < self.count else None
         position = bisect_left(distances, distance)
         return position if position < self.count and distances[position] == distance else None
 
     def entry(self, position: int) -> Entry:
         """Decode an entry. Raises Damage with its offset."""
-        return next(self.entries([position]))
+        names, table, topics, starts = self._parts or self._decoded()
+        offset = self.first + self._distances[position]
+        size, crc, bits, _, origin = table[5 * position : 5 * position + 5]
+        start = starts[position]
+        body = self._raw[start : start + size]
+        if crc32(body) != crc or len(body) != size:
+            raise Damage(offset)
+        try:
+            client = b"" if origin == _NONE else names[origin]
+            fields = offset, topics[position], body, bits & _QOS, bits & _FLAGS, client, 0, b""
+            entry: Entry = _new(Entry, fields)
+            return _unpack(body, bits, entry) if bits & _HAS_MORE else entry
+        except (IndexError, StructError):  # another program wrote it
+            raise Damage(offset) from None
 
     def pick(self, position: int) -> Entry:
         """As ``entry``, but without decoding the others: a device reads one entry of many
@@ -323,21 +339,7 @@ class Block:
 
     def entries(self, positions: Iterable[int]) -> Iterator[Entry]:
         """Decode entries. Raises Damage with the offset of the first that is damaged."""
-        names, table, topics, starts = self._decoded()
-        raw, offsets, new = self._raw, self.offsets, tuple.__new__
-        for position in positions:
-            row, offset = 5 * position, offsets[position]
-            body = raw[starts[position] : starts[position + 1]]
-            if crc32(body) != table[row + 1] or len(body) != table[row]:
-                raise Damage(offset)
-            bits, origin = table[row + 2], table[row + 4]
-            try:
-                client = b"" if origin == _NONE else names[origin]
-                fields = offset, topics[position], body, bits & _QOS, bits & _FLAGS, client, 0, b""
-                entry: Entry = new(Entry, fields)
-                yield _unpack(body, bits, entry) if bits & _HAS_MORE else entry
-            except (IndexError, StructError):  # another program wrote it
-                raise Damage(offset) from None
+        return map(self.entry, positions)
 
     @property
     def _bits(self) -> bytes:
@@ -377,7 +379,7 @@ class Block:
     def index_entries(self, positions: Iterable[int]) -> Iterator[IndexEntry]:
         """Describe some entries for the index."""
         names, table, _, _ = self._decoded()
-        offsets, deadlines, new = self.offsets, self.deadlines(), tuple.__new__
+        offsets, deadlines = self.offsets, self.deadlines()
         origins = {_NONE: 0}
         for position in positions:
             size, _, bits, _, origin = table[5 * position : 5 * position + 5]
@@ -386,7 +388,7 @@ class Block:
             kind = (REPLACEABLE if bits & LATEST else 0) | (0 if bits & _QOS else QOS0)
             offset, expires_ms = offsets[position], deadlines.get(position, 0)
             size += _ROW.size
-            yield new(
+            yield _new(
                 IndexEntry, (offset, offset - self.first, size, kind, origins[origin], expires_ms)
             )
 
