@@ -20,6 +20,7 @@ from tests.simulation import script, swarm
 from tests.simulation.clients import SECRET
 from tests.simulation.facts import (
     Admitted,
+    Answering,
     Asked,
     Denied,
     Down,
@@ -325,12 +326,15 @@ class Single(Deployment):
         self.trace(TRACED_MAX)
 
     def inspect(self):
-        machine = self.node.machine
-        commits = machine.commits
-        self.world.loop.run(2.5)
-        if machine.commits > commits + 1 and self.world.is_meant_to_idle:
-            self.world.fail("never-idle", f"{machine.commits - commits} commits without traffic")
+        # once may be chance: a client is taken to have read its CONNACK after 30 s
+        if self.world.is_meant_to_idle and self._commits_in(2.5) > 1 and self._commits_in(2.5):
+            self.world.fail("never-idle", "the broker goes on committing without traffic")
         self.node.inspect()
+
+    def _commits_in(self, seconds):
+        before = self.node.machine.commits
+        self.world.loop.run(seconds)
+        return self.node.machine.commits - before
 
     # ------------------------------------------------------------------------------------- steps
 
@@ -412,7 +416,7 @@ class Single(Deployment):
             self.node.reload()
 
     def webhook(self, answer):
-        self._facts.add(Noted, f"the webhook's answer is now: {answer}")
+        self._facts.add(Answering, answer)
         self.node.endpoint.answer = answer
 
     def back_up(self):

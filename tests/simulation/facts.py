@@ -101,6 +101,13 @@ class Posted(NamedTuple):
     outcome: str
 
 
+class Answering(NamedTuple):
+    """A webhook's endpoint answers like this from now on, or is "down"."""
+
+    at: float
+    outcome: str
+
+
 class TokenExpired(NamedTuple):
     """The token that a link has logged in with has expired, by the clock of the broker."""
 

@@ -102,6 +102,8 @@ class Script:
                 moves[move] = chance.choice([1, 2, 4])
         if self.has("disk_faults") and (self.has("max_age") or self.has("expiry")):
             moves[self.overtake] = 2
+        if self.has("max_age"):
+            moves[self.outlast] = 3
         if self.has_commander:
             moves[self.trouble_commander] = 2
         return moves
@@ -418,6 +420,24 @@ class Script:
             ]
         )
         self.add(actor, verb, self.chance.choice([0.01, 1.2]), **arguments)
+
+    def outlast(self):
+        """A backlog has messages that reach ``max_age``, and young ones."""
+        chance, topic, count = self.chance, self.topic, self.chance.choice([1, 4])
+        if is_for_webhook := self.maybe(0.8, "webhook"):
+            topic = self.plan.options["sinks"]["hook"]["filters"][0].replace("#", "hook")
+            self.add("operator", "webhook", 0.1, answer="down")
+        elif self.maybe(0.7, "rules"):
+            topic = "dash/t"
+            self.add(self.last, "subscribe", 0.1, filters=[[topic, 1]])
+            self.add(self.last, "disconnect", 0.1)
+        self.add(SENDER, "publish", 0.1, topic=topic, count=count)
+        later_s = self.plan.options["max_age"] + chance.choice([-1.5, -0.5, 1.2, 3])
+        self.add(SENDER, "publish", later_s, topic=topic, count=count)
+        if is_for_webhook:
+            self.add("operator", "webhook", 0.1, answer="accepted")
+        else:
+            self.add(self.last, "connect", chance.choice([0.3, 1.8, 3]))
 
     def delete_user(self):
         who = self.device()

@@ -71,6 +71,7 @@ def _sentence(fact, links):
         kinds.Denied: lambda: f"the ACL denies {list(fact.rules)}",
         kinds.Restored: lambda: f"the store is restored from {fact.made:.4f}",
         kinds.Posted: lambda: f"the webhook has {fact.outcome} {fact.key.decode()}",
+        kinds.Answering: lambda: f"the webhook's answer is now: {fact.outcome}",
         kinds.TokenExpired: lambda: f"the token of {links[fact.link]} has expired",
         kinds.Admitted: lambda: "the password file has all users again",
         kinds.Commanded: lambda: f"the commander stores {fact.key} for {fact.device}",

@@ -214,6 +214,10 @@ THEMES = (
     ("receipts", "skip", "max_history"),
     ("events", "receipts", "commander", "kills"),
     ("logins", "wills", "slow_clients"),
+    ("max_age", "webhook"),
+    ("max_age", "rules", "receipts"),
+    ("max_age", "groups", "receipts", "slow_clients"),
+    ("rules", "queues", "clean_sessions", "slow_clients"),
 )
 """Features that belong together. A seed has those of one theme, and others by chance."""
 

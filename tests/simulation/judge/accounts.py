@@ -191,15 +191,22 @@ def _traced(evidence, receipts, answer):
                 of_offset[event.fields["client_id"]].append((message, event))
     for row in answer.result["subscribers"]:
         client, outcome = row["client_id"], row["outcome"]
-        is_member = any(one.group for one in evidence.subscriptions if one.client == client)
-        if len(of_offset[client]) != 1 or is_member:
+        found = [one for name in _names(evidence, client) for one in of_offset[name]]
+        if len(found) != 1:
             continue
-        ((message, receipt),) = of_offset[client]
+        ((message, receipt),) = found
         evidence.reached[f"traced as {outcome}"] += 1
         if _contradicts(evidence, answer, outcome, message, receipt):
             said = receipt.fields.get("reason", "delivered")
             text = f"trace says '{outcome}' of {message} for {client}, and its receipt '{said}'"
             yield Finding("false-trace", text, answer.at, client, message)
+
+
+def _names(evidence, consumer):
+    """Return the names in the receipts of a session or group, or none if others have them, too."""
+    clients = {one.client for one in evidence.subscriptions if consumer in (one.client, one.group)}
+    theirs = {one.group or one.client for one in evidence.subscriptions if one.client in clients}
+    return {consumer, *clients} if theirs == {consumer} else ()
 
 
 def _contradicts(evidence, answer, outcome, message, receipt):

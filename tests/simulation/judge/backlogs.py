@@ -20,19 +20,25 @@ OVERHEAD_BYTES = 160
 EVENT_BYTES = 500
 EVENTS_A_LINK = 3
 """``connected``, ``disconnected``, and the end of a session."""
+STALE_SLACK_S = 0.1
+"""A limit acts on what it has counted a moment ago."""
 MOMENTS_MAX = 60
 """A longer history is looked at in so many spans, each with all that is owed during it."""
 LIMITS = ("max_held_messages", "max_held_bytes", "max_messages", "max_bytes", "max_age")
 
 
 class Holding(NamedTuple):
-    """A consumer may be owed something between two times. what: the same for all consumers."""
+    """A consumer may be owed something between two times. what: the same for all consumers.
+
+    told: by then the receipt is made. That may be long after a message has left the backlog.
+    """
 
     what: object
     begin: float
     end: float
     count: int
     size: int
+    told: float = inf
 
 
 def _amount(holdings, option):
@@ -71,9 +77,11 @@ class Backlogs:
                     ends[consumer] = self._end(message, one)
             if self.is_for_sink(message):
                 ends[SINK] = self._posted(message)
-            for consumer, end in ends.items():
-                size = message.size + OVERHEAD_BYTES
-                held[consumer].append(Holding(message, message.sent, end, message.copies, size))
+            for consumer, told in ends.items():
+                end, size = min(told, self._stale(message, consumer)), message.size + OVERHEAD_BYTES
+                held[consumer].append(
+                    Holding(message, message.sent, end, message.copies, size, told)
+                )
         for reader in {one.client for one in self._evidence.subscriptions if one.name[:2] == "$e"}:
             held[reader] += self._events(reader, dict(held))
         return held
@@ -103,6 +111,29 @@ class Backlogs:
             if link.clean_start and link.opened > message.routed:
                 end = min(end, link.accepted)
         return end
+
+    def _stale(self, message, client):
+        """Return when a message has certainly expired or is superseded, and was never in flight."""
+        evidence, time = self._evidence, self._time
+        if client[0] == "$" or message.copies > 1 or time.restores:
+            return inf
+        at = message.routed + evidence.lifetime_s(message)[1]
+        for newer, takers in self.takers.items():
+            if (
+                newer.topic == message.topic and newer.qos and message.accepted < newer.sent
+                and newer.accepted < at and evidence.lifetime_s(newer)[0] == inf
+                and all("keep" in rule for rule in time.rules(message.topic, message.sent, inf))
+                and any(
+                    one.client == client and one.qos and not one.group
+                    and one.granted < message.sent and one.changed > newer.accepted
+                    for one in takers
+                )
+            ):  # fmt: skip
+                at = newer.accepted
+        links = evidence.links_in(client, message.sent, at + STALE_SLACK_S)
+        is_offline = all(one.left < message.sent - 0.05 and one.how == "closed" for one in links)
+        is_calm = not time.has_trouble(message.sent - GRACE_S, at + STALE_SLACK_S)
+        return at + STALE_SLACK_S if is_offline and is_calm else inf
 
     def is_for_sink(self, message):
         sinks = (one for sinks in self._time.values("sinks", default={}) for one in sinks.values())
@@ -138,7 +169,7 @@ class Backlogs:
         for consumer, holdings in held.items():
             for one in holdings:
                 if one.what in wanted and (begin := self._first_receipt(consumer, one.what)) < inf:
-                    add(begin, one.end, one.count)
+                    add(begin, one.told, one.count)
         return found
 
     def _has_backlog(self, subscription, message):

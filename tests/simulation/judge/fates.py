@@ -118,7 +118,7 @@ class Fates:
             or (subscription.lowered < until and message.publisher == client),
             manual.LAST_MEMBER: subscription.group
             and (not subscription.qos or subscription.lowered < until),
-            manual.RETENTION: self.backlogs.necessary(consumer, begin, until) & HISTORY_LIMITS,
+            manual.RETENTION: self.limits_on(message, consumer, until),
             manual.REJECTED: any(one.is_rejected for one in message.arrivals_at(client)),
             manual.FORBIDDEN: any(time.denials(client, message.topic, begin, until)),
             manual.TOO_LARGE: any(
@@ -129,6 +129,12 @@ class Fates:
         }
         found = {sentence for sentence, is_possible in possible.items() if is_possible}
         return found | {cause.sentence for cause in self.causes(client, subscription.asked, until)}
+
+    def limits_on(self, message, consumer, until):
+        """Return the limits that may have deleted a message before a consumer had it."""
+        found = self.backlogs.necessary(consumer, message.sent, until) & HISTORY_LIMITS
+        is_young = message.sent + self.time.lowest("max_age") > until + 0.01
+        return found - {"max_age"} if is_young else found
 
     def _may_be_superseded(self, message, until):
         if not any("keep" in rule for rule in self.time.rules(message.topic, message.sent, until)):

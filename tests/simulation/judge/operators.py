@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from math import inf
 
+from tests.simulation.facts import Answering
+from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import SINK
 from tests.simulation.judge.evidence import Finding
-from tests.simulation.judge.timeline import matches
+from tests.simulation.judge.timeline import GRACE_S, matches
 
 
 def findings(evidence, fates):
@@ -91,12 +93,7 @@ def _drained(evidence, answer):
 def _posted(evidence, fates):
     time = evidence.time
     sinks = time.values("sinks")
-    if (
-        not all(sinks)
-        or time.restores
-        or time.ended == inf
-        or fates.backlogs.necessary(SINK, 0, inf)
-    ):
+    if not all(sinks) or time.restores or time.ended == inf:
         return
     names = [name for sink in sinks[0].values() for name in sink["filters"]]
     posted = {post.key.decode() for post in evidence.posts}
@@ -104,5 +101,21 @@ def _posted(evidence, fates):
         is_owed = message.qos and message.has_id and message.accepted < inf
         if is_owed and any(matches(name, message.topic) for name in names):
             evidence.reached["posted"] += message.key in posted
-            if message.key not in posted and evidence.lifetime_s(message)[0] == inf:
+            if message.key in posted or evidence.lifetime_s(message)[0] < inf:
+                continue
+            due = _due_at_endpoint(evidence, message)
+            if not evidence.grants(
+                manual.RETENTION if fates.limits_on(message, SINK, due) else None
+            ):
                 yield Finding("lost", f"the webhook never got {message}", time.ended, SINK, message)
+
+
+def _due_at_endpoint(evidence, message):
+    """Return by when a webhook has certainly posted a message: soon after any that was accepted."""
+    changes = [one.at for one in evidence.of(Answering)]
+    for post in evidence.posts:
+        due = evidence.time.by(post.at)
+        is_steady = not any(post.at - GRACE_S / 4 < at < due for at in changes)
+        if post.outcome == "accepted" and post.at > message.accepted and is_steady:
+            return due
+    return evidence.time.ended
