@@ -266,6 +266,7 @@ class Router:
         properties: bytes = b"",
         saves_packet_id: bool = False,
         flags: int = 0,
+        age_ms: int = 0,
     ) -> bool:
         """Deliver, log and retain one message. With shards, this is for this shard alone.
 
@@ -275,6 +276,7 @@ class Router:
         saves_packet_id: the message has QoS 2, and the caller stores its packet id with the open
             batch.
         flags: RETAINED for the copy of a message that is retained under another topic.
+        age_ms: how long the message has been in the shared log. That counts for ``expire_after``.
 
         Returns whether the message is stored. Then it is acknowledged after the commit of the open
         batch, and not before (P1).
@@ -297,7 +299,7 @@ class Router:
             message = Entry(0, topic, b"", qos, flags, origin, expires_ms, properties)
             stored |= self.on_routed(message, audience)
         if route.expire_after_ms:
-            expires_ms = self._deadline(route, expires_ms)
+            expires_ms = self._deadline(route, expires_ms, age_ms)
         if qos and audience.log:
             flags |= LATEST if route.keeps_latest else 0
             entry = self.committer.append(
@@ -398,9 +400,9 @@ class Router:
                 topic.count(b"/") + 1,
             )
 
-    def _deadline(self, route: Route, expires_ms: int) -> int:
+    def _deadline(self, route: Route, expires_ms: int, age_ms: int) -> int:
         """Return when a message expires, with ``expire_after`` of its topic."""
-        deadline_ms = self.committer.clock.now_ms() + route.expire_after_ms
+        deadline_ms = max(self.committer.clock.now_ms() - age_ms + route.expire_after_ms, 1)
         return min(expires_ms or deadline_ms, deadline_ms)
 
     def _publish_qos0(self, route: Route, audience: Audience, message: Entry) -> None:

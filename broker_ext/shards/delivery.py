@@ -7,6 +7,7 @@ Rule 3. While a shard catches up after a start, it delivers nothing with QoS 0: 
         have sent that (P18).
 Rule 4. A message of a group that has neither members nor a record here is passed on, also after a
         crash. With QoS 2 no member has had it: it is sent after the commit of its position (P15).
+Rule 5. ``expire_after`` counts from the date of a record, however late the shard reads it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from broker_ext.routing.audience import Receiver
 from broker_ext.routing.private import private_prefix
 from broker_ext.routing.router import Router
 from broker_ext.sessions.groups import Groups
-from broker_ext.shards.dates import expiry_ms
+from broker_ext.shards.dates import date_now_ms, expiry_ms
 from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, Contents, LoggedMessage
 from broker_ext.shards.seats import GroupAssignment, SeatTable
@@ -69,17 +70,18 @@ class LogDelivery:
         interests, by_topic = self._valid_interests(), contents.by_topic
         sends_qos0 = not self.is_replaying and number > self._ahead_through
         turn = number * _SPREAD >> 12
+        age_ms = contents.date_ms and max(date_now_ms(self._committer) - contents.date_ms, 0)
         unwanted: list[tuple[bytes, LoggedMessage]] = []
         for message in contents.messages:
             topic, flags = message[0], message[2]
             has_filter, assignments = interests.get(topic) or self._interest_in(topic)
             if has_filter or flags & RETAINED:
-                self._publish(message, sends_qos0=sends_qos0)
+                self._publish(message, age_ms, sends_qos0=sends_qos0)
             if assignments and not flags & ONLY_RETAINED:
                 turn = crc32(topic) if by_topic else turn + 1
                 for assignment in assignments if sends_qos0 or flags & QOS_BITS else ():
                     if assignment.slots[turn % len(assignment.slots)] == self._index:
-                        self._take(assignment, message, unwanted)
+                        self._take(assignment, self._dated(message, contents.date_ms), unwanted)
         for name, message in contents.handed_back:
             turn = crc32(message[0]) if by_topic else turn + 1
             again = self._table.assignment(name)
@@ -135,12 +137,12 @@ class LogDelivery:
         """
         for message in messages:
             if message[2] & RETAINED or self._router.has_filter_for(message[0]):
-                self._publish(message, sends_qos0=True)
+                self._publish(message, 0, sends_qos0=True)
             for name, group in list(self._groups.items()) if are_own else ():
                 if group.members and matches(unshared(name), message[0]):
                     self._publish_copy(private_prefix(name), message)
 
-    def _publish(self, message: LoggedMessage, *, sends_qos0: bool) -> None:
+    def _publish(self, message: LoggedMessage, age_ms: int, *, sends_qos0: bool) -> None:
         topic, payload, flags, origin, expires_ms, properties = message
         qos = flags & QOS_BITS
         if expires_ms:
@@ -154,9 +156,19 @@ class LogDelivery:
                 origin=origin,
                 expires_ms=expires_ms,
                 properties=properties,
+                age_ms=age_ms,
             )
         elif flags & RETAINED:
             self._router.retained.keep(topic, payload, qos, origin, expires_ms, properties)
+
+    def _dated(self, message: LoggedMessage, date_ms: int) -> LoggedMessage:
+        """Return a group's message with the expiry of rule 5. It may be passed on much later."""
+        after_ms = date_ms and self._router.rules.expire_after_ms(message[0])
+        if not after_ms:
+            return message
+        topic, payload, flags, origin, own_ms, properties = message
+        deadline_ms = date_ms + after_ms
+        return topic, payload, flags, origin, min(own_ms or deadline_ms, deadline_ms), properties
 
     def _take(
         self,

@@ -141,7 +141,6 @@ class SharedLogWriter:
         size += MESSAGE_BYTES
         if not queue or (queue[-1].size and queue[-1].size + size > self._bytes_max):
             queue.append(Unwritten(by_topic=self._by_topic))
-            queue[-1].contents.date_ms = date_now_ms(self._committer)
             self._send_soon()
         unwritten = queue[-1]
         unwritten.size += size
@@ -195,6 +194,7 @@ class SharedLogWriter:
     def _send_next(self) -> None:
         self._timer = None
         self._in_flight = self._queue.popleft()
+        self._in_flight.contents.date_ms = date_now_ms(self._committer)
         self.on_sending(self._in_flight.contents)
         self._records.extend(self._codec.pack(self._in_flight.contents, self._bytes_max))
         self._begin_record()
