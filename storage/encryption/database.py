@@ -241,7 +241,8 @@ def unlock(
         bound_id, ciphers, current, has_plain=has_plain, topic_key=topic_key
     )
     if change is not None:
-        database.write(partial(change, database_keys))
+        # a full disk must not stop the opening, because only an open store can delete
+        database.write(partial(change, database_keys), frees=True)
     return database_keys
 
 

@@ -224,12 +224,12 @@ async def test_a_row_that_does_not_open_is_counted_and_stays_damaged(files: File
     steps = await to_the_end(store)
     assert sum(step.unreadable for step in steps) == 1
     assert await store.store.check() == ["the block of 3 is damaged"]
-    await store.store.close()
+    await store.stop()
     files.keyring = Keyring([NEW])
     store = files.store()
     await store.open()
     assert await store.store.check() == ["the block of 3 is damaged"]
-    await store.store.close()
+    await store.stop()
 
 
 async def test_a_third_key_may_come_before_the_second_one_is_everywhere(files: Files) -> None:
@@ -269,3 +269,16 @@ async def test_sealing_a_store_later_leaves_nothing_in_clear_in_sqlite(files: Fi
     await store.stop()
     if files.kind == "sqlite":
         assert secret not in raw_bytes(files)
+
+
+async def test_a_new_key_does_not_keep_a_store_on_a_full_disk_from_opening(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = files.store()
+    await store.open()
+    await store.stop()
+    monkeypatch.setattr(SqliteDatabase, "_free_space", lambda _: (True, True))
+    store = replace(files, keyring=BOTH).store()
+    await store.open()
+    await store.stop()
+    assert ids(files) == [OLD.id, NEW.id]
