@@ -1,6 +1,7 @@
 """`Commander` and `AsyncCommander`: each command is sent once, and no outcome is false."""
 
 import asyncio
+import json
 import select
 import socket
 import sqlite3
@@ -17,7 +18,8 @@ import yaml
 
 from broker_ext import wire
 from broker_ext.client import AsyncCommander, Commander, JournalError, Refused, commanding
-from broker_ext.client.journal import CommandJournal
+from broker_ext.client.journal import CommandJournal, OutgoingCommand
+from broker_ext.shards.home import home_of
 from interop.devices import Device, running
 from interop.test_checked_resume import command
 from tests.broker_ext.cli.processes import serving
@@ -314,3 +316,20 @@ def test_the_programs_of_the_manual_are_as_printed(port):
     with broker(port):
         run = [sys.executable, "-c", program.replace("1883", str(port))]
         assert subprocess.check_output(run, timeout=PATIENCE_S) == b"dropped (no_subscriber)\n"
+
+
+@pytest.mark.parametrize("shard", range(3))
+def test_the_gap_of_a_shard_leaves_the_commands_for_the_others_pending(shard):
+    devices = ["follower-1", *(f"device-{number}" for number in range(12))]
+    event = {"event": "gap", "at_ms": 0, "client_id": None, "shard": shard, "shards": 3}
+    gap = mqtt.MQTTMessage(topic=b"$events/gap/")
+    gap.payload = json.dumps(event).encode()
+    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "backend", protocol=mqtt.MQTTv5)
+    ended = []
+    with closing(CommandJournal("commands.db", ended.append)) as journal, journal.transaction():
+        for packet_id, device in enumerate([*devices, "$share/g/cmd/jobs"], 1):
+            journal.add(OutgoingCommand(device, device, "cmd", b"", None))
+            journal.mark_sent(device, packet_id)
+        commanding.Commanding(client, journal)._take_message(gap)
+    at_home = {device for device in devices if home_of(device.encode(), 3) == shard}
+    assert {status.device for status in ended} == at_home | {"$share/g/cmd/jobs"}

@@ -16,6 +16,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
+from zlib import crc32
 
 from paho.mqtt.client import Client, ConnectFlags, MQTTMessage
 from paho.mqtt.properties import Properties
@@ -208,7 +209,11 @@ class Commanding:
         self._read_until = event["at_ms"] / 1000
         kind, subscriber = event["event"], event.get("client_id")
         correlation = getattr(message.properties, "CorrelationData", None)
-        if kind == "gap" and "topic" not in event:  # else it is about one message
+        if kind == "gap" and "shard" in event:
+            for command_id, device in self._journal.awaited():
+                if _may_be_on(device, event["shard"], event["shards"]):
+                    self._journal.end(command_id, CommandState.UNKNOWN, "gap")
+        elif kind == "gap" and "topic" not in event:  # else it is about one message
             self._journal.give_up("gap", None if subscriber == self._publisher else subscriber)
         elif kind == "disconnected":
             if (event["reason"], event.get("session")) == ("crash", "transient"):
@@ -227,6 +232,12 @@ class Commanding:
             event.get("reason", ""),
             event.get("in_flight", False),
         )
+
+
+def _may_be_on(device: str, shard: int, shards: int) -> bool:
+    """Return whether a shard may have a subscriber. Groups and bridges have no hashed home."""
+    home = 0 if device.startswith("follower") else crc32(device.encode()) % shards
+    return home == shard or device.startswith("$")
 
 
 def _publish(command: OutgoingCommand, packet_id: int, *, is_repeated: bool) -> wire.Publish:

@@ -195,6 +195,11 @@ class CommandJournal:
         where, values = ("", ()) if device is None else (" AND device = ?", (device,))
         self._end(f"was_sent AND state = 'pending'{where}", values, CommandState.UNKNOWN, reason)
 
+    def awaited(self) -> list[tuple[str, str]]:
+        """Return the id and the device of each command that was sent, and has no outcome."""
+        query = "SELECT id, device FROM commands WHERE was_sent AND state = 'pending'"
+        return self._db.execute(query).fetchall()
+
     def give_up_expired(self, before: float, reason: str) -> None:
         """Stop waiting for the receipts of commands that expired before this time."""
         where = "state = 'pending' AND expires_at < ? AND was_sent"
