@@ -26,7 +26,14 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate, NoBroker, OperationRefused
 from broker_ext.cli.options import StoreOptions
 from broker_ext.shards.backups import back_up_shards, restore_shard, restore_shards, shard_at
-from broker_ext.shards.directory import LABEL, has_log, read_label, read_manifest, shard_directory
+from broker_ext.shards.directory import (
+    LABEL,
+    has_log,
+    has_store,
+    read_label,
+    read_manifest,
+    shard_directory,
+)
 from broker_ext.shards.layout import must_not_be_sharded, shards_in
 from storage.api.errors import (
     StoreError,
@@ -90,12 +97,16 @@ def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
 
     with as_one_line():
         shards = shards_in(store.data)
+        empty = [shard for shard in shards if not has_store(shard)]
         if shards:
             copies = back_up_shards(store.data, target, copy, partial(catch_up, shards))
         else:
             catch_up([store.data] if read_label(store.data) else [])
             copies = [copy(store.data, target)]
     for data, (manifest, violations) in zip(shards or [store.data], copies, strict=True):
+        if data in empty:
+            typer.echo(f"{data} has no store: the backup has an empty one, without its sessions")
+            continue
         checked = "not checked" if manifest.violations < 0 else "damaged" if violations else "sound"
         if data in behind:
             checked += f", but may lack messages that only the shared log has: {behind[data]}"
@@ -109,7 +120,7 @@ def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
         typer.echo("what is damaged in the copy is damaged in the store: see `check --repair`")
     if shards and behind:
         typer.echo("for a complete backup, wait until all shards are up, or stop the broker")
-    return not (is_damaged or (shards and behind))  # one shard alone never has the log
+    return not (is_damaged or empty or (shards and behind))  # one shard alone never has the log
 
 
 def _why_behind(shard: Path) -> str:

@@ -12,10 +12,11 @@ of one: it builds the new files in it, and sets the old ones aside in it.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, TypeVar
 
 import msgspec
@@ -28,6 +29,7 @@ from broker_ext.shards.directory import (
     WORKSPACE,
     Label,
     ShardsManifest,
+    has_store,
     read_label,
     read_manifest,
     shard_directory,
@@ -35,9 +37,11 @@ from broker_ext.shards.directory import (
 )
 from broker_ext.shards.layout import describe, label_of, mark_unfinished, shards_in
 from broker_ext.shards.log_copy import back_up_log, restore_log
+from broker_ext.shards.rows import POSITION, LogPosition
 from storage.api.errors import StoreUnusable
-from storage.disk.identity import Sidecar
+from storage.disk.identity import Sidecar, new_identity
 from storage.disk.ownership import open_own
+from storage.engine import states
 from storage.maintenance import backup
 from storage.maintenance.files import (
     Step,
@@ -48,8 +52,11 @@ from storage.maintenance.files import (
     locked,
     make_directory_for,
     must_not_be_a_backup,
+    open_database,
     sidecar_file,
 )
+from storage.rows.kv import WriteTxn
+from storage.rows.meta import Ends
 from storage.system.files import make_directory, rename, sync_directory, write_file
 
 T = TypeVar("T")
@@ -70,9 +77,37 @@ def back_up_shards(
     with backup.building_backup(target) as building:
         if not back_up_log(data, building):
             without_log()
-        results = [back_up(shard, building / shard.name) for shard in shards]
+        results = []
+        for shard in shards:
+            with _or_empty(shard, shards, building) as source:
+                results.append(back_up(source, building / shard.name))
         write_file(building / MANIFEST, (data / MANIFEST).read_bytes())
     return results
+
+
+@contextmanager
+def _or_empty(shard: Path, shards: list[Path], scratch: Path) -> Iterator[Path]:
+    """Give a shard's directory or, if its disk is new, one with an empty store in its place."""
+    model = next(filter(has_store, shards), None)
+    if has_store(shard) or model is None:
+        yield shard
+        return
+    manifest, kind = read_manifest(shard.parent), kind_in(model)
+    assert manifest is not None, "it has shards"
+    label = label_of(manifest, shards.index(shard))
+
+    def first(txn: WriteTxn) -> None:
+        new_identity().write(txn)
+        Ends().write(txn)
+        # of no log and no generation, so the shard counts as restored and asks the others
+        states.put(txn, POSITION.put(LogPosition(label.index, label.count, "", "")))
+
+    with TemporaryDirectory(dir=scratch) as name:
+        empty = Path(name)
+        with closing(open_database(database_file(empty, kind), kind, create=True)) as database:
+            database.write(first)
+        _write(empty / LABEL, label)
+        yield empty
 
 
 def shard_at(data: Path) -> Label | None:

@@ -174,12 +174,12 @@ def _check_shard(data: Path, manifest: ShardsManifest, index: int, *, is_replica
 def _check_new(data: Path) -> None:
     if (label := read_label(data)) is not None:
         raise _refusal(data, _only_a_shard(label))
-    if _has_store(data):
+    if has_store(data):
         raise _refusal(
             data, "its store has no shards: serve it without, or run `amqtt-durable split` first"
         )
     for directory in sorted(data.glob("shard-*")):
-        if _has_store(directory):
+        if has_store(directory):
             raise _refusal(data, f"{directory.name} has a store, but {MANIFEST} is missing")
 
 
@@ -203,7 +203,8 @@ def _only_a_shard(label: Label) -> str:
     )
 
 
-def _has_store(directory: Path) -> bool:
+def has_store(directory: Path) -> bool:
+    """Return whether a directory has a database. Raises StoreUnusable."""
     try:
         return any((directory / name).exists() for name in FILES.values())
     except OSError as error:

@@ -78,6 +78,20 @@ async def test_a_backup_says_that_it_lacks_what_a_shard_that_is_down_has_not_sto
     )
 
 
+async def test_what_is_left_beside_an_empty_directory_is_backed_up_and_restored(tmp_path, data):
+    shutil.rmtree(data / "shard-0")
+    (data / "shard-0").mkdir()
+    said = await command("backup", "--data", data, tmp_path / "backup", code=1)
+    assert "shard-0 has no store" in said
+    assert not list((data / "shard-0").iterdir())
+    await command("restore", tmp_path / "backup", "--data", data, "--force")
+    async with opened(data / "shard-0") as (store, found):
+        position, _ = await read_position(store, set(found.states))
+        assert position.generation != found.log.generation  # so it starts as a restored shard
+    await command("check", "--data", data)
+    await must_resume(data, 2, only=1, **UNCHECKED)
+
+
 @pytest.fixture
 def _mount_points(monkeypatch, data):
     """No file can leave the directory of a shard or of the log, and these cannot be renamed."""
