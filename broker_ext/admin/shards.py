@@ -91,8 +91,6 @@ async def shard_give_up(broker: Broker, *, shard: int) -> GivenUp:
     """
     own = _shard_of(broker)
     check_shard(shard, own.count)
-    if shard == 0:
-        raise OperationRefused(409, "shard 0 cannot be given up: it has the sinks and bridges")
     try:
         await own.give_up(shard)
     except ValueError:

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, TypeAlias
 
 from broker_ext.config.validation import (
     Bytes,
+    Seconds,
     ValueFormat,
     check_number,
     option_types,
@@ -30,6 +31,8 @@ class ShardSettings:
     index: the shard that this process is. None = it is the supervisor, which sets this for each.
     servers: the URLs of NATS, which the supervisor sets. In a cluster, ``cluster.servers`` count. A
         URL may contain a password, so the repr leaves them out.
+    give_up_after: how long a shard may store nothing before it is given up, if the log is full.
+        0 = for ever.
     """
 
     count: int
@@ -37,12 +40,14 @@ class ShardSettings:
     log_max_bytes: Bytes = 1 << 30
     index: int | None = None
     servers: tuple[str, ...] = field(default=(), repr=False)
+    give_up_after: Seconds = 60.0
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
         check_number("count", self.count, 2, SHARDS_MAX)
         check_number("port_step", self.port_step, 0, 10_000)
         check_number("log_max_bytes", self.log_max_bytes, LOG_BYTES_MIN, None)
+        check_number("give_up_after", self.give_up_after, 0, None)
         if self.index is not None:
             check_number("index", self.index, 0, self.count - 1)
 

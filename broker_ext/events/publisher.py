@@ -166,14 +166,15 @@ class EventPublisher:
 
     # ------------------------------------------------------------------------------------ gaps
 
-    def gap(self, name: bytes, reason: str, messages: int = 0) -> None:
+    def gap(self, name: bytes, reason: str, messages: int = 0, **more: object) -> None:
         """Say that a subscriber has lost messages, whose receipts may be missing.
 
         name: b"" = any subscriber.
         messages: how many, 0 = that is not known.
+        more: further fields.
         """
         name = subscriber_name(name)
-        fields = {"client_id": text_of(name) or None, "reason": reason}
+        fields = {"client_id": text_of(name) or None, "reason": reason, **more}
         self.add("gap", name, {**fields, "messages": messages or None, "ended": True})
 
     def _trouble(self) -> str:

@@ -40,7 +40,9 @@ from storage.api import (
     Erase,
     LogState,
     Position,
+    Subscribe,
     Subscription,
+    Unsubscribe,
 )
 from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, StoreError
 from storage.topics.filters import covers
@@ -192,6 +194,20 @@ class History:
             self.router.follow(subscription.filter, 1)
         if not self._kept:
             await committer.apply(Discard(self._consumer_id, _INCARNATION))
+
+    async def note_gap(self) -> None:
+        """Refuse every position so far: messages have gone past the history. Raises StoreError."""
+        if not self._kept:
+            return
+        await self._use_up_offset()
+        owner, head = (self._consumer_id, _INCARNATION), self.committer.last
+        self._kept = tuple(Subscription(old.filter, 2, head) for old in self._kept)
+        begun = self.committer.begin
+        await asyncio.gather(
+            begun(Advance(*owner, cursor=head, checkpoint=True)),
+            begun(Unsubscribe(*owner, tuple(one.filter for one in self._kept))),
+            begun(Subscribe(*owner, self._kept)),
+        )
 
     async def _use_up_offset(self) -> None:
         """Move the head past every position that a reader can have. Raises StoreError."""

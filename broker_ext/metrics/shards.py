@@ -9,7 +9,7 @@ class ShardState(NamedTuple):
     """One shard, as another one knows it.
 
     state: "starting" until it serves clients. "stalled" while its store takes no messages, so that
-        it does not read the log. "down" if it is silent. "given-up" after an operator's command.
+        it does not read the log. "down" if it is silent. "given-up" if the log is not kept for it.
     connections: its connected clients.
     load: the share of one core that its process has used lately, from 0 to 1 and a little more.
     lag: the records of the log that it has not read.
@@ -63,6 +63,6 @@ class ShardView(Protocol):
         """Stop keeping the log for a shard that is down, or is stalled and pins the log. If it
         returns and misses a record, its sessions are reset (410).
 
-        Raises ValueError for shard 0 and for a shard in another state, StoreUnavailable.
+        Raises ValueError for a shard in another state, StoreUnavailable.
         """
         ...

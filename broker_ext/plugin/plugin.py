@@ -327,6 +327,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             keys=lambda: disk.keyring,
             sync=None if is_synced else disk.sync,
             give_way=restart_process,
+            is_rekeying=lambda: bool(self._rekeying and self._rekeying.progress.state == "running"),
         )
 
     def _take_over(self, broker: Broker, access: AccessControl) -> None:

@@ -15,9 +15,9 @@ from broker_ext.broker import Broker
 from broker_ext.shards.delivery import LogDelivery
 from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.outgoing import OutgoingRows
-from broker_ext.shards.passed_over import GIVEN_UP, record_group_losses
+from broker_ext.shards.passed_over import GIVEN_UP, record_losses
 from broker_ext.shards.polls import Polls
-from broker_ext.shards.records import LAST, Contents, RecordCodec, RecordHeader
+from broker_ext.shards.records import Contents, RecordCodec, RecordHeader
 from broker_ext.shards.seats import SeatTable
 from broker_ext.shards.writer import SharedLogWriter
 from storage.api import RETAINED, Advance, Outcome
@@ -38,7 +38,6 @@ class RecordEffects:
     retained_limits: likewise. It is replaced, not changed.
     has_fenced: a record of this process is in the log, so no earlier process can write.
     on_moved: is called after each record, with whether it has changed the seats.
-    on_given_up: is called with a shard that is given up.
     on_fatal: is called with the reason why the shard cannot go on. Nothing may be committed then.
     """
 
@@ -57,14 +56,13 @@ class RecordEffects:
     _own_read: int = 0
     """Like ``own_through``, but it may be a fragment."""
     on_moved: Callable[[bool], None] = field(init=False)
-    on_given_up: Callable[[int], None] = field(init=False)
     on_fatal: Callable[[str], None] = field(init=False)
 
     def take(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
         with self._applying(number):
             is_own = header.shard == self.codec.shard
             is_unapplied = is_own and self._is_unapplied(number)
-            if is_unapplied and self._ends_shard(header, contents):
+            if is_unapplied and self._ends_shard(header):
                 return
             changed = set() if contents is None else self._apply(number, header, contents)
             self.on_moved(bool(changed))
@@ -76,7 +74,7 @@ class RecordEffects:
     def take_ahead(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
         """Apply the next record of this shard as its writer. The reader has not come to it."""
         with self._applying(number):
-            if self._is_unapplied(number) and not self._ends_shard(header, contents):
+            if self._is_unapplied(number) and not self._ends_shard(header):
                 self.on_moved(False)
                 self._take_own(number, header, contents)
 
@@ -98,16 +96,12 @@ class RecordEffects:
     def _is_unapplied(self, number: int) -> bool:
         return number > self.own_through and number > self._own_read
 
-    def _ends_shard(self, header: RecordHeader, contents: Contents | None) -> bool:
+    def _ends_shard(self, header: RecordHeader) -> bool:
         """End the shard if it cannot go on after a record of its own. Returns whether it has."""
-        is_of_this_process = header.mark == self.codec.mark
-        if not is_of_this_process and self.has_fenced:
+        is_replaced = header.mark != self.codec.mark and self.has_fenced
+        if is_replaced:
             self.on_fatal("another process writes for it")
-        elif is_of_this_process and contents is None and header.flags & LAST:
-            self.on_fatal("it was given up in the middle of a large message")
-        else:
-            return False
-        return True
+        return is_replaced
 
     def _apply(self, number: int, header: RecordHeader, contents: Contents) -> set[bytes]:
         """Do what every shard does. Returns the groups whose seats have changed."""
@@ -116,9 +110,8 @@ class RecordEffects:
         self.joined |= 1 << header.shard
         if (limit := contents.retained_bytes_max) is not None:
             self.limit_retained(self.retained_limits | {header.shard: limit})
-        if self.codec.shard == 0:  # one shard is enough, and this one is never given up
-            for shard in contents.given_up:
-                record_group_losses(self.broker, self.table.groups_of(shard), GIVEN_UP)
+        for shard in contents.given_up if is_own else ():  # a second verdict finds no seats
+            record_losses(self.broker, self.table.groups_of(shard), GIVEN_UP)
         if contents.starts or contents.seats or contents.silent or contents.given_up:
             changed = self.table.apply(header.shard, contents)
         if contents.polled or contents.answers:
@@ -130,8 +123,8 @@ class RecordEffects:
             for message in contents.messages:
                 if message[2] & RETAINED:
                     self.broker.wills.predates_outage(message[0])
-        if contents.silent or contents.given_up:
-            self._apply_verdicts(contents)
+        if self.codec.shard in contents.silent or self.codec.shard in contents.given_up:
+            self.groups.presumed_down()
         if contents.padding and not is_own:
             self.writer.next()
         return changed
@@ -165,9 +158,3 @@ class RecordEffects:
         for (consumer_id, incarnation), received in offline.items():
             op = Advance(consumer_id, incarnation, received=received)
             self.broker.committer.submit(op, _ignore)
-
-    def _apply_verdicts(self, contents: Contents) -> None:
-        for shard in contents.given_up:
-            self.on_given_up(shard)
-        if self.codec.shard in (*contents.silent, *contents.given_up):
-            self.groups.presumed_down()

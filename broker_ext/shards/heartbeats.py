@@ -32,6 +32,7 @@ class ShardHeartbeat(msgspec.Struct, frozen=True):
     needs: the first record that has to stay for it, whatever happens to its machine.
     load: see ``ShardState``.
     history_bytes: the size of its history.
+    freshness: while it is lost, its stored position and the number of its retained messages.
     """
 
     shard: int
@@ -41,6 +42,7 @@ class ShardHeartbeat(msgspec.Struct, frozen=True):
     connections: int
     load: float
     history_bytes: int = 0
+    freshness: tuple[int, int] = (0, 0)
 
 
 _decode: Final = msgspec.msgpack.Decoder(ShardHeartbeat).decode
@@ -50,20 +52,22 @@ class ShardWatch:
     """The last heartbeat of each shard, this one's too.
 
     count: how many shards there are.
-    given_up: the shards that an operator has given up.
+    given_up: the shards that are given up (``giving_up``).
     last: the highest number of a record that any shard is known to have read.
     """
 
     def __init__(self, count: int) -> None:
         self.given_up: frozenset[int] = frozenset()
         self.last = 0
-        self._count = count
+        self.count = count
         self._loop = asyncio.get_running_loop()
         self._heard: dict[int, tuple[ShardHeartbeat, float]] = {}
         self._ends: deque[tuple[int, float]] = deque(maxlen=SAMPLES_MAX)
         """The end of the log, and when it was first seen."""
         self._listening_since_s = self._own_s = self._loop.time()
         self._woke_s = 0.0
+        self._pins: dict[int, tuple[int, float]] = {}
+        """Shard -> the first record that it needs, and since when that is not the last one."""
 
     async def heard(self, message: Msg) -> None:
         """Take a heartbeat from NATS."""
@@ -71,7 +75,7 @@ class ShardWatch:
             heartbeat = _decode(message.data)
         except msgspec.DecodeError:  # an empty one only tries the permission
             return
-        if 0 <= heartbeat.shard < self._count:
+        if 0 <= heartbeat.shard < self.count:
             self.note(heartbeat)
 
     def note(self, heartbeat: ShardHeartbeat) -> None:
@@ -94,6 +98,28 @@ class ShardWatch:
         self.last = max(self.last, known)
         if not self._ends or self._ends[-1][0] < self.last:
             self._ends.append((self.last, now_s))
+        for shard in range(self.count):
+            needs = self._heard[shard][0].needs if shard in self._heard else 0
+            if shard not in self._pins or needs != self._pins[shard][0] or needs >= self.last:
+                self._pins[shard] = needs, now_s
+
+    def pinned_s(self, shard: int) -> float:
+        """Return for how long a shard has been heard to release no record, although it could."""
+        now_s = self._loop.time()
+        _, since_s = self._pins.get(shard, (0, now_s))
+        return now_s - max(since_s, self._listening_since_s, self.woke_s)
+
+    def at(self, shard: int) -> int:
+        """Return the last record that a shard was heard to have read, or 0."""
+        return self._heard[shard][0].at if shard in self._heard else 0
+
+    def fresher_than(self, own: int, freshness: tuple[int, int]) -> list[int]:
+        """Return the lost shards that have newer retained messages. The lower number wins a tie."""
+        return [
+            shard
+            for shard, (one, _) in self._heard.items()
+            if self.phase(shard) == "lost" and (one.freshness, -shard) > (freshness, -own)
+        ]
 
     @property
     def woke_s(self) -> float:
@@ -113,6 +139,14 @@ class ShardWatch:
         has_listened = self._loop.time() - self._listening_since_s > SILENT_S
         return phase == "stopped" or (phase is None and has_listened)
 
+    def is_sick(self, shard: int) -> bool:
+        """Return whether a shard does not read the log, so that it may be given up."""
+        # one that refuses to start is heard at each attempt
+        if self.is_down(shard) or self.phase(shard) == "lost":
+            return True
+        # on a full log all shards are stalled, but only a sick one pins it
+        return self.phase(shard) == "stalled" and self.state(shard).pins_log
+
     def is_left_behind(self, shard: int) -> bool:
         """Return whether nothing waits for a shard: it is given up, and does not read the log."""
         return shard in self.given_up and (self.is_down(shard) or self.phase(shard) == "stalled")
@@ -121,7 +155,8 @@ class ShardWatch:
         """Return the size that the histories of some shards had when they were last heard."""
         return sum(self._heard[shard][0].history_bytes for shard in shards if shard in self._heard)
 
-    def _needs(self, shard: int) -> int:
+    def needs(self, shard: int) -> int:
+        """Return the first record that is kept for a shard."""
         if self.is_left_behind(shard):
             return self.last + 1
         return self._heard[shard][0].needs if shard in self._heard else 0
@@ -129,7 +164,7 @@ class ShardWatch:
     @property
     def needed_from(self) -> int:
         """The first record that some shard may still need."""
-        return min(map(self._needs, range(self._count)))
+        return min(map(self.needs, range(self.count)))
 
     def _age_s(self, at: int) -> float:
         """Return for how long the record after this one has been there."""
@@ -150,7 +185,7 @@ class ShardWatch:
         """Return a shard as operators see it."""
         heartbeat, _ = self._heard.get(shard, (ShardHeartbeat(shard, "lost", 0, 0, 0, 0.0), 0.0))
         phase = self.phase(shard)
-        needs, lag = self._needs(shard), self.last - heartbeat.at
+        needs, lag = self.needs(shard), self.last - heartbeat.at
         # a shard always needs the record that it is at
         pins_log = needs <= self.last and self._age_s(needs) > BEHIND_S
         lag_s = round(self._age_s(heartbeat.at), 1)

@@ -10,7 +10,7 @@ If the log does not have the position:
 | the store | what happens |
 |---|---|
 | has another generation than its position (restored) | it takes the position of another shard |
-| belongs to a shard that an operator has given up | likewise, and its sessions are reset (410) |
+| belongs to a shard that is given up (``giving_up``) | likewise, and its sessions are reset (410) |
 | any other | the shard refuses to start |
 
 A shard that is given up serves only after a start that has read the log to its end. On a
@@ -36,15 +36,12 @@ from broker_ext.metrics.shards import SharedLogState
 from broker_ext.shards.ahead import LookAhead
 from broker_ext.shards.bypass import Bypass
 from broker_ext.shards.disk_share import fit_limit, history_bytes
+from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.shards.effects import RecordEffects
+from broker_ext.shards.giving_up import AbsentShards
 from broker_ext.shards.heartbeats import HEARTBEAT_S, SILENT_S, Phase, ShardHeartbeat, ShardWatch
 from broker_ext.shards.pacing import CatchUpPace
-from broker_ext.shards.passed_over import (
-    GIVEN_UP,
-    RESTORED,
-    record_group_losses,
-    tell_receipts_missing,
-)
+from broker_ext.shards.passed_over import GIVEN_UP, RESTORED, record_own_losses
 from broker_ext.shards.position import PositionKeeper, read_position
 from broker_ext.shards.reader import LogGap, SharedLogReader
 from broker_ext.shards.receipt_room import ReceiptRoom
@@ -52,7 +49,7 @@ from broker_ext.shards.records import HEADER_BYTES
 from broker_ext.shards.rejoin import StateExchange
 from broker_ext.shards.rows import LogPosition
 from broker_ext.shards.scrubbing import scrub
-from broker_ext.shards.seats import Seats, without_connections
+from broker_ext.shards.seats import Seats
 from broker_ext.shards.stream import RESTORE_IT, SharedStream, SharedStreamState
 from broker_ext.shards.subjects import SharedSubjects
 from storage.api import is_client
@@ -108,6 +105,7 @@ class LogMembership:
         bypass: Bypass,
         keys: set[bytes],
         sync: Callable[[], Awaitable[None]] | None,
+        disk: DiskWatch,
         give_way: Callable[[], None],
     ) -> None:
         broker = self._broker = effects.broker
@@ -118,6 +116,7 @@ class LogMembership:
         self._writer = effects.writer
         self._bypass = bypass
         self._keys = keys
+        self._disk = disk
         self._give_way = give_way
         self.watch = ShardWatch(self._options.count)
         self._keeper = PositionKeeper(broker.committer, effects.table, self._position, sync)
@@ -129,7 +128,10 @@ class LogMembership:
         self._generation = broker.opened.log.generation
         """The generation that the position is written with."""
         self._has_stopped = self._was_given_up = False
+        self._freshness = 0, 0
+        """See ``ShardHeartbeat``."""
         self._trimmed_below = 0
+        self._is_resized = False
         self._looked_s = 0.0
         """When the last question about the log was asked that has got an answer."""
         self._unanswered = 0
@@ -156,7 +158,7 @@ class LogMembership:
         reader = SharedLogReader(stream, effects.codec, broker.committer, effects, pace)
         self._reader, self._ahead = reader, LookAhead(stream, reader, effects)
         reader.on_left = self._ahead.pushed
-        effects.on_given_up = reader.forget_fragments
+        self._absent = AbsentShards(stream, reader, effects, self.watch, options.give_up_after)
         self._writer.on_stored = reader.note_stored
         self._exchange = StateExchange(stream, effects.codec, broker.retained, self._state)
         self._receipt_room = ReceiptRoom(broker, stream, reader, effects.outgoing, self.watch)
@@ -197,13 +199,14 @@ class LogMembership:
         """Read the log to its end, and fence the shard's last process. Raises StoreError."""
         stream, effects = self._connected, self._effects
         await effects.polls.load(self._keys)
+        self._freshness = self._stored.at if self._stored else 0, len(self._broker.retained)
         self._every(TICK_S, self._tick)
         self._every(SAVE_S, self._save)
         self._every(TRIM_S, self._trim)
         try:
             try:
                 await self._continue()
-            finally:  # no sooner: if all others say "lost", a restored shard 0 takes nobody's state
+            finally:  # no sooner: if all say "lost", the freshest one takes nobody's state
                 self._every(HEARTBEAT_S, self._beat)
             # these learn only at the end of the log whether they can serve from their position
             is_new = bool(self._not_joined())
@@ -216,7 +219,7 @@ class LogMembership:
         self._tasks.spawn(self._read())
         self._tasks.spawn(self._ahead.run())
         effects.groups.is_stalled = self._reader.is_stalled
-        first = self._writer.start(stream, await _patiently(stream.last_own))
+        first = self._writer.start(stream, await _patiently(lambda: stream.last_of(self._index)))
         first.contents.starts = True
         first.contents.retained_bytes_max = self._broker.settings.max_retained_bytes
         effects.groups.start(first.contents)
@@ -238,6 +241,8 @@ class LogMembership:
     async def _continue(self) -> None:
         """Go to the stored position. Raises LogGap if it is not one of this log."""
         stored = self._stored
+        if stored is None and self._is_restored and not self._log.last:
+            raise LogGap("it is new, and other shards may have newer retained messages")
         if stored is not None:
             if stored.log_id != self._log.id:
                 raise LogGap("it is not the log that this shard has read")
@@ -278,17 +283,20 @@ class LogMembership:
                 self._keeper.moved()
                 await self._broker.committer.barrier()
             await self._beat()  # so that it can be given up at once
-            give_up = f"; or run `shards --give-up {self._index}` while the other shards serve"
             raise self._connected.unusable(
                 f"{gap}, so shard {self._index} may have missed messages: put its own directory and"
-                f" log back; or {RESTORE_IT}{give_up if self._index else ''}"
+                f" log back; or {RESTORE_IT}; or run `shards --give-up {self._index}` while the"
+                " other shards serve"
             )
         log.warning("the shared log cannot update this shard (%s): it joins at the end", gap)
-        if is_given_up:
-            await self._reset_sessions()
+        must_reset = is_given_up
         while True:
             try:
-                await self._take_position()
+                position, seats = await self._fetch_state()
+                if must_reset:  # no sooner: their wills must meet the newer retained messages
+                    await self._reset_sessions()
+                    must_reset = False
+                await self._take_position(position, seats)
                 await self._read_to_end()
             except (StoreUnavailable, LogGap) as error:
                 self._phase = "lost"
@@ -307,25 +315,30 @@ class LogMembership:
             clients = (one.client_id for one in page if is_client(one.client_id))
             await asyncio.gather(*(broker.registry.reset(one, finding) for one in clients))
 
-    async def _take_position(self) -> None:
-        """Raises StoreUnavailable."""
+    async def _fetch_state(self) -> tuple[LogPosition, Seats]:
+        """Take the retained messages of another shard. Returns its position and seats.
+
+        Raises StoreUnavailable.
+        """
         await self._wait_for_shards(
             "to get a position from one of them", self._awaited_for_position
         )
-        donors = self._donors()
-        if donors:
-            position, seats = await self._exchange.take_from(donors[0])
-        else:  # all shards were restored, so none has served on this log since
-            last = (await self._connected.state()).last
-            digest = (last and await self._connected.record(last)) or b""
-            position, seats = LogPosition(0, 0, "", "", last, digest[:HEADER_BYTES], last + 1), {}
-        self._effects.table.replace(seats)
-        self._seek(position)
-        self._effects.polls.passed_over(position.at)
+        if donors := self._donors():
+            return await self._exchange.take_from(donors[0])
+        # all shards were restored, so none has served on this log since
+        last = (await self._connected.state()).last
+        digest = (last and await self._connected.record(last)) or b""
+        return LogPosition(0, 0, "", "", last, digest[:HEADER_BYTES], last + 1), {}
+
+    async def _take_position(self, position: LogPosition, seats: Seats) -> None:
+        """Raises StoreError."""
+        table = self._effects.table
+        table.replace(seats)
         if position.joined >> self._index & 1:  # else the log has had nothing for it
             reason = GIVEN_UP if self._was_given_up else RESTORED
-            record_group_losses(self._broker, self._effects.table.groups_of(self._index), reason)
-            tell_receipts_missing(self._broker, reason)
+            await record_own_losses(self._broker, table.groups_of(self._index), reason)
+        self._seek(position)
+        self._effects.polls.passed_over(position.at)
         self._keeper.has_new_seats = True
         self._phase = "starting"
 
@@ -337,12 +350,12 @@ class LogMembership:
         return [n for phase in phases for n in self._others() if self.watch.phase(n) == phase]
 
     def _awaited_for_position(self) -> list[int]:
-        """Return the shards to wait for. If no shard has a position, shard 0 begins."""
+        """Return the shards to wait for. If no shard has a position, the freshest one begins."""
         if self._donors():
             return []
         others = [shard for shard in self._others() if shard not in self.watch.given_up]
         unknown = [shard for shard in others if self.watch.phase(shard) != "lost"]
-        return unknown or ([0] if self._index else [])
+        return unknown or self.watch.fresher_than(self._index, self._freshness)
 
     def _not_joined(self) -> list[int]:
         joined, given_up = self._effects.joined, self.watch.given_up
@@ -401,6 +414,10 @@ class LogMembership:
         self._tasks.spawn(run())
 
     async def _tick(self) -> None:
+        self._disk.look(TICK_S)
+        self._reader.is_disk_late = self._disk.is_late
+        if self._disk.has_hung and not self._reader.is_halted:
+            self._end("its disk hangs")
         await self._connected.follow()
         self._writer.send_again_if_due()
         self._reader.look_again_if_idle()
@@ -425,6 +442,7 @@ class LogMembership:
             connections,
             round(load, 2),
             history_bytes(self._broker),
+            self._freshness,
         )
         fit_limit(self._broker, self._options.count, watch.history_bytes(self._others()))
         watch.note_own(own, reader.known, hears=stream.is_connected)
@@ -435,22 +453,8 @@ class LogMembership:
             self._effects.groups.is_stalled = reader.is_stalled
             self._effects.groups.look()
             self._effects.polls.give_up(filter(watch.is_left_behind, watch.given_up))
-            self._unseat_absent()
+            self._absent.unseat()
             self._report_trouble()
-
-    def _unseat_absent(self) -> None:
-        """Have the members of a shard that is down get no more messages of groups."""
-        table, watch = self._effects.table, self.watch
-        for shard in filter(watch.is_down, self._others()):
-            seats = [table.seat(name, shard) for name in table.groups_of(shard)]
-            if shard in watch.given_up and (seats or self._reader.awaits_fragments(shard)):
-                verdicts = self._writer.next().contents.given_up
-            elif any(seat != without_connections(seat) for seat in seats):
-                verdicts = self._writer.next().contents.silent
-            else:
-                continue
-            if shard not in verdicts:
-                verdicts.append(shard)
 
     def _report_trouble(self) -> None:
         trouble, before = self._trouble, self._reported_trouble
@@ -464,7 +468,9 @@ class LogMembership:
 
     async def _save(self) -> None:
         self._keeper.save()
-        await self._keeper.update_needs()
+        with self._disk.waiting():
+            await self._broker.committer.barrier()
+            await self._keeper.update_needs()
 
     async def _look_at_log(self) -> None:
         """End the shard if the log is not kept for it any more. Raises StoreUnavailable."""
@@ -479,7 +485,7 @@ class LogMembership:
         if state.id != self._log.id or state.last < at:
             why = "the shared log was replaced"
         elif was_up and self._index in state.given_up:
-            why = "an operator has given it up, so it may have missed messages"
+            why = "it is given up, so it may have missed messages"
         else:
             self._log, self.watch.given_up, self._looked_s = state, state.given_up, asked_s
             self._reader.note_stored(state.last)
@@ -490,16 +496,24 @@ class LogMembership:
 
     async def confirm(self) -> None:
         """Make sure that the shard was not given up while it hung. Raises StoreUnavailable."""
-        if self._index and self.watch.woke_s > self._looked_s:  # shard 0 never is
+        if self.watch.woke_s > self._looked_s:
             await self._look_at_log()
 
     async def _trim(self) -> None:
         """Delete this shard's records that no shard needs. Its last one is the fence, and stays."""
         await self._look_at_log()
-        below = min(self.watch.needed_from, self._writer.last or await self._connected.last_own())
+        stream, wanted = self._connected, self._options.log_max_bytes
+        if self._phase == "up":
+            await self._absent.free_log(self._log)
+        below = min(self.watch.needed_from, self._writer.last or await stream.last_of(self._index))
         if below > max(self._trimmed_below, 1):
-            await self._connected.trim(below)
+            await self._absent.note_trim(below)
+            await stream.trim(self._index, below)
             self._trimmed_below = below
+        # only once: another host may be configured otherwise
+        self._is_resized |= self._log.bytes_max == wanted
+        if not self._is_resized:
+            await stream.resize(wanted)
 
     # ------------------------------------------------------------------------------- stop
 
@@ -527,6 +541,7 @@ class LogMembership:
         if is_orderly:
             await self._beat()
             # so a broker that was stopped has one position on all shards, and can be split
+            await self._wait_for_stops()
             with suppress(TimeoutError, StoreUnavailable, LogGap):
                 async with asyncio.timeout(FLUSH_S):
                     await self._wait_for_shards("to stop", self._stopping)
@@ -539,6 +554,17 @@ class LogMembership:
         if has_served:
             self._has_stopped = True
             self._keeper.moved()
+
+    async def _wait_for_stops(self) -> None:
+        """Give the others a moment to say that they stop too. In a cluster, a successor waits."""
+
+        def serving() -> list[int]:
+            return [shard for shard in self._others() if self.watch.phase(shard) == "up"]
+
+        if self._broker.settings.cluster is None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(2 * HEARTBEAT_S):
+                    await self._wait_for_shards("to begin their stop", serving)
 
     def _stopping(self) -> list[int]:
         return [shard for shard in self._others() if self.watch.phase(shard) == "stopping"]
@@ -591,17 +617,9 @@ class LogMembership:
         """See ``ShardView.give_up``."""
         if not 0 <= shard < self._options.count:
             raise ValueError(f"there is no shard {shard}")
-        if shard == 0:
-            raise ValueError("shard 0 has the sinks and bridges: restore it instead")
         with suppress(TimeoutError):  # after its own start, this shard has to listen for a while
             async with asyncio.timeout(SILENT_S + HEARTBEAT_S):
                 await self._wait_for_shards("to be heard", lambda: self._unheard(shard))
-        # one that refuses to start is heard at each attempt
-        is_down = self.watch.is_down(shard) or self.watch.phase(shard) == "lost"
-        # on a full log all shards are stalled, but only a sick one pins it
-        state = self.watch.state(shard)
-        if not (is_down or (state.state == "stalled" and state.pins_log)):
+        if not self.watch.is_sick(shard):
             raise ValueError(f"shard {shard} is not down")
-        await self._connected.mark_given_up(shard, is_given_up=True)
-        self.watch.given_up |= {shard}
-        tell_receipts_missing(self._broker, GIVEN_UP)
+        await self._absent.give_up(shard)

@@ -63,6 +63,7 @@ class SharedLogReader:
     known: the highest number of a record that is known to be there.
     problem: why the next record cannot be applied, "" = it can.
     may_use_reserve: it reads although the disk is nearly full.
+    is_disk_late: its store does not answer (``disk_watch``).
     is_halted: it applies no more records.
     on_left: is called with each pushed record, and its number, while the shard is stalled.
     """
@@ -79,6 +80,7 @@ class SharedLogReader:
         self.digest = b""
         self.problem = ""
         self.may_use_reserve = False
+        self.is_disk_late = False
         self.is_halted = False
         self.on_left: Callable[[int, bytes], None] = lambda *_: None
         self._stream = stream
@@ -88,8 +90,8 @@ class SharedLogReader:
         self._pace = pace
         self._read = 0
         """The last record that was read. After ``seek`` it is below ``at`` for a moment."""
-        self._fragments: dict[int, tuple[int, list[bytes]]] = {}
-        """Shard -> the number of the first record of its unfinished contents, and those records."""
+        self._fragments: dict[int, dict[int, bytes]] = {}
+        """Shard -> the records of its unfinished contents, by their numbers."""
         self._is_running = False
         self._is_paced = False
         """The next record is decoded, and waits for its subscribers."""
@@ -105,27 +107,23 @@ class SharedLogReader:
     @property
     def read_from(self) -> int:
         """The first record that a start from this position has to read."""
-        return min([self._read + 1, *(first for first, _ in self._fragments.values())])
+        return min([self._read + 1, *map(min, self._fragments.values())])
 
     @property
     def is_stalled(self) -> bool:
         """Whether the shard cannot read until somebody does something."""
         committer = self._committer
         is_failing = committer.failing_since is not None and not committer.takes_reserved
-        return bool(self.problem) or self.lacks_space or is_failing
+        return bool(self.problem) or self.lacks_space or is_failing or self.is_disk_late
 
     @property
     def lacks_space(self) -> bool:
         """Whether the shard is stalled because its disk is nearly full."""
         return self._committer.is_nearly_full and not self.may_use_reserve
 
-    def forget_fragments(self, shard: int) -> None:
-        """Stop waiting for the rest of a shard's contents."""
-        self._fragments.pop(shard, None)
-
-    def awaits_fragments(self, shard: int) -> bool:
-        """Return whether a shard has written only a part of its last contents."""
-        return shard in self._fragments
+    def last_fragment(self, shard: int) -> int:
+        """Return the number of a shard's last record if its contents are unfinished, or 0."""
+        return max(self._fragments.get(shard, ()), default=0)
 
     def halt(self) -> None:
         """Apply no more records."""
@@ -242,13 +240,12 @@ class SharedLogReader:
 
     def _assemble(self, number: int, header: RecordHeader, record: bytes) -> Contents | None:
         """Return the contents that a record completes, unless they were applied before."""
-        first, records = number, [record]
+        records = {number: record}
         if not header.flags & FIRST:
-            if header.shard not in self._fragments:  # they were applied, or given up
+            if header.shard not in self._fragments:  # they were applied
                 return None
-            first, earlier = self._fragments[header.shard]
-            records = [*earlier, record]
+            records = self._fragments[header.shard] | records
         if not header.flags & LAST:
-            self._fragments[header.shard] = first, records
+            self._fragments[header.shard] = records
             return None
-        return self._codec.unpack(records, CONTENTS) if number > self.at else None
+        return self._codec.unpack([*records.values()], CONTENTS) if number > self.at else None

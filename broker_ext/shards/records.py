@@ -79,11 +79,11 @@ class Contents(msgspec.Struct, array_like=True, gc=False):
     starts: the shard has started. It has no seats but those that follow.
     seats: (group, the shard's seat).
     silent: shards that seem to be down, so that their members take nothing.
-    given_up: shards that an operator has given up, with all their seats.
+    given_up: shards that are given up, with all their seats.
     messages: what was published.
     handed_back: (group, a message that the shard has no member for).
     by_topic: the shard has ``shared_order: topic``.
-    date_ms: when the contents began to fill.
+    date_ms: when the contents were first sent. 0 = that is not known.
     polled: the places of the messages that have receipts.
     answers: to the polls of other shards.
     padding: means nothing, and asks the other shards for a record (``scrubbing``).
@@ -156,8 +156,12 @@ class RecordCodec:
         self._keys = keys
         self._serial = 0
 
-    def pack(self, contents: object, bytes_max: int) -> list[bytes]:
-        """Return the records of some contents, each of ``bytes_max`` at most."""
+    def pack(self, contents: object, bytes_max: int, *, shard: int | None = None) -> list[bytes]:
+        """Return the records of some contents, each of ``bytes_max`` at most.
+
+        shard: in whose name, None = this one's.
+        """
+        shard = self.shard if shard is None else shard
         body, flags = _encode(contents), 0
         if (keyring := self._keys()) is not None:
             body, flags = cipher_of(keyring).encrypt(body, self.log_id), _ENCRYPTED
@@ -166,7 +170,7 @@ class RecordCodec:
             end = begin + capacity
             place = (0 if begin else FIRST) | (0 if end < len(body) else LAST)
             self._serial += 1
-            header = _HEADER.pack(FORMAT, flags | place, self.shard, self.mark, self._serial)
+            header = _HEADER.pack(FORMAT, flags | place, shard, self.mark, self._serial)
             records.append(header + body[begin:end])
         return records
 

@@ -126,7 +126,9 @@ class StateExchange:
             for topic, payload, flags, origin, date_ms, properties in answer.retained:
                 outdated.discard(topic)
                 old = retained.messages.get(topic)
-                if old is None or (old.payload, old.properties) != (payload, properties) or date_ms:
+                # one that is kept again counts as newer than the shard's recovered wills
+                known = old and (old.payload, old.origin, old.properties)
+                if known != (payload, origin, properties) or date_ms:
                     expires_ms = expiry_ms(date_ms, self._committer)
                     retained.keep(topic, payload, flags & QOS_BITS, origin, expires_ms, properties)
             await self._committer.barrier(fails_if_full=True)

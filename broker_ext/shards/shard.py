@@ -16,6 +16,7 @@ from broker_ext.shards.bypass import Bypass
 from broker_ext.shards.connect_order import ConnectOrder
 from broker_ext.shards.dates import logged
 from broker_ext.shards.delivery import LogDelivery
+from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.home import FOLLOWER, home_of
@@ -38,6 +39,7 @@ class Shard:
     keys: returns the keys of the store, None = nothing is encrypted.
     sync: puts all commits of the store on the disk. None = each commit does.
     give_way: ends the process or restarts the broker, because the shard cannot go on.
+    is_rekeying: see ``DiskWatch``.
     """
 
     def __init__(
@@ -47,6 +49,7 @@ class Shard:
         keys: Callable[[], Keyring | None],
         sync: Callable[[], Awaitable[None]] | None,
         give_way: Callable[[], None],
+        is_rekeying: Callable[[], bool] = lambda: False,
     ) -> None:
         assert settings.shards is not None
         assert settings.shards.index is not None
@@ -56,6 +59,7 @@ class Shard:
         self._has_events = settings.events
         self._sync = sync
         self._give_way = give_way
+        self._disk = DiskWatch(is_rekeying)
         self._connects = ConnectOrder()
         self._membership: LogMembership | None = None
 
@@ -79,7 +83,9 @@ class Shard:
         effects = RecordEffects(
             broker, self._codec, writer, table, groups, delivery, self._outgoing, polls
         )
-        self._membership = LogMembership(effects, self._bypass, keys, self._sync, self._give_way)
+        self._membership = LogMembership(
+            effects, self._bypass, keys, self._sync, self._disk, self._give_way
+        )
 
     @property
     def _member(self) -> LogMembership:

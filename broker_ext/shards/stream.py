@@ -112,8 +112,7 @@ class SharedStream:
             try:
                 config = await self._find(count, bytes_max, may_create=may_create)
                 await self._check(config, count, must_sync=must_sync)
-                if config["max_bytes"] != bytes_max:
-                    await self._ask(self.subjects.update, config | {"max_bytes": bytes_max})
+                await self.resize(bytes_max)
                 return await self.state()
             except UnsuitableError as error:
                 raise self.unusable(str(error)) from error
@@ -223,6 +222,10 @@ class SharedStream:
         headers, reply = {_EXPECTED: str(after)}, self._inbox if wants_answer else ""
         self._publish(self._own_subject, record, reply, headers)
 
+    def append_for(self, shard: int, record: bytes, after: int) -> None:
+        """Like ``append``, in the name of another shard."""
+        self._publish(self.subjects.records_of(shard), record, "", {_EXPECTED: str(after)})
+
     def _publish(
         self, subject: str, data: bytes, reply: str = "", headers: dict[str, str] | None = None
     ) -> None:
@@ -246,6 +249,17 @@ class SharedStream:
             log_id, state["last_seq"], *sizes, _given_up(config), state["first_seq"]
         )
 
+    async def resize(self, bytes_max: int) -> None:
+        """Set the size of the log, unless it has too many records for that yet.
+
+        NATS would delete the oldest ones. Half of the size is left for those that come meanwhile.
+        Raises StoreUnavailable.
+        """
+        answer = await self._ask(self.subjects.info, {})
+        config, fits = answer["config"], 2 * answer["state"]["bytes"] <= bytes_max
+        if config["max_bytes"] < bytes_max or (config["max_bytes"] > bytes_max and fits):
+            await self._ask(self.subjects.update, config | {"max_bytes": bytes_max})
+
     async def mark_given_up(self, shard: int, *, is_given_up: bool) -> None:
         """Change the shards that are given up, also of a full log. Raises StoreUnavailable."""
         config = (await self._ask(self.subjects.info, {}))["config"]
@@ -257,9 +271,10 @@ class SharedStream:
         """Ask the leader for a record, None = it has none. Raises StoreUnavailable."""
         return requests.record_in(await self._ask(self.subjects.get, {"seq": number}))
 
-    async def last_own(self) -> int:
-        """Return the number of this shard's last record, or 0. Raises StoreUnavailable."""
-        answer = await self._ask(self.subjects.get, {"last_by_subj": self._own_subject})
+    async def last_of(self, shard: int) -> int:
+        """Return the number of a shard's last record, or 0. Raises StoreUnavailable."""
+        question = {"last_by_subj": self.subjects.records_of(shard)}
+        answer = await self._ask(self.subjects.get, question)
         return int(answer["message"]["seq"]) if answer else 0
 
     async def next_own(self, after: int) -> tuple[int, bytes] | None:
@@ -279,9 +294,10 @@ class SharedStream:
         except StoreUnavailable:
             return []
 
-    async def trim(self, below: int) -> None:
-        """Delete this shard's records below a number. Raises StoreUnavailable."""
-        await self._ask(self.subjects.purge, {"filter": self._own_subject, "seq": below})
+    async def trim(self, shard: int, below: int) -> None:
+        """Delete a shard's records below a number above 1. Raises StoreUnavailable."""
+        question = {"filter": self.subjects.records_of(shard), "seq": below}
+        await self._ask(self.subjects.purge, question)
 
     async def close(self) -> None:
         """Send what is buffered, and disconnect. Idempotent."""

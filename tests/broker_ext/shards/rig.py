@@ -119,12 +119,14 @@ class InProcessShard(Broker):
 class Shards(list):
     """The shards of one broker."""
 
-    def __init__(self, folder, count, keys=None, log_max_bytes=1 << 26, **settings):
+    def __init__(
+        self, folder, count, keys=None, log_max_bytes=1 << 26, give_up_after=60, **settings
+    ):
         self.folder = folder
         self.nats = Nats(folder / "nats")
         self._names = numbers()
         for index in range(count):
-            options = ShardSettings(count, 0, log_max_bytes, index, (self.nats.url,))
+            options = ShardSettings(count, 0, log_max_bytes, index, (self.nats.url,), give_up_after)
             (folder / str(index)).mkdir()
             backend = OnDisk("sqlite", folder / str(index))
             self.append(InProcessShard(backend, keys, shards=options, **settings))

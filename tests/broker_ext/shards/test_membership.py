@@ -7,7 +7,7 @@ from dataclasses import replace
 import nats
 import pytest
 
-from broker_ext.shards import writer
+from broker_ext.shards import membership, writer
 from broker_ext.shards.position import read_position
 from broker_ext.shards.rows import POSITION
 from broker_ext.wire import Property, Puback, Pubcomp, Pubrec, Pubrel, Reason
@@ -141,8 +141,8 @@ async def test_a_restored_shard_brings_back_no_packet_id_that_was_released(shard
             publisher = await shards.connect(publisher.client_id)
 
 
-async def test_only_a_shard_that_is_down_can_be_given_up_and_never_the_first(shards):
-    for number, why in ((1, "shard 1 is not down"), (0, "restore it"), (2, "no shard 2")):
+async def test_only_a_shard_that_is_down_can_be_given_up(shards):
+    for number, why in ((1, "shard 1 is not down"), (0, "not down"), (2, "no shard 2")):
         with pytest.raises(ValueError, match=why):
             await shards[0].shard.give_up(number)
     assert not (await shards[0].member._stream.state()).given_up
@@ -175,11 +175,22 @@ async def test_a_restored_shard_says_409_and_takes_the_retained(shards):
     assert await device.payloads(1) == [b"new"]
 
 
-async def test_all_shards_restored_begin_a_new_log_with_the_retained_of_shard_0(shards):
-    name, publisher = await shards.sleeper(1, b"$share/g/t"), await shards.connect(0)
-    await shards[1].stop()
-    await retain(publisher, b"state", b"of shard 0")
-    await shards[0].stop()
+@pytest.mark.parametrize("behind", [0, 1, "empty"])
+async def test_all_shards_restored_begin_a_new_log_with_the_newest_retained(shards, behind):
+    first, last = shards[::-1] if behind == 1 else shards
+    home = last.shard.index
+    name, publisher = await shards.sleeper(home, b"$share/g/t"), await shards.connect(home)
+    await retain(publisher, b"deleted", b"old")
+    await shards.settle()
+    await first.stop()
+    await retain(publisher, b"state", b"newest")
+    await retain(publisher, b"deleted", b"")
+    await last.stop()
+    if behind == "empty":
+        shutil.rmtree(shards.folder / "0")
+        store = first.backend.start()
+        await store.open(now_ms=1)
+        await store.close()
     for one in shards:
         one.backend.back_up()
         one.backend.restore()
@@ -187,7 +198,7 @@ async def test_all_shards_restored_begin_a_new_log_with_the_retained_of_shard_0(
     shutil.rmtree(shards.nats.folder)
     await shards.nats.start()
     await shards.start()
-    assert retained(shards[1]) == {b"state": b"of shard 0"}
+    assert [retained(one) for one in shards] == [{b"state": b"newest"}] * 2
     await (await shards.connect(0)).deliver(b"t", b"new")
     assert await (await shards.connect(name)).payloads(1) == [b"new"]
 
@@ -246,6 +257,18 @@ async def test_a_stream_that_deletes_by_itself_is_refused(shards):
         await shards[0].start()
 
 
+async def test_a_lower_limit_deletes_no_record_and_holds_once_the_log_fits(shards):
+    name = await shards.sleeper(1, b"t")
+    await shards[1].crash()
+    await (await shards.connect(0)).deliver(b"t", *[bytes(100_000)] * 20)
+    for one in shards:
+        object.__setattr__(one.settings.shards, "log_max_bytes", 1 << 20)
+    await shards[0].restart()
+    await shards[1].start()
+    assert len(await (await shards.connect(name)).payloads(20)) == 20
+    await until(lambda: shards[0].shard.log_state().bytes_max == 1 << 20)
+
+
 async def test_a_second_process_of_a_shard_fences_the_first(shards, tmp_path):
     await shards[1].stop()
     shutil.copytree(tmp_path / "1", tmp_path / "twin")
@@ -259,11 +282,15 @@ async def test_a_second_process_of_a_shard_fences_the_first(shards, tmp_path):
     await twin.stop()
 
 
-async def test_shards_that_stop_together_have_one_position(tmp_path):
+async def test_shards_that_stop_together_have_one_position(tmp_path, monkeypatch):
     async with sharded(tmp_path, 3, events=True) as shards:
         for index in range(3):
             await (await shards.connect(index)).deliver(b"t", b"m")
+        monkeypatch.setattr(membership, "HEARTBEAT_S", 5)
+        first = asyncio.ensure_future(shards[0].stop())  # its signal has come a moment sooner
+        await until(lambda: shards[0].member._phase == "stopped")
         await shards.stop()
+        await first
         positions = []
         for one in shards:
             store = one.backend.start()

@@ -169,7 +169,7 @@ async def test_a_position_inside_another_shards_large_message_is_continued(shard
     await shards.settle()
     stream.append = only_first_fragment
     publisher.publish(b"t", large)
-    await until(lambda: shards[1].member._reader.awaits_fragments(0))
+    await until(lambda: shards[1].member._reader.last_fragment(0))
     await (await shards.connect(1, clean=True)).deliver(b"t", b"small")
     await shards[1].core.committer.drain()
     await shards[1].crash_and_restart()
@@ -305,7 +305,7 @@ async def test_a_record_and_a_row_of_release_0_3_0_are_read(shards):
     row_message, message = ((b"t", payload, 1, b"", 0, b"") for payload in (b"row", b"record"))
     await shards[0].core.committer.apply(OUTGOING.put([row_message], OUTGOING.prefix + b"1"))
     await shards.settle()
-    last = await stream.last_own()
+    last = await stream.last_of(0)
     await shards[0].crash()
     contents = [False, [], [], [], [message], [], False, [], [], [], []]
     record = struct.pack(">BBB8sQ", 1, 3, 0, b"old mark", 1) + msgspec.msgpack.encode(contents)

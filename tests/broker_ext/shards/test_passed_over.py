@@ -33,6 +33,7 @@ async def assert_recorded(shards, backend, reason):
     while gaps != {None, GROUP.decode()}:
         (gap,) = map(json.loads, await backend.payloads(1))
         assert gap["reason"] == reason
+        assert gap["client_id"] or (gap["shard"], gap["shards"]) == (1, 2)
         gaps.add(gap["client_id"])
 
 

@@ -140,7 +140,9 @@ async def test_a_full_shard_starts_on_the_log_that_it_has_filled(disk, tmp_path,
         await shards[1].crash()
         stream = shards[0].member._stream
         size = (await stream.state()).bytes + 10
-        object.__setattr__(shards[1].settings.shards, "log_max_bytes", size)  # its start sets this
+        config = (await stream._ask(stream.subjects.info, {}))["config"]
+        await stream._ask(stream.subjects.update, config | {"max_bytes": size})
+        object.__setattr__(shards[1].settings.shards, "log_max_bytes", size)
         await shards[1].start()
         await until(lambda: "refuses records" in shards[1].shard.log_state().trouble)
         assert await (await shards.connect(name)).payloads(1) == [b"stored"]
@@ -205,7 +207,6 @@ async def test_on_a_stuck_log_a_device_returns_and_nothing_of_it_passes_its_will
 
 
 @pytest.mark.promise("P12")
-@pytest.mark.usefixtures("_soon_stuck")
 @pytest.mark.usefixtures("_soon_stuck")
 async def test_the_events_of_connects_do_not_pile_up_before_a_stuck_log(tmp_path):
     async with sharded(tmp_path, events=True, commit_bytes_max=100_000) as shards:
