@@ -32,8 +32,9 @@ SPARE: Final = 16
 """Within one part in so many of a limit, everything that no consumer needs is deleted at once."""
 RETURNING_MIN: Final = 64
 RETURN_S_MAX: Final = 120.0
-"""While so many sessions catch up, old blocks are not rewritten, for so long at most. The sessions
-free them bit by bit, and afterwards most are deleted whole."""
+"""While so many sessions catch up, old blocks and their index are left alone, for so long at most.
+The sessions free them bit by bit, and afterwards most are deleted whole. Besides, live messages
+share their commits with this work."""
 
 
 class Admission(Enum):

@@ -350,7 +350,8 @@ class Prune(Operation["Pruned"]):
         stop there. 0 = none is young.
     fit_bytes: while the history is larger than this, neither time counts; 0 means no such size.
     fit_messages: the same for the number of entries.
-    revisits: False = blocks that have survived are left to a later call, within those two sizes.
+    revisits: False = within those two sizes, blocks that have survived and their index are left to
+        a later call, and the newest blocks are young whatever their age.
 
     Needed entries are deleted from the old end, if one of these says so (0 = it does not):
 

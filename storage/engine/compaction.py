@@ -92,6 +92,8 @@ class _Pruning:
         self._young_ms = op.young_ms
         self._waits = False
         """The sweep has come to a young block."""
+        self._is_releasing = False
+        """The operation has released as much of the index as it may."""
         self._to_revisit: list[int] = []
         self._matched: set[FilterState] = set()
         self.removal = Removal(txn, history, op.now_ms)
@@ -120,6 +122,11 @@ class _Pruning:
     def _is_near_limit(self) -> bool:
         op, ends = self._op, self._ends
         return 0 < op.fit_bytes < ends.bytes or 0 < op.fit_messages < ends.messages
+
+    @property
+    def _is_postponing(self) -> bool:
+        """Whether readers are about to free much, so that work on it now would be wasted."""
+        return not (self._op.revisits or self._is_near_limit)
 
     def _match(self, block: Block) -> Matches:
         """Return the entries of the filters that the block matters to."""
@@ -221,6 +228,8 @@ class _Pruning:
 
     def _release(self) -> bool:
         """Delete the index entries that subscribers have passed."""
+        if self._is_postponing:
+            return False
         txn, ends = self._txn, self._ends
         entries_left = max(4 * self._op.topics_max, RELEASE_ENTRIES_MIN)
         due = list(islice(CompactionTask.RELEASE.scan(txn, ends.released + 1), TASKS_MAX))
@@ -232,16 +241,17 @@ class _Pruning:
             entries_left -= len(released)
             entries_left -= self._sift(filter_state, entries_left)
             if entries_left <= 0:
-                return True
+                break
             if not (filter_state.online and index.is_indexed(txn, filter_state)):
                 CompactionTask.RELEASE.delete(txn, number)
             ends.released = number
             changed += bool(released)
             if changed >= RELEASE_MAX:
-                return True
-        if len(due) < TASKS_MAX:
+                break
+        self._is_releasing = entries_left <= 0 or changed >= RELEASE_MAX
+        if len(due) < TASKS_MAX and not self._is_releasing:
             ends.released = 0
-        return bool(ends.released)
+        return self._is_releasing or bool(ends.released)
 
     def _release_filter(self, filter_state: FilterState, limit: int) -> list[int]:
         if self._is_needed(filter_state, filter_state.first_indexed):
@@ -320,7 +330,8 @@ class _Pruning:
     def revisit(self) -> bool:
         """Clean blocks again, from where the last operation stopped around to there."""
         txn, ends = self._txn, self._ends
-        if not (self._op.revisits or self._is_near_limit):
+        # an index that is released whole costs far less than one that loses entry after entry
+        if self._is_postponing or (self._is_releasing and not self._is_near_limit):
             return False
         while True:
             bucket = CompactionTask.REVISIT.next(txn, ends.revisited)
@@ -396,8 +407,11 @@ class _Pruning:
         op, behind = self._op, self._ends.head - block.last
         bytes_max = min(YOUNG_BYTES_MAX, op.fit_bytes // 4 or YOUNG_BYTES_MAX)
         entries_max = min(YOUNG_ENTRIES_MAX, op.fit_messages // 4 or YOUNG_ENTRIES_MAX)
+        # unless its expiry has to be watched, a block stays young while its readers are at work
+        is_new = self._young_ms <= block.stored_ms or not (op.revisits or block.deadlines())
         return (
-            0 < self._young_ms <= block.stored_ms
+            self._young_ms > 0
+            and is_new
             and behind <= min(entries_max, YOUNG_BLOCKS_MAX * block.count)
             and behind * self._ends.bytes <= bytes_max * self._ends.messages
             and not self._is_near_limit

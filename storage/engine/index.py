@@ -205,10 +205,14 @@ class FilterIndex:
         released: list[int] = []
         while 0 < self._first <= through and len(released) < limit:
             row = self._row_with(self._first)
-            entries = row.entries()
-            passed = bisect_right(entries, through, key=_OFFSET)
-            released += map(_OFFSET, entries[:passed])
-            self._replace(row, entries, entries[passed:])
+            if row.bound <= through and row.bound != OPEN:
+                released += row.offsets()
+                self._delete(row)
+            else:
+                entries = row.entries()
+                passed = bisect_right(entries, through, key=_OFFSET)
+                released += map(_OFFSET, entries[:passed])
+                self._replace(row, entries, entries[passed:])
             self._find_first()
         return released
 
@@ -262,15 +266,23 @@ class FilterIndex:
             self._messages = self._bytes = self._qos0 = 0
 
     def _replace(self, row: IndexRow, old: list[IndexEntry], new: list[IndexEntry]) -> None:
-        self._count(old, -1)
-        self._count(new, 1)
         if row.bound == OPEN:
+            self._count(old, -1)
             self._open = pack_entries(new)
         else:
-            self._txn.delete(Space.FILTER_INDEX, key_of_row(self._id, row.bound))
-            if row.summary.qos0:
-                self._txn.delete(Space.QOS0_INDEX, key_of_row(self._id, row.bound))
+            self._delete(row)
             self._put_rows(new)
+        self._count(new, 1)
+
+    def _delete(self, row: IndexRow) -> None:
+        """Delete any row but the open one, whose sums are those of all rows."""
+        self._messages -= row.summary.messages
+        self._bytes -= row.summary.bytes
+        self._qos0 -= row.summary.qos0
+        self._check_sums()
+        self._txn.delete(Space.FILTER_INDEX, key_of_row(self._id, row.bound))
+        if row.summary.qos0:
+            self._txn.delete(Space.QOS0_INDEX, key_of_row(self._id, row.bound))
 
     def _put_rows(self, entries: list[IndexEntry]) -> None:
         for begin in range(0, len(entries), ROW_ENTRIES_MAX):
@@ -286,6 +298,9 @@ class FilterIndex:
             self._bytes += sign * size
             if kind & QOS0:
                 self._qos0 += sign
+        self._check_sums()
+
+    def _check_sums(self) -> None:
         if min(self._messages, self._bytes, self._qos0) < 0:
             raise IndexDamaged  # the open row has gone missing
 

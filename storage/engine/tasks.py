@@ -62,8 +62,8 @@ class CompactionTask(IntEnum):
 
 def offsets_to_revisit(txn: ReadTxn, bucket: int) -> list[int]:
     """Return the offsets of a REVISIT task, ascending."""
-    bits = _bitmap(txn, bucket)
-    return [bucket * BUCKET + bit for bit in range(bits.bit_length()) if bits >> bit & 1]
+    bits = f"{_bitmap(txn, bucket):b}"[::-1]
+    return [offset for offset, bit in enumerate(bits, bucket * BUCKET) if bit == "1"]
 
 
 def revisit(txn: WriteTxn, offsets: Iterable[int]) -> None:
