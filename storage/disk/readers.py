@@ -20,9 +20,10 @@ from storage.engine.passes import Answer
 from storage.engine.reading import Query
 from storage.system.tasks import spawn
 
-READS_MAX: Final = 512
+READS_MAX: Final = 256
 FILTERS_MAX: Final = 2048
-"""Reads in one pass, and their filters: each filter keeps a cursor of the database open."""
+"""Reads in one pass, and their filters: each filter keeps a cursor of the database open. Twice as
+many reads share blocks better, and lose that again in the processor's caches."""
 TURN_ENTRIES_MAX: Final = 1024
 """Entries that are handed out in one turn of the loop. Live traffic has its turn in between."""
 

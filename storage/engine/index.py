@@ -18,10 +18,10 @@ Rule 5. QOS0_INDEX names each row with QoS 0 entries but the open one, so a few 
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from struct import Struct
 from typing import Final
@@ -100,8 +100,7 @@ def rows(
 def places(txn: ReadTxn, filter_id: int, after: int) -> Iterator[tuple[int, int]]:
     """Yield offset and distance of each index entry above an offset. Raises IndexDamaged."""
     for row in rows(txn, filter_id, after):
-        found = list(row.places())
-        yield from found[bisect_left(found, (after + 1, 0)) :]
+        yield from islice(row.places(), row.count_through(after), None)
 
 
 def qos0_entries(txn: ReadTxn, filter_id: int, after: int) -> Iterator[IndexEntry]:

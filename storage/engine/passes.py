@@ -28,7 +28,7 @@ from storage.rows.blocks import PICK_PART
 from storage.rows.kv import ReadTxn
 from storage.rows.meta import Ends, read_ends
 
-MEMORY_BYTES_MAX: Final = 16 << 20
+MEMORY_BYTES_MAX: Final = 8 << 20
 """What the entries of one pass take. Beyond that, each read gets one entry of any size."""
 FETCHED_BYTES_MAX: Final = 128 << 20
 """Blocks that one pass fetches. Those that want a block share its cost."""

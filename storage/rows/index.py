@@ -118,11 +118,16 @@ class IndexRow(NamedTuple):
 
     def entries_after(self, offset: int) -> Iterator[IndexEntry]:
         """Decode its index entries above an offset, each when it is asked for."""
-        packed, new = self.packed, tuple.__new__
+        rest = _ENTRY.iter_unpack(self.packed[self.count_through(offset) * _ENTRY.size :])
+        return (tuple.__new__(IndexEntry, fields) for fields in rest)
+
+    def count_through(self, offset: int) -> int:
+        """Return how many of its index entries are at or below an offset."""
+        packed, wanted = self.packed, U64.pack(offset)
+        if wanted < packed[: U64.size]:
+            return 0
         starts = range(0, len(packed), _ENTRY.size)
-        passed = bisect_right(starts, U64.pack(offset), key=lambda at: packed[at : at + U64.size])
-        rest = _ENTRY.iter_unpack(packed[passed * _ENTRY.size :])
-        return (new(IndexEntry, fields) for fields in rest)
+        return bisect_right(starts, wanted, key=lambda at: packed[at : at + U64.size])
 
     def qos0_bytes(self) -> int:
         """Return the bytes of its entries with QoS 0."""
