@@ -43,7 +43,7 @@ from broker_ext.history.resume import (
 from broker_ext.metrics.events import text_of
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
-from broker_ext.sessions.line import Deadlines, GaveUpError, Turn
+from broker_ext.sessions.line import ConnectTurn, Deadlines, GaveUpError
 from broker_ext.sessions.peer import (
     NOT_ACCEPTED,
     ConnectRequest,
@@ -196,7 +196,7 @@ class Registry:
 
     # ------------------------------------------------------------------------ the line
 
-    def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> Turn:
+    def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> ConnectTurn:
         """Return what waits for this client id's turn, at ``async with``.
 
         user: the user of the CONNECT. UNCLAIMED = the broker itself takes the turn.
@@ -204,7 +204,7 @@ class Registry:
         belongs to another user.
         """
         timeout_s = self.settings.takeover_timeout_s
-        return Turn(self._lines, client_id, user, timeout_s, self._check_owner)
+        return ConnectTurn(self._lines, client_id, user, timeout_s, self._check_owner)
 
     # --------------------------------------------------------------------- the CONNECT
 

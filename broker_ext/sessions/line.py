@@ -20,7 +20,7 @@ class GaveUpError(Exception):
 
 
 @dataclass(slots=True)
-class Turn:
+class ConnectTurn:
     """Waits for its turn at ``async with``. Raises GaveUpError, and what ``check_owner`` raises.
 
     lines: for each client id, a future that is done when the last one in its line is.

@@ -30,7 +30,7 @@ from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.denials import Denials
 from broker_ext.sessions.groups import Group, Groups
-from broker_ext.sessions.line import Turn
+from broker_ext.sessions.line import ConnectTurn
 from broker_ext.sessions.sender import Sender
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber
@@ -218,7 +218,7 @@ def _table() -> Iterator[Mutation]:
     yield Mutation(
         "registry: one that gave up lets the next one pass",
         "the_store_hangs",
-        source(Turn, "_wait_for", "before.add_done_callback(self._done)", "self._done()"),
+        source(ConnectTurn, "_wait_for", "before.add_done_callback(self._done)", "self._done()"),
     )
     yield Mutation(
         "registry: the older session is not ended",
