@@ -293,6 +293,8 @@ class Window:
     def settle(self, packet_id: int) -> None:
         """End a delivery."""
         inflight = self.inflights.pop(packet_id)
+        if not self.inflights:
+            self.inflights.clear()  # frees its table, which has 5 kB after a backlog
         if not inflight.sent:
             self.note_sent(inflight)
             inflight.entry = None
@@ -324,6 +326,8 @@ class Window:
             raise _wrong_type()
         if inflight.sent:  # as ``settle``, and one call less for each message
             del self.inflights[packet_id]
+            if not self.inflights:
+                self.inflights.clear()
             self.sent -= 1
             if inflight.owner is not None:
                 inflight.owner.settle(inflight)
