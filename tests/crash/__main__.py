@@ -10,7 +10,6 @@ import tempfile
 from pathlib import Path
 
 from tests.crash.campaign import run
-from tests.crash.judge import PROMISES
 
 
 def main() -> int:
@@ -48,11 +47,8 @@ def main() -> int:
         )
     for name, count in sorted(verdict.counts.items()):
         say(f"{count:8} {name}")
-    for promise, count in verdict.violations.items():
-        say(f"{count:8} violations: {PROMISES[promise]}")
-    for example in verdict.examples:
-        say(example)
-    return 1 if verdict.total else 0
+    say(verdict.wrong or "nothing is broken")
+    return 1 if verdict.wrong else 0
 
 
 if __name__ == "__main__":

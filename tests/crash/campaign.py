@@ -1,4 +1,4 @@
-"""The campaign: clients, a broker that is killed again and again, and a judge at the end.
+"""The campaign: clients, a broker that is killed again and again, and the simulation's judge.
 
 A seed decides who does what, how each process dies and when; the operating system decides how the
 threads of clients and broker interleave. So a seed replays a run's decisions, not its every race;
@@ -15,9 +15,10 @@ import contextlib
 import random
 import signal
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
@@ -25,11 +26,9 @@ from broker_ext.wire import Packet, Publish
 from storage import open_store
 from storage.api.errors import StoreError
 from storage.encryption.keys import add_key, read_keys
-from tests.crash import facts
 from tests.crash.broker import Broker, Fate
 from tests.crash.clients import (
     ANSWER_S,
-    SHARED,
     VERSED,
     Client,
     Link,
@@ -38,10 +37,10 @@ from tests.crash.clients import (
     Subscriber,
     World,
 )
-from tests.crash.facts import Fact
-from tests.crash.judge import Verdict, judge
 from tests.crash.points import POINTS, points_of
 from tests.programs import free_port
+from tests.simulation.facts import Down, Ended, Retained, Stored
+from tests.simulation.judge.evidence import key_of
 
 Kind = Literal["lmdb", "sqlite"]
 LIVE_S = (0.15, 0.9)
@@ -74,6 +73,13 @@ def _clients(world: World) -> tuple[list[Publisher], list[Subscriber]]:
     return publishers, subscribers
 
 
+class Verdict(NamedTuple):
+    """wrong: the first findings, "" = there is none. counts: of what the judge has seen."""
+
+    wrong: str
+    counts: Counter[str]
+
+
 class Campaign:
     """One run. kills: how often the broker dies before the end, at least; those times not counted
     that it dies in its opening, before it served anybody."""
@@ -99,19 +105,29 @@ class Campaign:
         self.broker = Broker(folder, store, free_port(), keys)
         self.is_short = is_short
         self.world = World(seed, self.broker.port, may_refuse=is_short)
+        self.facts = self.world.facts
+        self.folder = folder
         self.publishers, self.subscribers = _clients(self.world)
         self.clients: list[Client] = [*self.publishers, *self.subscribers]
         self.tell: Callable[[str], None] = lambda _: None
 
-    async def run(self) -> list[Fact]:
-        """Run all of it; give the history."""
+    async def run(self) -> Verdict:
+        """Run all of it, and judge. If anything is wrong, the facts are left in ``history.txt``."""
+        await self._live()
+        findings = self.facts.findings()
+        if findings:
+            self.facts.write(self.folder / "history.txt")
+        self.facts.reached["deaths"] = sum(type(fact) is Down for fact in self.facts)
+        return Verdict(self.facts.report(findings), self.facts.reached)
+
+    async def _live(self) -> None:
         try:
             fate: Fate | None = None
             served = 0
             while served < self.kills or self._is_too_little(served):
                 fate = self._fate(fate)
                 how = await self._one_life(fate)
-                self.world.note(facts.Died(how))
+                self.world.note_death(how)
                 if how.startswith(OPENINGS):
                     if self.rng.random() < 0.5:  # an opening of its own: not always before the next
                         await self._inspect()
@@ -125,12 +141,10 @@ class Campaign:
             await self.broker.kill()
             for client in self.clients:
                 await client.leave()
-        return self.world.history
 
     def _is_too_little(self, served: int) -> bool:
         """Whether a slow machine got so little done that there is hardly anything to judge."""
-        accepted = sum(isinstance(fact, facts.Accepted) for fact in self.world.history)
-        return accepted < ACCEPTED_MIN * self.kills and served < 5 * self.kills
+        return self.world.accepted < ACCEPTED_MIN * self.kills and served < 5 * self.kills
 
     def _fate(self, before: Fate | None) -> Fate:
         """Choose a crash point, or a random moment. before: None = there is no database yet."""
@@ -183,7 +197,7 @@ class Campaign:
     def _dead_by_itself(self, fate: Fate) -> str:
         code = self.broker.exit_code
         if code != -signal.SIGKILL or not fate.point:
-            self.world.note(facts.Failed("down", f"the process ended by itself, exit {code}"))
+            self.facts.fail("down", f"the process ended by itself, exit {code}")
             return "itself"
         return fate.point
 
@@ -196,14 +210,15 @@ class Campaign:
         try:
             opened = await store.open(now_ms=time.time_ns() // 1_000_000)
         except StoreError as error:
-            self.world.note(facts.Failed("down", f"the store cannot be opened: {error}"))
+            self.facts.fail("down", f"the store cannot be opened: {error}")
             return
         try:
             problems = await store.check()
             minted = opened.minted if opened.minted not in ("created", "") else ""
             if minted == "sidecar missing" and opened.log.head == 0:
                 minted = ""  # it died in its first opening: nothing was told to anybody
-            self.world.note(facts.Found(tuple(problems), minted))
+            for problem in [*problems, f"a new generation: {minted}"] if minted else problems:
+                self.facts.fail("damaged-store", problem)
             for client in self.clients:
                 snapshot = await store.snapshot(client.name.encode())
                 subscriptions = inbound = None
@@ -212,12 +227,12 @@ class Campaign:
                     subscriptions = {
                         s.filter.decode(): s.granted_qos for s in snapshot.subscriptions
                     }
-                self.world.note(facts.Stored(client.name, subscriptions, inbound or frozenset()))
+                self.facts.add(Stored, client.name, subscriptions, inbound or frozenset())
             retained = {
-                entry.topic.decode(): entry.payload.partition(b"\n")[0].decode()
+                entry.topic.decode(): entry.payload.partition(b" ")[0].decode()
                 for entry in await store.retained()
             }
-            self.world.note(facts.Retained("store", retained))
+            self.facts.add(Retained, retained)
         finally:
             await store.close()
 
@@ -228,24 +243,25 @@ class Campaign:
         self.world.is_wild = False
         self.broker.start(Fate())
         if not await self.broker.listens():
-            self.world.note(facts.Failed("down", f"no last start, exit {self.broker.exit_code}"))
+            self.facts.fail("down", f"no last start, exit {self.broker.exit_code}")
             return
         draining = [asyncio.ensure_future(self._drained(s)) for s in self.subscribers]
         for publisher in self.publishers:
             if not await publisher.finish():
                 left = len(publisher.pending)
                 text = f"{publisher.name}: {left} messages are not acknowledged"
-                self.world.note(facts.Failed("down", text))
+                self.facts.fail("down", text)
         await self._all_ready()
         await self.publishers[0].connect()
         self.publishers[0].publish_end()
         await asyncio.gather(*draining)
+        self.facts.add(Ended)
         await self._probe_retained()
         for client in self.clients:
             await client.leave()
         self.broker.send(signal.SIGTERM)
         if not await self.broker.died(20.0):
-            self.world.note(facts.Failed("down", "SIGTERM does not stop the broker"))
+            self.facts.fail("down", "SIGTERM does not stop the broker")
 
     async def _all_ready(self) -> None:
         """Wait until everybody is subscribed to the marker: else it is not owed to them."""
@@ -255,19 +271,17 @@ class Campaign:
                     await asyncio.sleep(0.01)
         except TimeoutError:
             names = [s.name for s in self.subscribers if not s.is_ready]
-            self.world.note(facts.Failed("down", f"{names}: no SUBACK"))
+            self.facts.fail("down", f"{names}: no SUBACK")
 
     async def _drained(self, subscriber: Subscriber) -> None:
-        if await subscriber.drain():
-            self.world.note(facts.Drained(subscriber.name))
-        else:
-            self.world.note(facts.Failed("lost", f"{subscriber.name}: it never sees the end"))
+        if not await subscriber.drain():
+            self.facts.fail("lost", f"{subscriber.name}: it never sees the end")
 
     async def _probe_retained(self) -> None:
         """Ask for the retained messages as a new subscriber does."""
         probe = Probe(self.world)
         await probe.connect()
-        self.world.note(facts.Retained("client", await probe.all_retained()))
+        self.facts.add(Retained, await probe.all_retained())
         await probe.leave()
 
 
@@ -292,8 +306,7 @@ class Probe(Subscriber):
 
     def arrived(self, link: Link, packet: Packet) -> None:
         if isinstance(packet, Publish) and packet.retain:
-            message_id = packet.payload.partition(b"\n")[0].decode()
-            self._found[packet.topic.decode()] = message_id
+            self._found[packet.topic.decode()] = key_of(packet)
         super().arrived(link, packet)
 
 
@@ -309,15 +322,9 @@ async def run(
 ) -> Verdict:
     """Run a campaign and judge it.
 
-    folder: an empty one that exists; a history that breaks a promise is left there, as
-        ``history.txt``, a fact in each line. tell: gets a line for each death.
+    folder: an empty one that exists. tell: gets a line for each death.
     """
     campaign = Campaign(folder, store, seed, kills, is_encrypted=is_encrypted, is_short=is_short)
     if tell is not None:
         campaign.tell = tell
-    history = await campaign.run()
-    verdict = judge(history, shared=SHARED, may_refuse=is_short)
-    if verdict.total:
-        lines = [f"{index} {fact}\n" for index, fact in enumerate(history, 1)]
-        (folder / "history.txt").write_text("".join(lines), encoding="utf-8")
-    return verdict
+    return await campaign.run()

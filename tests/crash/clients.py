@@ -11,19 +11,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-import time
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker_ext.wire import (
-    PINGREQ,
     Connack,
     Connect,
     ConnectWill,
     Decoder,
     Disconnect,
     Packet,
-    Pingresp,
+    Pingreq,
     Properties,
     PropertyValue,
     Puback,
@@ -39,9 +37,10 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.crash import facts
 from tests.crash.broker import HOST
-from tests.crash.facts import Fact, Message
+from tests.simulation.facts import Closed, Down, Got, Sent, Up
+from tests.simulation.judge.evidence import key_of
+from tests.simulation.recording import Recording
 
 ANSWER_S: Final = 20.0
 """How long an answer may take on a busy machine before it counts as missing."""
@@ -58,7 +57,6 @@ UNAVAILABLE: Final = (3, 0x88)
 """CONNACK: before MQTT 5, and in it."""
 REFUSED: Final = 0x80
 QUOTA_EXCEEDED: Final = 0x97
-TICK_MS: Final = 10
 QUIET_S: Final = 1.5
 """When nothing came for so long, nothing more comes."""
 SHARED: Final = "$share/crew/t/#"
@@ -69,45 +67,49 @@ ALIASES: Final = 3
 """Topics that have an alias on a connection."""
 
 
+class Message(NamedTuple):
+    """key: the first word of its payload. expiry_s: its Message Expiry Interval, 0 = none."""
+
+    key: str
+    topic: str
+    qos: int
+    retain: bool = False
+    expiry_s: int = 0
+
+
 class World:
     """What the clients share.
 
     is_wild: they misbehave; at the end they do not. is_stopping: the broker was told to stop, and
     may refuse a CONNECT. may_refuse: its disk is full now and then, and it may refuse what it
-    cannot store.
+    cannot store. accepted: how many messages the broker has acknowledged.
     """
 
     def __init__(self, seed: int, port: int, *, may_refuse: bool = False) -> None:
         self.may_refuse = may_refuse
         self.seed = seed
         self.port = port
-        self.history: list[Fact] = []
+        self.facts = Recording()
+        self.accepted = 0
         self.is_wild = True
         self.is_stopping = False
-        self._ticked_ms = 0
-        self._links = itertools.count(1)
-        self._tickets = itertools.count(1)
+        self._is_up = False
 
-    def note(self, fact: Fact) -> int:
-        """Add a fact; give its index."""
-        now_ms = time.time_ns() // 1_000_000
-        if now_ms >= self._ticked_ms + TICK_MS:
-            self._ticked_ms = now_ms
-            self.history.append(facts.Ticked(now_ms))
-        self.history.append(fact)
-        return len(self.history)
+    def note_answer(self) -> None:
+        """The first CONNACK of a process shows that it serves."""
+        if not self._is_up:
+            self._is_up = True
+            self.facts.add(Up, {})
 
-    def next_link(self) -> int:
-        """Give the number of a new connection."""
-        return next(self._links)
-
-    def next_ticket(self) -> int:
-        """Give the number of a request."""
-        return next(self._tickets)
+    def note_death(self, how: str) -> None:
+        """The process is gone. how: a crash point, or "random"."""
+        self._is_up = False
+        self.facts.add(Down, "killed")
+        self.facts.reached[f"died at {how}"] += 1
 
 
 class Link:
-    """One connection of a client. number: its own in the history.
+    """One connection of a client. number: its own in the facts.
 
     answered: the CONNACK, or None when the connection ended without one. expiry_s: how long the
     session is kept after it, None = for ever. window: deliveries that may be in flight, 0 = any.
@@ -123,19 +125,17 @@ class Link:
         self.expiry_s = expiry_s
         self.window = window
         self.told = -1
-        self.in_flight: set[int] = set()
         self.aliases_max = 0
         self.aliases: dict[bytes, int] = {}
-        self.number = client.world.next_link()
+        self._facts = client.world.facts
+        self.number = self._facts.new_link()
         self.decoder = Decoder(server=False, version=version)
         self._topics: dict[int, bytes] = {}
-        self._is_over = False
         self.answered: asyncio.Future[Connack | None]
         self.answered = asyncio.get_running_loop().create_future()
         self.gone = asyncio.Event()
         self.may_read = asyncio.Event()
         self.may_read.set()
-        self.pings: list[int] = []
         self._writer: asyncio.StreamWriter | None = None
         self._reading: asyncio.Task[None] | None = None
 
@@ -155,74 +155,82 @@ class Link:
                     self._arrived(packet)
                 if self.decoder.error is not None:
                     text = f"{self.client.name}: {self.decoder.error}"
-                    self.client.world.note(facts.Failed("down", text))
+                    self._facts.fail("down", text)
                     return
                 await self.may_read.wait()
         except OSError:
             pass  # cut, by us or with the broker
         finally:
-            self.over()
-            self.gone.set()
+            self._end("dropped")
             if not self.answered.done():
                 self.answered.set_result(None)
             if self._writer is not None:
                 self._writer.close()
 
     def _arrived(self, packet: Packet) -> None:
+        if isinstance(packet, Disconnect):
+            self.told = packet.reason
+        is_taken_over = self.answered.done() and self is not self.client.link
+        if self.gone.is_set() or is_taken_over:
+            return  # the client no longer listens
         if isinstance(packet, Connack):
+            if not packet.reason:
+                self.client.world.note_answer()
             if not self.answered.done():
                 self.answered.set_result(packet)
             if packet.properties is not None:
                 self.aliases_max = min(
                     packet.properties.get(Property.TOPIC_ALIAS_MAXIMUM, 0), ALIASES
                 )
-        elif isinstance(packet, Disconnect):
-            self.told = packet.reason
         elif isinstance(packet, Publish) and packet.properties is not None:
             alias = packet.properties.get(Property.TOPIC_ALIAS, 0)
             if packet.topic and alias:
                 self._topics[alias] = packet.topic
             elif alias:
                 packet = packet._replace(topic=self._topics[alias])
+        self._facts.packet(Got, self.number, packet)
         self.client.handle(self, packet)
 
     def send(self, packet: Packet) -> None:
         """Write a packet; what a dead connection is given is lost."""
-        if self._writer is not None and not self._writer.is_closing():
+        if self._writer is None or self.gone.is_set():
+            return
+        self._facts.packet(Sent, self.number, packet)
+        if isinstance(packet, Publish):
+            packet = self._with_alias(packet)
+        if not self._writer.is_closing():
             self._writer.write(encode(packet, self.version))
 
-    def disconnect(self, expiry_s: int | None = None) -> None:
-        """DISCONNECT, perhaps with another session expiry, and close."""
-        self.over(expiry_s)
-        said = (
-            None
-            if expiry_s is None
-            else Properties(((Property.SESSION_EXPIRY_INTERVAL, expiry_s),))
-        )
-        self.send(Disconnect(0, said))
+    def _with_alias(self, packet: Publish) -> Publish:
+        topic = packet.topic
+        if topic in self.aliases:
+            packet = packet._replace(topic=b"")
+        elif len(self.aliases) < self.aliases_max:
+            self.aliases[topic] = len(self.aliases) + 1
+        else:
+            return packet
+        pairs = packet.properties.pairs if packet.properties else ()
+        alias = Property.TOPIC_ALIAS, self.aliases[topic]
+        return packet._replace(properties=Properties((*pairs, alias)))
+
+    def disconnect(self) -> None:
+        """DISCONNECT, and close."""
+        self.send(Disconnect())
         self.close(politely=True)
 
-    def over(self, expiry_s: int | None = None) -> None:
-        """Note, once, that this connection ends."""
-        if not self._is_over:
-            self._is_over = True
-            self.client.world.note(facts.Left(self.client.name, self.number, expiry_s))
-
-    def ping(self) -> None:
-        """Send PINGREQ."""
-        self.pings.append(self.client.world.note(facts.Pinging(self.client.name, self.number)))
-        if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(PINGREQ)
+    def _end(self, how: str) -> None:
+        if not self.gone.is_set():
+            self.gone.set()
+            self._facts.add(Closed, self.number, how)
 
     def close(self, *, politely: bool) -> None:
         """Close: what is written still goes out, or it is cut."""
-        self.over()
+        self._end("closed" if politely else "reset")
         if self._writer is not None:
             if politely:
                 self._writer.close()
             else:
                 self._writer.transport.abort()
-        self.gone.set()
 
     async def end(self) -> None:
         """Cut, and wait for the reader."""
@@ -283,7 +291,6 @@ class Client:
             await asyncio.sleep(0.01)
             return False
         self._links.append(link)
-        self.world.note(facts.Connecting(self.name, link.number, link.clean, link.expiry_s))
         link.send(self._connect_packet(link))
         answered, _ = await asyncio.wait([link.answered], timeout=ANSWER_S)
         answer = link.answered.result() if answered else None
@@ -291,7 +298,7 @@ class Client:
         if is_refused and (self.world.is_stopping or self.world.may_refuse):
             link.close(politely=False)
         elif not answered or (answer is not None and answer.reason):
-            self.world.note(facts.Failed("down", f"{self.name}: CONNACK {answer}"))
+            self.world.facts.fail("down", f"{self.name}: CONNACK {answer}")
             link.close(politely=False)
         return self.link is link and not link.gone.is_set()
 
@@ -307,15 +314,9 @@ class Client:
                 return
             older, self.link = self.link, link
             clean, present = link.clean, packet.session_present
-            self.world.note(facts.Connected(self.name, link.number, clean, present, link.expiry_s))
             if older is not None and older is not link and not older.gone.is_set():
                 older.may_read.set()
             self.connected(link, present=present, clean=clean)
-        elif link is not self.link:
-            return  # this connection was taken over from: the client no longer listens to it
-        elif isinstance(packet, Pingresp):
-            if link.pings:
-                self.world.note(facts.Ponged(self.name, link.number, link.pings.pop(0)))
         else:
             self.arrived(link, packet)
 
@@ -347,11 +348,11 @@ class Client:
             async with asyncio.timeout(ANSWER_S):
                 await older.gone.wait()
         except TimeoutError:
-            self.world.note(facts.Failed("owner", f"{self.name}: link {older.number} lives on"))
+            self.world.facts.fail("two-owners", f"{self.name}: link {older.number} lives on")
         may_be_told = [-1, TAKEN_OVER, SHUTTING_DOWN]  # -1: 3.1.1, or the broker died
         if older.told not in may_be_told + [REFUSED] * self.world.may_refuse:
             text = f"{self.name}: link {older.number} was told {older.told:#x}"
-            self.world.note(facts.Failed("owner", text))
+            self.world.facts.fail("two-owners", text)
 
     # ---------------------------------------------------------------------------- living
 
@@ -419,9 +420,8 @@ class Publisher(Client):
         return 5 if self.versed else super().version()
 
     def will(self, link: Link) -> ConnectWill | None:
-        message = Message(f"will-{self.name}", link.number, f"t/will/{self.name}", 1)
-        self.world.note(facts.Publishing(self.name, link.number, message, 0))
-        return ConnectWill(message.topic.encode(), message.id.encode() + b"\n", 1, retain=False)
+        topic = f"t/will/{self.name}".encode()
+        return ConnectWill(topic, b"will-%d" % link.number, 1, retain=False)
 
     def connected(self, link: Link, *, present: bool, clean: bool) -> None:
         self._late.clear()
@@ -444,26 +444,22 @@ class Publisher(Client):
             del self.pending[packet_id]  # it is refused, and nobody has it
         elif packet.reason >= 0x80:
             text = f"{self.name}: {type(packet).__name__} {packet.reason:#x}"
-            self.world.note(facts.Failed("down", text))
+            self.world.facts.fail("down", text)
         elif isinstance(packet, Pubrec):
             self._received(link, packet_id, pending)
-        elif isinstance(packet, Puback):
-            del self.pending[packet_id]
-            self.world.note(facts.Accepted(self.name, link.number, pending.message, packet_id))
         else:
             del self.pending[packet_id]
-            self.world.note(facts.Completed(self.name, link.number, pending.message, packet_id))
+            self.world.accepted += 1
         if self.world.is_wild and self.rng.random() < 0.002:
             link.close(politely=False)
 
     def _unexpected(self, packet: Puback | Pubrec | Pubcomp) -> None:
         text = f"{self.name}: {type(packet).__name__} {packet.packet_id} of nothing"
-        self.world.note(facts.Failed("twice", text))
+        self.world.facts.fail("twice", text)
 
     def _received(self, link: Link, packet_id: int, pending: _Pending) -> None:
         if pending.step == "sent":
             pending.step = "accepted"
-            self.world.note(facts.Accepted(self.name, link.number, pending.message, packet_id))
         if self.world.is_wild and self.rng.random() < 0.3:
             self._late.append(packet_id)
         else:
@@ -471,30 +467,18 @@ class Publisher(Client):
 
     def _release(self, link: Link, packet_id: int, pending: _Pending) -> None:
         pending.step = "released"
-        self.world.note(facts.Released(self.name, pending.message, packet_id))
         link.send(Pubrel(packet_id))
 
     def _send(self, link: Link, packet_id: int, pending: _Pending, *, dup: bool) -> None:
         message = pending.message
         flags = message.qos << 1 | message.retain | dup << 3
-        self.world.note(facts.Publishing(self.name, link.number, message, packet_id))
-        topic, properties = self._with_properties(link, message)
-        link.send(Publish(flags, topic, packet_id, pending.payload, properties))
-
-    def _with_properties(self, link: Link, message: Message) -> tuple[bytes, Properties | None]:
-        topic = message.topic.encode()
         pairs: list[tuple[int, PropertyValue]] = []
         if self.versed:
-            pairs.append((Property.USER_PROPERTY, (b"id", message.id.encode())))
+            pairs.append((Property.USER_PROPERTY, (b"id", message.key.encode())))
         if message.expiry_s:
             pairs.append((Property.MESSAGE_EXPIRY_INTERVAL, message.expiry_s))
-        if topic in link.aliases:
-            pairs.append((Property.TOPIC_ALIAS, link.aliases[topic]))
-            topic = b""
-        elif len(link.aliases) < link.aliases_max:
-            alias = link.aliases[topic] = len(link.aliases) + 1
-            pairs.append((Property.TOPIC_ALIAS, alias))
-        return topic, Properties(tuple(pairs)) if pairs else None
+        properties = Properties(tuple(pairs)) if pairs else None
+        link.send(Publish(flags, message.topic.encode(), packet_id, pending.payload, properties))
 
     def publish(self, message: Message, payload: bytes) -> None:
         """Send a message for the first time."""
@@ -508,7 +492,7 @@ class Publisher(Client):
     def publish_some(self) -> None:
         """Send one message, of a random kind."""
         rng = self.rng
-        number = next(self._numbers)
+        key = f"{self.name}-{next(self._numbers)}"
         qos = rng.choice((1, 1, 2))
         topic, retain, empty = f"{rng.choice('tttu')}/{rng.randrange(4)}", False, False
         kind = rng.random()
@@ -517,13 +501,13 @@ class Publisher(Client):
             topic, retain = f"{rng.choice('tu')}/kept/{self.name}/{rng.randrange(3)}", True
             empty = rng.random() < 0.2
         elif kind < 0.15:
-            topic, empty = f"t/empty/{self.name}-{number}", True
+            topic, empty = f"t/empty/{key}", True
         expiry_s = rng.choice((1, 2)) if self.versed and rng.random() < 0.3 else 0
         if rng.random() < 0.15 and not (retain or empty):
             qos = 0
-        message = Message(self.name, number, topic, qos, retain, empty, expiry_s)
+        message = Message(key, topic, qos, retain, expiry_s)
         size = rng.choice((0, 0, 20, 100, 500, 2000, 65_536 if rng.random() < 0.2 else 100))
-        payload = b"" if empty else message.id.encode() + b"\n" + b"\xff\x00" * (size // 2)
+        payload = b"" if empty else key.encode() + b" " + b"\xff\x00" * (size // 2)
         if qos:
             self.publish(message, payload[:65_536])
         elif self.link is not None:
@@ -531,8 +515,8 @@ class Publisher(Client):
 
     def publish_end(self) -> None:
         """Send the marker."""
-        message = Message(self.name, next(self._numbers), END, 1)
-        self.publish(message, message.id.encode() + b"\n")
+        message = Message(END, END, 1)
+        self.publish(message, message.key.encode())
 
     async def act(self) -> None:
         rng = self.rng
@@ -590,11 +574,11 @@ class Subscriber(Client):
         self.saw_end = asyncio.Event()
         self._granted: set[str] = set()
         self._late: list[Puback | Pubrec | Pubcomp] = []
-        self._requests: dict[int, tuple[int, tuple[str, ...]]] = {}
+        self._requests: dict[int, dict[str, int]] = {}
         self._next_id = 1
         self._handshakes: set[int] = set()
         self._may_be_told_again = False
-        """Of an expiry. The judge could not tell that from a new one, so it starts clean."""
+        """Of an expiry. The judge would excuse a loss by that, so it starts clean."""
 
     def new_link(self, *, clean: bool) -> Link:
         link = super().new_link(clean=clean)
@@ -626,38 +610,21 @@ class Subscriber(Client):
             self._delivered(link, packet)
         elif isinstance(packet, Pubrel):
             self._handshakes.discard(packet.packet_id)
-            self.world.note(facts.Releasing(self.name, link.number, packet.packet_id))
             self._answer(link, Pubcomp(packet.packet_id))
-        elif isinstance(packet, Suback):
-            ticket, names = self._requests.pop(packet.packet_id)
-            self.world.note(facts.Subscribed(self.name, ticket, tuple(packet.reasons)))
-            if REFUSED in packet.reasons and self.world.may_refuse:
+        elif isinstance(packet, (Suback, Unsuback)):
+            asked, reasons = self._requests.pop(packet.packet_id), [*(packet.reasons or ())]
+            if REFUSED in reasons and self.world.may_refuse:
+                self.world.facts.reached["refused"] += 1
                 link.close(politely=False)  # and asks again when it is back
+            elif REFUSED in reasons or (asked and reasons != [*asked.values()]):
+                self.world.facts.fail("wrong-qos", f"{self.name}: {packet} for {asked}")
             else:
-                self._granted.update(names)
-        elif isinstance(packet, Unsuback):
-            ticket, _ = self._requests.pop(packet.packet_id)
-            codes = tuple(packet.reasons or ())
-            self.world.note(facts.Unsubscribed(self.name, ticket, codes))
+                self._granted.update(asked)
 
     def _delivered(self, link: Link, packet: Publish) -> None:
         topic = packet.topic.decode()
-        message_id = packet.payload.partition(b"\n")[0].decode()
-        if not message_id and topic.startswith("t/empty/"):
-            message_id = topic.rpartition("/")[2]
         if link.version == 5:
-            self._check_properties(link, packet, message_id)
-        self.world.note(
-            facts.Delivered(
-                self.name,
-                link.number,
-                message_id,
-                packet.packet_id,
-                packet.qos,
-                packet.dup,
-                packet.retain,
-            )
-        )
+            self._check_properties(packet)
         if topic == END:
             self.saw_end.set()
         if packet.qos == 1:
@@ -666,20 +633,12 @@ class Subscriber(Client):
             self._handshakes.add(packet.packet_id)
             self._answer(link, Pubrec(packet.packet_id))
 
-    def _check_properties(self, link: Link, packet: Publish, message_id: str) -> None:
-        """Look at what 3.1.1 does not know: properties of the message, and the window."""
+    def _check_properties(self, packet: Publish) -> None:
+        key = key_of(packet)
         named = packet.properties.get(Property.USER_PROPERTY) if packet.properties else None
-        wanted = None
-        if message_id.startswith(VERSED):
-            wanted = (b"id", message_id.encode())
-        if message_id and named != wanted:
-            text = f"{self.name}: {message_id} came as {named}"
-            self.world.note(facts.Failed("properties", text))
-        if packet.qos:
-            link.in_flight.add(packet.packet_id)
-            if link.window and len(link.in_flight) > link.window:
-                text = f"{self.name}: {len(link.in_flight)} under way of {link.window}"
-                self.world.note(facts.Failed("window", text))
+        wanted = (b"id", key.encode()) if key.startswith(VERSED) else None
+        if key and named != wanted:
+            self.world.facts.fail("altered", f"{self.name}: {key} came as {named}")
 
     def _answer(self, link: Link, packet: Puback | Pubrec | Pubcomp) -> None:
         if self.world.is_wild:
@@ -690,32 +649,18 @@ class Subscriber(Client):
             if chance < 0.303:
                 link.close(politely=False)
                 return
-        self._acknowledge(link, packet)
-
-    def _acknowledge(self, link: Link, packet: Puback | Pubrec | Pubcomp) -> None:
-        kind = type(packet).__name__.lower()
-        self.world.note(facts.Acknowledged(self.name, link.number, packet.packet_id, kind))
-        if not isinstance(packet, Pubrec):
-            link.in_flight.discard(packet.packet_id)
         link.send(packet)
 
     def _subscribe(self, link: Link, filters: dict[str, int]) -> None:
-        packet_id = self._request(link, tuple(filters))
-        ticket = self._requests[packet_id][0]
-        self.world.note(facts.Subscribing(self.name, link.number, ticket, tuple(filters.items())))
         wanted = tuple(SubscribeFilter(f.encode(), q) for f, q in filters.items())
-        link.send(Subscribe(packet_id, wanted))
+        link.send(Subscribe(self._request(filters), wanted))
 
     def _unsubscribe(self, link: Link, filters: tuple[str, ...]) -> None:
-        packet_id = self._request(link, filters)
-        ticket = self._requests[packet_id][0]
-        self.world.note(facts.Unsubscribing(self.name, link.number, ticket, filters))
-        link.send(Unsubscribe(packet_id, tuple(f.encode() for f in filters)))
+        link.send(Unsubscribe(self._request({}), tuple(f.encode() for f in filters)))
 
-    def _request(self, link: Link, filters: tuple[str, ...]) -> int:
-        del link
+    def _request(self, subscribes: dict[str, int]) -> int:
         packet_id, self._next_id = self._next_id, self._next_id % 65_535 + 1
-        self._requests[packet_id] = (self.world.next_ticket(), filters)
+        self._requests[packet_id] = subscribes
         return packet_id
 
     # -------------------------------------------------------------------------- living
@@ -730,7 +675,7 @@ class Subscriber(Client):
         if chance < 0.5:
             self._catch_up(link)
         elif chance < 0.65:
-            link.ping()
+            link.send(Pingreq())
         elif chance < 0.72 and self.churn:
             self._change_subscriptions(link)
         elif chance < 0.75:
@@ -748,7 +693,7 @@ class Subscriber(Client):
             self.rng.shuffle(late)
         keep = self.rng.randrange(len(late) + 1) if self.rng.random() < 0.3 else 0
         for packet in late[keep:]:
-            self._acknowledge(link, packet)
+            link.send(packet)
         self._late = late[:keep] + self._late
 
     def _change_subscriptions(self, link: Link) -> None:
@@ -791,7 +736,7 @@ class Subscriber(Client):
             self._catch_up(link)
             if self.saw_end.is_set() and not self._handshakes:
                 # whoever takes over gets nothing of it again, and the connection is closed
-                link.ping()
+                link.send(Pingreq())
                 await asyncio.sleep(0.1)
                 if await self.connect():
                     await self.must_be_taken_over(link)

@@ -58,8 +58,8 @@ async def campaign(
     replay = f"python -m tests.crash --store {store} --seed {seed} --kills {kills}{options}"
     print(replay)  # noqa: T201 - pytest shows it when the test fails
     verdict = await run(folder, store, seed, kills, is_encrypted=is_encrypted, is_short=is_short)
-    told = "\n".join([replay, str(dict(verdict.counts)), *verdict.examples])
-    assert verdict.total == 0, told
+    told = "\n".join([replay, str(dict(verdict.counts)), verdict.wrong])
+    assert not verdict.wrong, told
     assert verdict.counts["deaths"] >= kills, told
     assert verdict.counts["owed"] > 10 * kills, f"too little happened to judge by: {told}"
 

@@ -1,8 +1,7 @@
 """A long random campaign: publishes, hostile caps, crashes, restores of older copies, reconnects.
 
 Devices and a publisher go on by themselves, whatever the broker does; the campaign starts and ends
-real processes. The simulation's judge sees their packets. It is told that anything may be late, so
-only their order counts, and not the speed of the machine.
+real processes. The simulation's judge sees their packets.
 """
 
 from __future__ import annotations
@@ -12,8 +11,7 @@ import contextlib
 import itertools
 import random
 import shutil
-import time
-from collections import Counter, deque
+from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -35,8 +33,8 @@ from broker_ext.wire import (
     encode,
 )
 from tests.resume.deployment import HOST, Deployment
-from tests.simulation.facts import Closed, Down, Facts, Got, Restored, Sent, Trouble, Up
-from tests.simulation.judge import judge
+from tests.simulation.facts import Closed, Down, Got, Restored, Sent, Up
+from tests.simulation.recording import Recording
 from tests.storage.engine.raw import Kind
 
 PATIENCE_S: Final = 20.0
@@ -65,10 +63,10 @@ class Link:
     """One connection of one client. It notes what it sends and reads."""
 
     def __init__(
-        self, facts: Facts, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, facts: Recording, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self._facts = facts
-        self._number = next(_NUMBERS)
+        self._number = facts.new_link()
         self._reader = reader
         self._writer = writer
         self._decoder = Decoder(server=False)
@@ -231,10 +229,7 @@ class Publisher:
 
 
 class Campaign:
-    """Lives of a broker, which prunes every few milliseconds. The seed repeats the decisions.
-
-    reached: how often the judge has granted each exception, and what else it has counted.
-    """
+    """Lives of a broker, which prunes every few milliseconds. The seed repeats the decisions."""
 
     def __init__(self, folder: Path, kind: Kind, mode: Mode, seed: int) -> None:
         self.deployment = Deployment(
@@ -242,9 +237,7 @@ class Campaign:
         )
         self.mode: Mode = mode
         self.wild = True
-        self.facts = Facts(time.monotonic)
-        self.facts.add(Trouble, "the machine may be slow", True)
-        self.reached: Counter[str] = Counter()
+        self.facts = Recording()
         self._rng = random.Random(seed)  # noqa: S311 - it has to be repeatable
         self._up = False
         self._copies: list[tuple[Path, float]] = []
@@ -276,7 +269,7 @@ class Campaign:
             await asyncio.gather(*tasks, return_exceptions=True)
             if self._up:
                 await self._end("killed")
-        wrong = [finding.text for finding in judge(self.facts, self.reached)]
+        wrong = [finding.text for finding in self.facts.findings()]
         return wrong + [f"{name} never had the marker" for name in self.missing]
 
     async def _round(self) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import resource
 import shutil
 import sys
@@ -32,7 +33,6 @@ from tests.shards.traffic import Traffic
 LOOK_S = 0.5
 STEADY_S = 2
 """Traffic between two faults, and at the end the time for a repetition to come."""
-SHOWN_MAX = 20
 
 
 class Stuck(Exception):
@@ -47,12 +47,11 @@ class Campaign:
         self.chance = self.traffic.chance
 
     async def run(self):
-        """Returns the violations."""
+        """Returns the findings."""
         self.deployment.start()
         async with asyncio.TaskGroup() as group:
             hosts, clients = self.deployment.hosts, self.traffic.clients
             tasks = [group.create_task(client.run(hosts, self.chance)) for client in clients]
-            found = []
             try:
                 await self.wait(self.not_subscribed)
                 tasks.append(group.create_task(self.traffic.publish()))
@@ -60,11 +59,13 @@ class Campaign:
                 tasks[-1].cancel()
                 await self.drain()
             except Stuck as error:
-                found.append(f"after {self.options.patience:g} s: {error}")
+                self.traffic.facts.fail(
+                    "no-progress", f"after {self.options.patience:g} s: {error}"
+                )
             for task in tasks:
                 task.cancel()
         say(self.traffic.summary())
-        return found + self.traffic.violations()
+        return self.traffic.findings()
 
     def faults(self):
         """All kinds in a random order, again and again."""
@@ -76,6 +77,7 @@ class Campaign:
 
     async def strike(self):
         for number, fault in enumerate(islice(self.faults(), self.options.faults), 1):
+            gc.freeze()  # a look at millions of facts would stall the clients
             await asyncio.sleep(STEADY_S)
             lasts_s = self.deployment.chance.uniform(0, self.options.outage)
             async with fault() as victim:
@@ -93,7 +95,7 @@ class Campaign:
             if outstanding < least:
                 least, since = outstanding, time.monotonic()
             if time.monotonic() - since > self.options.patience:
-                raise Stuck(f"{outstanding} answers and deliveries are missing")
+                raise Stuck(f"{outstanding} connections, answers and deliveries are missing")
             await asyncio.sleep(LOOK_S)
         await asyncio.sleep(STEADY_S)
 
@@ -175,9 +177,9 @@ def main():
             found = uvloop.run(Campaign(deployment, options).run())
         finally:
             deployment.end()
-    for line in found[:SHOWN_MAX]:
-        say(line)
     if found:
+        say(deployment.traffic.facts.report(found))
+        deployment.traffic.facts.write(folder / "history.txt")
         sys.exit(f"{len(found)} violations")
     say("nothing is lost, no QoS 2 is repeated, and all watchers saw one order")
     if not options.keep:

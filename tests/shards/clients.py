@@ -23,6 +23,7 @@ from broker_ext.wire import (
     SubscribeFilter,
     encode,
 )
+from tests.simulation.facts import Closed, Got, Sent
 
 VERSION = 4
 DUP = 0x08
@@ -41,35 +42,34 @@ def id_on(shard, shards, prefix):
 class Client:
     """A session that subscribes once with QoS 2, and returns to any host when its connection ends.
 
-    received: the serials that it has handed to its application, in their order.
+    facts: the ``Recording`` in which it notes its packets.
+    received: the serials that have come.
     acknowledged: the serials of its own messages that got a PUBACK or PUBREC.
     unfinished: packet id -> the PUBLISH or PUBREL that waits for its answer.
+    unreleased: the packet ids that it has sent a PUBREC for on this connection, and no PUBCOMP.
     resets: how often the broker has answered Session Present 0 after the SUBACK.
     """
 
-    def __init__(self, name, topic_filter):
+    def __init__(self, facts, name, topic_filter):
+        self.facts = facts
         self.name = name
         self.topic_filter = topic_filter
-        self.received = []
+        self.received = set()
         self.acknowledged = []
         self.unfinished = {}
+        self.unreleased = set()
         self.resets = 0
         self.is_subscribed = False
         self.is_online = False
-        self._unreleased = set()
         self._packet_ids = cycle(range(1, 65_536))
-        self._writer = None
+        self._link = self._writer = None
 
     def publish(self, topic, serial, qos):
         """Send a message now, or with the next connection."""
-        packet = Publish(qos << 1, topic.encode(), next(self._packet_ids), b"%64d" % serial)
+        packet = Publish(qos << 1, topic.encode(), next(self._packet_ids), b"%-64d" % serial)
         self.unfinished[packet.packet_id] = packet
         if self.is_online:
             self._send(packet)
-
-    def expect_restore(self):
-        """The broker will use packet ids again that this client has seen, but no PUBREL of."""
-        self._unreleased.clear()
 
     async def run(self, hosts, chance):
         while True:
@@ -80,17 +80,19 @@ class Client:
     async def _connection(self, host):
         async with asyncio.timeout(SILENCE_S):
             reader, self._writer = await asyncio.open_connection(host.name, MQTT_PORT, ssl=host.tls)
-        decoder = Decoder(server=False)
+        decoder, self._link = Decoder(server=False), self.facts.new_link()
         try:
             name = self.name.encode()
             self._send(Connect(VERSION, name, False, KEEP_ALIVE_S, b"device", b"secret"))
             while data := await self._read(reader):
                 for packet in decoder.feed(data):
+                    self.facts.packet(Got, self._link, packet)
                     self._handle(packet)
                 if decoder.error is not None:
                     raise decoder.error
         finally:
             self.is_online = False
+            self.facts.add(Closed, self._link, "reset")
             self._writer.transport.abort()
 
     async def _read(self, reader):
@@ -103,6 +105,7 @@ class Client:
             return await reader.read(65_536)
 
     def _send(self, packet):
+        self.facts.packet(Sent, self._link, packet)
         if not self._writer.is_closing():
             self._writer.write(encode(packet, VERSION))
 
@@ -117,7 +120,7 @@ class Client:
             case Publish():
                 self._receive(packet)
             case Pubrel():
-                self._unreleased.discard(packet.packet_id)
+                self.unreleased.discard(packet.packet_id)
                 self._send(Pubcomp(packet.packet_id))
             case Puback() | Pubrec() | Pubcomp():
                 self._answered(packet)
@@ -128,8 +131,8 @@ class Client:
         if self.is_subscribed and not connack.session_present:
             self.resets += 1
             self.is_subscribed = False
-            self._unreleased.clear()
         self.is_online = True
+        self.unreleased.clear()
         if not self.is_subscribed:
             wanted = SubscribeFilter(self.topic_filter.encode(), 2)
             self._send(Subscribe(next(self._packet_ids), (wanted,)))
@@ -138,10 +141,9 @@ class Client:
             self._send(packet._replace(flags=packet.flags | DUP) if is_publish else packet)
 
     def _receive(self, packet):
-        if packet.qos < 2 or packet.packet_id not in self._unreleased:
-            self.received.append(int(packet.payload))
+        self.received.add(int(packet.payload))
         if packet.qos == 2:
-            self._unreleased.add(packet.packet_id)
+            self.unreleased.add(packet.packet_id)
             self._send(Pubrec(packet.packet_id))
         elif packet.qos == 1:
             self._send(Puback(packet.packet_id))

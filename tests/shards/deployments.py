@@ -104,7 +104,7 @@ class Deployment:
     async def restored(self):
         """A backup of the running broker. All that was acknowledged before it has to arrive."""
         first = self.hosts[0]
-        with self.traffic.restoring(self.traffic.acknowledged()):
+        with self.traffic.restoring():
             await asyncio.sleep(1)  # a standby's replica is a little behind
             await command(first, "backup", BACKUP)
             yield first.name
@@ -157,7 +157,7 @@ class OneMachine(Deployment):
         async with self.shard_paused() as victim:
             yield victim
             await self.kill_supervisor(host)
-        with self.traffic.restoring(self.traffic.acknowledged()):
+        with self.traffic.restoring():
             await command(host, "backup", BACKUP)
             await restore(host)
         host.start()

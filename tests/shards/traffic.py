@@ -4,13 +4,14 @@ everything, and a member of one shared subscription a part."""
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import contextmanager
 from itertools import count
 
 from broker_ext.shards.home import home_of
 from tests.shards.clients import Client, id_on
-from tests.shards.judge import Consumer, violations
+from tests.simulation.facts import Ended, Restored, Up
+from tests.simulation.recording import Recording
 
 IN_FLIGHT_MAX = 4
 """A device with so many unfinished messages makes no more."""
@@ -20,17 +21,19 @@ class Traffic:
     """period_s: the mean time between two messages of a device."""
 
     def __init__(self, devices, shards, period_s, chance):
-        self.devices = [Client(f"d{number}", f"d/{number}") for number in range(devices)]
-        self.watchers = [Client(id_on(k, shards, "watcher"), "d/#") for k in range(shards)]
-        self.members = [Client(id_on(k, shards, "member"), "$share/g/d/#") for k in range(shards)]
+        facts = self.facts = Recording()
+        facts.add(Up, {"shards": shards})
+        self.devices = [Client(facts, f"d{number}", f"d/{number}") for number in range(devices)]
+        self.watchers = [Client(facts, id_on(k, shards, "watcher"), "d/#") for k in range(shards)]
+        self.members = [
+            Client(facts, id_on(k, shards, "member"), "$share/g/d/#") for k in range(shards)
+        ]
         self.clients = [*self.devices, *self.watchers, *self.members]
         self._period_s = period_s
         self.chance = chance
         self._serials = count(1)
-        self._topics = {}  # by serial
-        self._exactly_once = set()
+        self._receivers = {}  # by serial
         self._forfeited = set()  # a restore may have lost them
-        self._repetitions = []  # from before a restore
 
     async def publish(self):
         """Send until it is cancelled."""
@@ -42,25 +45,19 @@ class Traffic:
             await asyncio.sleep(self.chance.uniform(0, 2 * self._period_s))
             if len(device.unfinished) < IN_FLIGHT_MAX:
                 serial, qos = next(self._serials), self.chance.choice((1, 2))
-                self._topics[serial] = receiver.topic_filter
-                if qos == 2:
-                    self._exactly_once.add(serial)
+                self._receivers[serial] = receiver
                 device.publish(receiver.topic_filter, serial, qos)
 
     @contextmanager
-    def restoring(self, kept):
+    def restoring(self):
         """The block makes a backup, and restores it to a broker that is still down at its end.
 
-        kept: the messages that the backup must have. They may come again, and all others may be
-            lost.
+        The backup must have all that is acknowledged before the block.
         """
-        consumers = [one._replace(owed=set()) for one in self._consumers()]
-        self._repetitions += violations(consumers, [], self._exactly_once)
+        kept, made = self.acknowledged(), self.facts.tick()
         yield
-        self._forfeited |= self._topics.keys() - kept
-        self._exactly_once = set()
-        for client in self.clients:
-            client.expect_restore()
+        self._forfeited |= self._receivers.keys() - kept
+        self.facts.add(Restored, made)
 
     def is_subscribed(self):
         return all(client.is_subscribed for client in self.clients)
@@ -82,36 +79,31 @@ class Traffic:
         return counts
 
     def outstanding(self):
-        """How many answers and deliveries are still to come."""
-        unfinished = sum(len(device.unfinished) for device in self.devices)
-        return unfinished + sum(len(consumer.missing) for consumer in self._consumers())
+        """How many connections, answers and deliveries are still to come."""
+        unfinished = sum(len(client.unfinished) + len(client.unreleased) for client in self.clients)
+        awaited = self.acknowledged() - self._forfeited
+        shared = set().union(*(member.received for member in self.members))
+        return (
+            unfinished
+            + sum(not client.is_online for client in self.clients)
+            + sum(len(awaited - watcher.received) for watcher in self.watchers)
+            + len(awaited - shared)
+            + sum(serial not in self._receivers[serial].received for serial in awaited)
+        )
 
-    def _consumers(self):
-        """The watchers come first."""
-        acknowledged, by_topic = self.acknowledged() - self._forfeited, defaultdict(set)
-        for serial in acknowledged:
-            by_topic[self._topics[serial]].add(serial)
-        shared = [serial for member in self.members for serial in member.received]
-        return [
-            *(Consumer(one.name, acknowledged, one.received) for one in self.watchers),
-            Consumer("the shared subscription", acknowledged, shared),
-            *(Consumer(one.name, by_topic[one.topic_filter], one.received) for one in self.devices),
-        ]
-
-    def violations(self):
-        consumers = self._consumers()
-        watchers = [
-            one._replace(received=[n for n in one.received if n not in self._forfeited])
-            for one in consumers[: len(self.watchers)]
-        ]
-        found = self._repetitions + violations(consumers, watchers, self._exactly_once)
+    def findings(self):
+        """End the run, and judge it. No fault of this campaign may reset a session."""
+        self.facts.add(Ended)
         for client in self.clients:
             if client.resets:
-                found.append(f"{client.name} was reset {client.resets} times")
+                self.facts.fail("needless-reset", f"{client.name} was reset {client.resets} times")
             if client.unfinished:
-                found.append(f"{client.name} has no answer to {list(client.unfinished.values())}")
-        idle = [member.name for member in self.members if not member.received]
-        return found + [f"{name} got nothing" for name in idle]
+                unanswered = list(client.unfinished.values())
+                self.facts.fail("no-progress", f"{client.name} has no answer to {unanswered}")
+        for member in self.members:
+            if not member.received:
+                self.facts.fail("no-progress", f"{member.name} got nothing")
+        return self.facts.findings()
 
     def summary(self):
         acknowledged = self.acknowledged()

@@ -3,6 +3,7 @@
 Each fact has its time in seconds, ``at``, and no two have the same. A packet is noted just before
 it is sent, and just after it is read. A *link* is one connection of a client, known by a number.
 A message is known by the first word of its payload, which is also its Correlation Data.
+One without a payload may have that word in its topic, behind ``/empty/``.
 """
 
 from __future__ import annotations
@@ -91,6 +92,26 @@ class Restored(NamedTuple):
 
     at: float
     made: float
+
+
+class Stored(NamedTuple):
+    """A client's record, read while no broker runs.
+
+    subscriptions: filter -> QoS, None = there is no record.
+    inbound: the packet ids of its QoS 2 messages that wait for their PUBREL.
+    """
+
+    at: float
+    client: str
+    subscriptions: dict | None
+    inbound: frozenset
+
+
+class Retained(NamedTuple):
+    """All retained messages, while nobody publishes. keys: topic -> the key of its message."""
+
+    at: float
+    keys: dict
 
 
 class Posted(NamedTuple):

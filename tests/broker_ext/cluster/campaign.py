@@ -14,11 +14,8 @@ from typing import Any
 
 from tests.broker_ext.cluster.node import STEPS
 from tests.broker_ext.cluster.nodes import NAMES, PAUSED, Nodes
-from tests.crash import facts
 from tests.crash.broker import Fate
-from tests.crash.campaign import WINDOWS, Campaign
-from tests.crash.clients import SHARED
-from tests.crash.judge import Verdict, judge
+from tests.crash.campaign import WINDOWS, Campaign, Verdict
 
 
 class ClusterCampaign(Campaign):
@@ -41,13 +38,13 @@ class ClusterCampaign(Campaign):
     async def _inspect(self) -> None:
         """Copies are compared at the end."""
 
-    async def run(self) -> list[facts.Fact]:
+    async def _live(self) -> None:
         try:
-            history = await super().run()
-            self.world.note(facts.Found(tuple(await self.nodes.differences()), ""))
+            await super()._live()
+            for difference in await self.nodes.differences():
+                self.facts.fail("replicas-differ", difference)
         finally:
             await self.nodes.end()
-        return history
 
 
 async def run(
@@ -56,12 +53,7 @@ async def run(
     """Run it and judge; a history that breaks a promise is left in ``history.txt``."""
     campaign = ClusterCampaign(folder, seed, kills)
     campaign.tell = tell
-    history = await campaign.run()
-    verdict = judge(history, shared=SHARED)
-    if verdict.total:
-        lines = [f"{index} {fact}\n" for index, fact in enumerate(history, 1)]
-        (folder / "history.txt").write_text("".join(lines), encoding="utf-8")
-    return verdict
+    return await campaign.run()
 
 
 def main() -> None:
@@ -78,8 +70,8 @@ def main() -> None:
     folder = Path(tempfile.mkdtemp(prefix="cluster-"))
     verdict = asyncio.run(run(folder, seed, kills, say))
     say(str(dict(verdict.counts)))
-    say("\n".join(verdict.examples) or "nothing is broken")
-    if verdict.total:
+    say(verdict.wrong or "nothing is broken")
+    if verdict.wrong:
         say(str(folder))
         sys.exit(1)
     shutil.rmtree(folder)

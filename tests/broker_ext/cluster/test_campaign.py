@@ -27,6 +27,6 @@ async def test_after_a_failover_the_replicas_are_equal(tmp_path: Path, *, long: 
     replay = f"python -m tests.broker_ext.cluster.campaign {seed} {kills}"
     print(replay)  # noqa: T201 - pytest shows it when the test fails
     verdict = await run(tmp_path, seed, kills)
-    told = "\n".join([replay, str(dict(verdict.counts)), *verdict.examples])
-    assert verdict.total == 0, told
+    told = "\n".join([replay, str(dict(verdict.counts)), verdict.wrong])
+    assert not verdict.wrong, told
     assert verdict.counts["deaths"] >= kills, told

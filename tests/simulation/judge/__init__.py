@@ -7,10 +7,13 @@ timeline    when the broker was in trouble, and which options it had
 evidence    the facts as links, messages, arrivals and subscriptions
 backlogs    the least and the most that each consumer was owed, and which limit that reaches
 fates       who is owed a message, and what else may have become of it
-deliveries  conservation, and what may arrive: once, in order, within the window
+deliveries  conservation, and what may arrive: once, and within the window
+order       the order of first arrivals
+handshakes  retransmissions and packet ids
 sessions    Session Present, and the necessity of each reset
 events      receipts and presence
 wills       wills and retained messages
+stores      sessions and retained messages in a store that is opened without a broker
 operators   answers of the admin API, and webhooks
 accounts    drop counters, `sessions` and `trace` against receipts and arrivals
 access      logins that end, and rate limits
@@ -28,8 +31,11 @@ from tests.simulation.judge import (
     commands,
     deliveries,
     events,
+    handshakes,
     operators,
+    order,
     sessions,
+    stores,
     wills,
 )
 from tests.simulation.judge.evidence import Evidence, Finding
@@ -37,7 +43,19 @@ from tests.simulation.judge.fates import Fates
 
 __all__ = ["Finding", "judge"]
 
-RULES = (deliveries, sessions, events, wills, operators, accounts, access, commands)
+RULES = (
+    deliveries,
+    order,
+    handshakes,
+    sessions,
+    events,
+    wills,
+    stores,
+    operators,
+    accounts,
+    access,
+    commands,
+)
 
 
 def judge(facts, reached=None, deployment=None):

@@ -51,14 +51,7 @@ class Backlogs:
     def __init__(self, evidence):
         self._evidence = evidence
         self._time = evidence.time
-        self.takers = {
-            message: [
-                one
-                for one in evidence.subscriptions
-                if one.asked < message.routed and one.until > message.sent and one.takes(message)
-            ]
-            for message in evidence.messages.values()
-        }
+        self.takers = {message: evidence.met(message) for message in evidence.messages.values()}
         """Message -> the subscriptions that it may have met."""
 
     # ---------------------------------------------------------------------------------- the most

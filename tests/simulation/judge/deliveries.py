@@ -1,9 +1,10 @@
-"""Conservation, and what may arrive: only what is subscribed, once, in order, within the window."""
+"""Conservation, and what may arrive: only what is subscribed, once, within the window."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
+from itertools import pairwise
 from math import inf
 
 from tests.simulation.facts import Got
@@ -21,12 +22,13 @@ def findings(evidence, fates):
     for message in evidence.messages.values():
         yield from _conserved(evidence, fates, message, progress)
         yield from _not_too_often(evidence, fates, message)
+        yield from _retained_once(evidence, message)
+        yield from _to_one_member(evidence, fates, message)
         for arrival in message.arrivals:
             for rule, problem in _wrong(evidence, fates, arrival):
                 text = f"{arrival.link} got {message}, {problem}"
                 yield Finding(rule, text, arrival.at, arrival.link.client, message)
     for links in evidence.links.values():
-        yield from _in_order(evidence, links)
         for link in links:
             yield from _within_window(link)
             yield from _only_latest(evidence, fates, link)
@@ -41,12 +43,11 @@ class _Progress:
 
     def __init__(self, evidence, client):
         self._sent, self._arrived = [0.0], [0.0]
-        shared = [one for one in evidence.subscriptions if one.group and one.client == client]
         for one in (one for link in evidence.links[client] for one in link.arrivals):
             message = one.message
             if message is None or not one.packet.qos or one.packet.retain or message.is_will:
                 continue
-            if message.sent > self._sent[-1] and not any(s.takes(message) for s in shared):
+            if message.sent > self._sent[-1] and not evidence.shared(client, message):
                 self._sent.append(message.sent)
                 self._arrived.append(one.at)
 
@@ -65,9 +66,9 @@ def _conserved(evidence, fates, message, progress):
         clients = fates.members(consumer) or {consumer}
         until = evidence.time.ended
         if consumer in clients:
-            until = min(
-                evidence.served(consumer, message.accepted), progress[consumer].passed(message)
-            )
+            passed = progress[consumer].passed(message)
+            until = min(until, passed, evidence.served(consumer, message.accepted))
+        evidence.reached["owed"] += until < inf
         if until == inf or any(a.link.client in clients and a.at < until for a in message.arrivals):
             continue
         if consumer not in clients:
@@ -83,29 +84,34 @@ def _conserved(evidence, fates, message, progress):
 
 def _ends(fates, message, subscription, until):
     ends = fates.ends(message, subscription, until)
-    if not fates.told(subscription.client, subscription.asked, until):
-        ends -= OF_SESSIONS
+    if ends and not fates.told(subscription.client, subscription.asked, until):
+        ends = _without_harmless_restore(fates, message, subscription, ends) - OF_SESSIONS
         if set(fates.time.values("on_history_pruned")) != {"skip"} and not subscription.group:
             ends.discard(manual.RETENTION)
-    if (
-        manual.UNCHECKED in ends
-        and not any(
-            fates.time.by(message.accepted) > restored.made or subscription.granted > restored.made
-            for restored in fates.time.restores
-        )
-        and not fates.told(subscription.client, subscription.asked, until)
-    ):
-        ends.discard(manual.UNCHECKED)
     return ends
+
+
+def _without_harmless_restore(fates, message, subscription, ends):
+    """A backup that has the subscription, and the message if it is older, explains no loss."""
+    is_newer = any(
+        subscription.granted > one.made and subscription.asked < one.at
+        for one in fates.time.restores
+    )
+    is_unchecked = ends & {manual.SESSION_RESET, manual.RETENTION}
+    if is_newer or is_unchecked or fates.evidence.may_be_undone(message):
+        return ends
+    return ends - {manual.UNCHECKED}
 
 
 def _ends_in_group(fates, message, group, subscriptions, until):
     """A group keeps a message while any member stays. What one member may do to it, ends it."""
     ends = [_ends(fates, message, one, until) for one in subscriptions]
     found = set().union(*ends) if all(ends) else set()
-    for one in fates.evidence.subscriptions:
+    for one in (s for name in fates.members(group) for s in fates.evidence.shared(name, message)):
         if one.group == group and one.until > message.sent:
             of_member = fates.ends(message, one, until)
+            if not fates.told(one.client, one.asked, until):
+                of_member = _without_harmless_restore(fates, message, one, of_member)
             links = fates.evidence.links_in(one.client, message.sent, until)
             # it may be in flight to a member that never reads it, or be sent with QoS 0
             if any(link.left < until for link in links):
@@ -126,7 +132,9 @@ def _not_too_often(evidence, fates, message):
         arrivals = [one for one in message.arrivals_at(client) if not one.packet.retain]
         count = _deliveries(evidence, arrivals)
         # a group gives what one connection has not acknowledged to the next
-        handed_back = sum(a.packet.qos == 1 or a.link.left < inf for a in arrivals) if groups else 0
+        handed_back = sum(a.packet.qos == 1 or a.link.left < inf for a in arrivals)
+        if not evidence.shared(client, message):
+            handed_back = 0
         total += max(count - handed_back - message.copies * ("" in takers), 0)
         if count <= len(takers) + handed_back or not takers:
             continue
@@ -140,6 +148,51 @@ def _not_too_often(evidence, fates, message):
     if groups and total > len(groups) * message.copies and not evidence.time.restores:
         text = f"the members of a group got {message} {total} times"
         yield Finding("twice", text, message.arrivals[-1].at, "", message)
+
+
+def _retained_once(evidence, message):
+    """P10: a retained message comes once for each SUBSCRIBE."""
+    if not message.retain or evidence.time.restores:
+        return
+    for client in {one.link.client for one in message.arrivals if one.packet.retain}:
+        arrivals = [one for one in message.arrivals_at(client) if one.packet.retain]
+        count = _deliveries(evidence, arrivals)
+        asked = evidence.subscriptions_of(client, 0, arrivals[-1].at) if count > 1 else ()
+        if count > max(sum(one.takes(message) for one in asked), 1):
+            text = f"{client} got {message} {count} times as a retained message"
+            yield Finding("twice", text, arrivals[-1].at, client, message)
+
+
+def _to_one_member(evidence, fates, message):
+    """P15: a group hands on only what a member has not acknowledged, and with QoS 2 not that."""
+    by_group = defaultdict(list)
+    for arrival in message.arrivals if message.copies == 1 else ():
+        client = arrival.link.client
+        if evidence.shared(client, message) and not arrival.packet.retain:
+            names = {one.name for one in evidence.subscriptions_of(client) if one.takes(message)}
+            if len(names) == 1:
+                by_group[names.pop()].append(arrival)
+    for group, arrivals in by_group.items():
+        for earlier, later in pairwise(arrivals):
+            is_restored = evidence.time.restores_in(message.sent, later.at)
+            if not is_restored and not _may_come_again(evidence, fates, earlier, later):
+                text = f"{later.link} got {message} of {group}, which {earlier.link} has had"
+                yield Finding("twice", text, later.at, later.link.client, message)
+
+
+def _may_come_again(evidence, fates, earlier, later):
+    client, message = earlier.link.client, earlier.message
+    if earlier.packet.qos < 2 or later.packet.qos < 2:
+        # a link that has ended for the broker may read late what was then handed on
+        sent = later.at if later.link.alive > later.at else later.link.opened
+        return earlier.link.alive < earlier.completed or evidence.answer_stored(earlier) > sent
+    if later.link.client == client and _deliveries(evidence, [earlier, later]) == 1:
+        return True
+    return any(
+        fates.ends(arrival.message, one, later.at) - {manual.UNCHECKED, manual.EXPIRED}
+        for arrival in (earlier, later)
+        for one in evidence.shared(arrival.link.client, message)
+    )
 
 
 def _deliveries(evidence, arrivals):
@@ -169,18 +222,27 @@ def _wrong(evidence, fates, arrival):
     if all(time.denials(link.client, message.topic, link.opened, arrival.at)):
         yield "forbidden", "which the ACL denies"
     if packet.retain:
+        if not packet.dup and 0 < message.expiry_s < link.opened - message.routed:
+            yield "expired", "which had expired"
         return
     takers = [one for one in fates.takers[message] if one.client == link.client]
-    shared = [
-        one
-        for one in evidence.subscriptions
-        if one.group and one.client == link.client and one.asked < arrival.at and one.takes(message)
-    ]
-    if not takers and not shared:
+    groups = {one.group for one in fates.takers[message]}
+    shared = [one for one in evidence.shared(link.client, message) if one.asked < arrival.at]
+    if not takers and not any(one.group in groups for one in shared):
         yield "not-subscribed", "without a subscription"
         return
-    if not shared and not time.restores:
+    if not time.restores and not shared:
         yield from _of_subscriptions(evidence, fates, arrival, takers)
+    elif not time.restores:
+        members = {name for one in shared for name in fates.members(one.group)}
+        granted = (
+            one.qos
+            for name in members
+            for one in evidence.subscriptions_of(name)
+            if one.takes(message)
+        )
+        if not min(message.qos, *granted) <= packet.qos <= message.qos:
+            yield "wrong-qos", f"with QoS {packet.qos}"
     written = link.opened if link.spans("deaf") else max(link.opened, arrival.at - GRACE_S)
     if not packet.dup and message.routed + evidence.lifetime_s(message)[1] < written - 0.01:
         yield "expired", "which had expired"
@@ -188,15 +250,14 @@ def _wrong(evidence, fates, arrival):
 
 def _of_subscriptions(evidence, fates, arrival, takers):
     message, qos = arrival.message, arrival.packet.qos
-    starts = (one for one in evidence.links[arrival.link.client] if one.clean_start)
+    links = evidence.links_in(arrival.link.client, message.routed, arrival.at)
+    starts = (one for one in links if one.clean_start)
     if any(message.routed < one.opened and one.accepted < arrival.at for one in starts):
         yield "of-an-old-session", "after a clean start"
     later = [
         one
-        for one in evidence.subscriptions
-        if one.client == arrival.link.client
-        and message.sent < one.asked < arrival.at
-        and one.takes(message)
+        for one in evidence.subscriptions_of(arrival.link.client, message.sent, arrival.at)
+        if message.sent < one.asked and one.takes(message)
     ]
     steady = [
         one.qos for one in takers if fates.is_certain(one, message) and one.changed > arrival.at
@@ -208,30 +269,6 @@ def _of_subscriptions(evidence, fates, arrival, takers):
 
 
 # ------------------------------------------------------------------------------------------ links
-
-
-def _in_order(evidence, links):
-    """P6: messages with QoS 1 or 2 first arrive in the order in which the broker took them."""
-    seen, latest = set(), []
-    for arrival in (one for link in links for one in link.arrivals):
-        message, client = arrival.message, arrival.link.client
-        if message is None or message in seen or arrival.packet.retain:
-            continue
-        seen.add(message)
-        is_shared = any(
-            s.group and s.client == client and s.takes(message) for s in evidence.subscriptions
-        )
-        if not arrival.packet.qos or is_shared or message.copies > 1 or evidence.time.restores:
-            continue
-        for other in latest:
-            is_behind = other.link is message.link and other.sent > message.sent
-            if message.accepted < other.sent or (
-                is_behind and message.accepted < inf and not other.is_will
-            ):
-                text = f"{arrival.link} got {message} after {other}"
-                yield Finding("out-of-order", text, arrival.at, client, message)
-                return
-        latest = [*latest[-8:], message]
 
 
 def _within_window(link):

@@ -7,13 +7,16 @@ hold, and from the other on they *certainly* do. inf = never.
 from __future__ import annotations
 
 import json
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from dataclasses import dataclass, field
+from functools import cached_property
 from math import inf
 from typing import NamedTuple
 
 from broker_ext.wire import Properties, Property
 from tests.simulation.facts import Asked, Closed, Got, Pace, Posted, Sent
+from tests.simulation.judge.spans import Spans
 from tests.simulation.judge.timeline import QUIET_S, Timeline, first_free, matches
 
 FAILED = 0x80
@@ -42,6 +45,9 @@ class Link:
     left: when it ended for the client.
     alive: up to here the broker certainly had it, if it was accepted.
     gone: from here on the broker certainly does not have it.
+    dismissed: when its client read a DISCONNECT.
+    replaced: when a later link of its client was accepted.
+    pings, pongs: the times of its PINGREQs and PINGRESPs.
     expiry_s: of its session. last_expiry_s: the same after its DISCONNECT.
     resume: the User Property of its CONNACK.
     """
@@ -64,10 +70,14 @@ class Link:
     how: str = ""
     alive: float = 0.0
     gone: float = inf
+    replaced: float = inf
     last_expiry_s: float = inf
+    dismissed: float = inf
     disconnect: Sent | None = None
     will: Message | None = None
     will_delay_s: float = 0
+    pings: list = field(default_factory=list)
+    pongs: list = field(default_factory=list)
     paces: list = field(default_factory=list)
     arrivals: list = field(default_factory=list)
     packets: list = field(default_factory=list)
@@ -91,7 +101,7 @@ class Message:
     """sent: its first PUBLISH. routed: by then the broker has taken it, or never will.
 
     copies: how often the broker may have taken it.
-    has_id: its payload says which message it is.
+    has_id: its payload or its topic says which message it is.
     has_correlation: so does its Correlation Data.
     """
 
@@ -124,7 +134,7 @@ class Message:
         return [one for one in self.arrivals if one.link.client == client]
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Arrival:
     """A PUBLISH that a client has read. message: None = it is an event, or has no payload.
 
@@ -173,10 +183,13 @@ class Subscription:
     def group(self):
         return self.name if self.name.startswith("$share/") else ""
 
+    @property
+    def topic_filter(self):
+        return self.name.split("/", 2)[2] if self.group else self.name
+
     def takes(self, message):
-        topic_filter = self.name.split("/", 2)[2] if self.group else self.name
         is_own = self.no_local and message.publisher == self.client
-        return not is_own and matches(topic_filter, message.topic)
+        return not is_own and matches(self.topic_filter, message.topic)
 
 
 @dataclass(eq=False)
@@ -196,8 +209,16 @@ class Event(NamedTuple):
     fields: dict
 
 
+def key_of(publish):
+    """Return what a message is known by, "" = nothing."""
+    return (publish.payload.partition(b" ")[0] or publish.topic.partition(b"/empty/")[2]).decode()
+
+
 class Evidence:
-    """links: client -> its links, in their order. So are all other lists."""
+    """links: client -> its links, in their order. So are all other lists.
+
+    requests: client -> filter -> its subscriptions and unsubscriptions that were not refused.
+    """
 
     def __init__(self, facts, reached):
         self.reached = reached
@@ -206,6 +227,8 @@ class Evidence:
         self.links = defaultdict(list)
         self.messages = {}
         self.subscriptions = []
+        self.requests = defaultdict(lambda: defaultdict(list))
+        self._members = defaultdict(set)
         self.events = []
         self.strangers = []
         """Arrivals that nobody has published."""
@@ -222,6 +245,7 @@ class Evidence:
         for message in self.messages.values():
             self._bound_message(message)
         self._bound_subscriptions()
+        self._index()
         self._served = {}
 
     def of(self, kind):
@@ -296,6 +320,15 @@ class Evidence:
             user = dict((packet.properties or NO_PROPERTIES).all(Property.USER_PROPERTY))
             link.resume = user.get(b"resume", b"").decode()
 
+    def _sent_pingreq(self, link, at, _packet):
+        link.pings.append(at)
+
+    def _got_pingresp(self, link, at, _packet):
+        link.pongs.append(at)
+
+    def _got_disconnect(self, link, at, _packet):
+        link.dismissed = at
+
     def _sent_disconnect(self, link, at, packet):
         link.disconnect = Sent(at, link.number, packet)
         given = packet.properties or NO_PROPERTIES
@@ -304,18 +337,20 @@ class Evidence:
     def _sent_publish(self, link, at, packet):
         given = packet.properties or NO_PROPERTIES
         earlier = self._awaited.get((link.client, packet.packet_id)) if packet.dup else None
-        key = packet.payload.partition(b" ")[0].decode() or f"empty{len(self.messages)}"
-        message = self.messages.get(key) if packet.payload else earlier
+        key = key_of(packet) or f"empty{len(self.messages)}"
+        message = self.messages.get(key) if key_of(packet) else earlier
         if message is None:
             message = self.messages[key] = Message(
                 key, packet.topic.decode(), packet.qos, packet.retain, len(packet.payload), link, at
             )
-            message.has_id = bool(packet.payload)
+            message.has_id = bool(key_of(packet))
             message.expiry_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf)
             message.has_correlation = given.get(Property.CORRELATION_DATA) == key.encode()
         else:
             was_restored = self.time.restores_in(message.sent, at)
-            message.copies += packet.qos == 1 or not link.is_present or bool(was_restored)
+            if packet.qos == 1 or not link.is_present or was_restored:
+                message.copies += 1
+                message.routed = inf  # a client may have died between a PUBACK and its own note
             if link.version != message.link.version:  # the copies differ
                 message.has_correlation = False
                 message.expiry_s = -abs(message.expiry_s)
@@ -333,7 +368,7 @@ class Evidence:
         if type(message) is Message and message.routed == inf:
             message.routed = at
             if packet.reason < FAILED:
-                message.accepted = at
+                message.accepted = min(message.accepted, at)
             else:
                 message.is_refused = message.copies == 1 and link is message.link
 
@@ -363,7 +398,7 @@ class Evidence:
 
     def _got_publish(self, link, at, packet):
         is_event = packet.topic.startswith(b"$events/")
-        key = packet.payload.partition(b" ")[0].decode()
+        key = key_of(packet)
         arrival = Arrival(link, at, packet, None if is_event else self.messages.get(key))
         link.arrivals.append(arrival)
         earlier = self._deliveries.get((link.client, packet.packet_id))
@@ -394,15 +429,16 @@ class Evidence:
     # ------------------------------------------------------------------------------------ bounds
 
     def _bound_links(self, links):
-        time = self.time
-        for link in links:
+        time, replaced = self.time, inf
+        for link in reversed(links):
+            link.replaced, replaced = replaced, min(replaced, link.accepted)
             down = time.next_down(link.opened)
-            taken_over = min(
-                (one.accepted for one in links if one.opened > link.opened), default=inf
-            )
             noticed = inf if link.how == "vanished" else time.by(link.left)
-            link.gone = min(noticed, taken_over, time.next_up(down))
-            link.alive = min(link.left, down, *(begin for begin, _ in link.spans("deaf")))
+            link.gone = min(noticed, link.replaced, time.next_up(down))
+            deaf = (begin for begin, _ in link.spans("deaf"))
+            link.alive = min(link.left, link.dismissed, down, *deaf)
+            if time.is_slow:  # a client may learn of the end much later
+                link.alive = [link.opened, *link.pings][len(link.pongs)]
 
     def _bound_message(self, message):
         if message.is_will:
@@ -410,6 +446,8 @@ class Evidence:
             recovery_s = max(self.time.values("will_recovery_delay", default=10))
             message.sent = min(link.alive, self.time.last)
             message.routed = self.time.by(link.gone, link.will_delay_s + recovery_s + 2)
+            if self.time.is_slow and message.arrivals:
+                message.routed = message.arrivals[0].at
             message.is_refused = link.is_refused
         elif message.routed == inf or message.copies > 1:
             message.routed = min(message.routed, message.last_link.gone)
@@ -419,21 +457,20 @@ class Evidence:
     def _bound_subscriptions(self):
         requests = [one for one in self._requests if not one.is_refused]
         self.subscriptions = [one for one in requests if type(one) is Subscription]
+        for one in requests:
+            self.requests[one.link.client][one.name].append(one)
         for one in self.subscriptions:
-            self._bound_subscription(one, requests)
+            self._bound_subscription(one)
         for restored in self.time.restores:
             for one in [one for one in self.subscriptions if one.asked < restored.made]:
                 if restored.made - QUIET_S < self.time.by(one.until) and one.until < inf:
                     again = Subscription(one.link, one.name, one.qos, one.no_local, 2, restored.at)
-                    self._bound_subscription(again, requests)
+                    self._bound_subscription(again)
                     self.subscriptions.append(again)
 
-    def _bound_subscription(self, one, requests):
-        for later in requests:
-            if later.asked > one.asked and (later.link.client, later.name) == (
-                one.client,
-                one.name,
-            ):
+    def _bound_subscription(self, one):
+        for later in self.requests[one.client][one.name]:
+            if later.asked > one.asked:
                 one.changed = min(one.changed, later.asked)
                 one.until = min(one.until, later.granted)
                 if type(later) is _Unsubscription:
@@ -446,15 +483,58 @@ class Evidence:
             if link.is_accepted and not link.expiry_s and link.left > one.asked:
                 one.until = min(one.until, link.gone)
 
+    def _index(self):
+        """A campaign has a thousand clients, or thousands of links and subscriptions of one."""
+        self._link_spans = {
+            client: Spans((link.opened, link.gone, link) for link in links)
+            for client, links in self.links.items()
+        }
+        series, self._shared = defaultdict(list), defaultdict(list)
+        for one in self.subscriptions:
+            series[one.client, one.name].append(one)
+            if one.group:
+                self._members[one.group].add(one.client)
+                self._shared[one.client].append(one)
+        self._by_client, self._by_filter = defaultdict(list), defaultdict(list)
+        for (client, _), same in series.items():
+            spans = Spans((one.asked, one.until, one) for one in same)
+            self._by_client[client].append(spans)
+            self._by_filter[same[0].topic_filter].append(spans)
+        self._wildcards = [name for name in self._by_filter if "+" in name or "#" in name]
+
     # --------------------------------------------------------------------------------- questions
+
+    def met(self, message):
+        """Return the subscriptions that a message may have met."""
+        topic = message.topic
+        return [
+            one
+            for name in [topic, *(name for name in self._wildcards if matches(name, topic))]
+            for spans in self._by_filter.get(name, ())
+            for one in spans.during(message.sent, message.routed)
+            if one.asked < message.routed and one.until > message.sent and one.takes(message)
+        ]
+
+    def subscriptions_of(self, client, begin=0.0, end=inf):
+        """Return the subscriptions of a client that may have been in force between two times."""
+        return [one for spans in self._by_client[client] for one in spans.during(begin, end)]
+
+    def members(self, group):
+        """Return the clients that have ever asked for a shared subscription."""
+        return self._members.get(group, set())
+
+    def shared(self, client, message):
+        """Return the shared subscriptions that a client has ever had for a message."""
+        return [one for one in self._shared[client] if one.takes(message)]
 
     def links_in(self, client, begin, end):
         """Return the links of a client that the broker may have had between two times."""
-        return [link for link in self.links[client] if link.opened <= end and link.gone >= begin]
+        spans = self._link_spans.get(client)
+        return spans.during(begin, end) if spans else []
 
     def served(self, client, at):
         """Return the first time by which a client certainly had all that it was owed at a time."""
-        for link in self.links[client]:
+        for link in () if self.time.is_slow else self.links[client]:
             if link.is_accepted and link.left > at:
                 if link not in self._served:
                     busy = [(one.at, one.at) for one in link.arrivals]
@@ -467,11 +547,45 @@ class Evidence:
 
     def settled(self, arrival):
         """Return when the broker has certainly stored that a client has answered an arrival."""
+        at = self.answer_stored(arrival)
+        return at if at < inf else self.served(arrival.link.client, arrival.at)
+
+    def answer_stored(self, arrival):
+        """The same, if the broker has certainly read this very answer."""
         link, by = arrival.link, self.time.by(arrival.completed)
+        if self.time.is_slow:
+            return self._committed_behind(link, arrival.completed)
         was_read = by < link.left or link.how == "closed"
-        if was_read and not self.time.has_trouble(arrival.completed, by):
-            return by
-        return self.served(link.client, arrival.at)
+        return by if was_read and not self.time.has_trouble(arrival.completed, by) else inf
+
+    def _committed_behind(self, link, at):
+        """A PINGRESP proves that a packet was read. Commits keep their order."""
+        ping = bisect_right(link.pings, at)
+        if ping >= len(link.pongs) or any(self.time.values("shards", at, at)):
+            return inf
+        index = bisect_left(self._commits, (link.pongs[ping],))
+        _, committed = self._commits[index] if index < len(self._commits) else (inf, inf)
+        return committed if committed < self.time.next_down(link.opened) else inf
+
+    @cached_property
+    def _commits(self):
+        """The times of request and answer, for requests that take a commit."""
+        return [
+            (one.sent, one.accepted)
+            for one in self.messages.values()
+            if one.qos == 2 and one.link.expiry_s and one.accepted < one.link.left
+        ]
+
+    def may_be_unsent(self, arrival):
+        """Whether a retransmission may be of a message that expired before it was first sent."""
+        message = arrival.message
+        return arrival.packet.dup and message.sent + self.lifetime_s(message)[0] < arrival.at
+
+    def may_be_undone(self, message):
+        """Whether a backup that may lack a message was restored after it."""
+        time = self.time
+        stored = message.accepted if time.is_slow else time.by(message.accepted)
+        return any(message.sent < one.at and stored > one.made for one in time.restores)
 
     def lifetime_s(self, message):
         """Return the least and the most time that a message has until it expires."""

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import OVERHEAD_BYTES, Backlogs
+from tests.simulation.judge.spans import Spans
 
 HISTORY_LIMITS = frozenset({"max_messages", "max_bytes", "max_age"})
 SLACK_S = 0.05
@@ -30,7 +31,7 @@ class Fates:
         self.time = evidence.time
         self.backlogs = Backlogs(evidence)
         self.takers = self.backlogs.takers
-        self._endings = {client: list(self._possible_endings(client)) for client in evidence.links}
+        self._endings = {client: Spans(self._possible_endings(client)) for client in evidence.links}
 
     # ---------------------------------------------------------------------------------- sessions
 
@@ -38,7 +39,6 @@ class Fates:
         """Yield the begin and the end of each time in which a session may end, and the cause."""
         time, links = self.time, self.evidence.links[client]
         for link in links:
-            back = min((one.accepted for one in links if one.opened > link.opened), default=inf)
             if link.clean_start:
                 yield (
                     link.opened,
@@ -49,8 +49,8 @@ class Fates:
                 since = link.alive - SLACK_S if link.is_accepted else link.opened
                 yield since, link.gone, Cause("ended", manual.SESSION_ENDED)
             since = link.alive - SLACK_S if link.is_accepted else link.opened
-            if link.expiry_s and since + link.expiry_s < back:
-                yield since + link.expiry_s, back, Cause("expired", manual.SESSION_EXPIRED)
+            if link.expiry_s and since + link.expiry_s < link.replaced:
+                yield since + link.expiry_s, link.replaced, Cause("expired", manual.SESSION_EXPIRED)
         for answer in self.evidence.answers:
             if answer.name == "forget" and answer.arguments["client_id"] == client:
                 end = answer.at if answer.status == 200 else time.by(answer.at)
@@ -67,9 +67,7 @@ class Fates:
 
     def causes(self, client, begin, end):
         """Return what may have ended the session of a client between two times."""
-        return {
-            cause for first, last, cause in self._endings[client] if first <= end and last >= begin
-        }
+        return set(self._endings[client].during(begin, end))
 
     def is_certain(self, subscription, message):
         """Whether a message certainly met a subscription."""
@@ -82,7 +80,7 @@ class Fates:
 
     def told(self, client, begin, end):
         """Whether a client has ended its session between two times, or was told of its end."""
-        links = [link for link in self.evidence.links[client] if link.opened <= end]
+        links = self.evidence.links_in(client, begin, end)
         return any(
             (
                 link.opened > begin
@@ -148,6 +146,8 @@ class Fates:
 
     def _may_have_no_attempts(self, message, subscription, until):
         limit = self.time.lowest("max_delivery_attempts", message.sent, until)
+        if limit == inf:
+            return False
         clients = self.members(subscription.group) or {subscription.client}
         links = (
             link for one in clients for link in self.evidence.links_in(one, message.sent, until)
@@ -155,12 +155,16 @@ class Fates:
         return sum(link.alive < until for link in links) >= limit
 
     def members(self, group):
-        return {one.client for one in self.evidence.subscriptions if group and one.group == group}
+        return self.evidence.members(group)
 
     def _may_overflow(self, message, subscription, links):
         if not subscription.group and all(link.expiry_s for link in links):
             return False
         clients = self.members(subscription.group) or {subscription.client}
+        if subscription.group and all(
+            one.expiry_s for name in clients for one in self.evidence.links[name]
+        ):
+            return False
         before = [
             other
             for other, takers in self.takers.items()

@@ -70,7 +70,7 @@ WILL_SUPERSEDED = cite("will superseded", "details", "Its topic has a newer reta
 
 # Why the accounts differ
 LOWER_BOUNDS = cite(
-    "lower bound", "operating", "A skipped gap counts as one, and so does the unread"
+    "lower bound", "operating", "A damaged range counts as one, and so does the unread"
 )
 TRACE_FORGETS = cite("trace forgets", "operating", "An older one can be traced as `delivered`.")
 OTHER_SUBSCRIBER = cite(

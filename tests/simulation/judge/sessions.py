@@ -5,10 +5,11 @@ from __future__ import annotations
 from itertools import pairwise
 from math import inf
 
+from broker_ext.wire import Pubrec, Suback
 from tests.simulation.facts import Got
 from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import LIMITS
-from tests.simulation.judge.evidence import Finding
+from tests.simulation.judge.evidence import FAILED, Finding
 
 PUBLISHER_REPORTS = 3
 
@@ -29,17 +30,17 @@ def findings(evidence, fates):
 
 
 def _why_not_present(evidence, earlier, link):
-    if link.clean_start:
-        return "resumes after a clean start"
     time, links = evidence.time, evidence.links[link.client]
+    if link.clean_start or link is links[0]:
+        return "resumes after a clean start" if link.clean_start else "resumes, and is new"
     last = links[links.index(link) - 1]
     if not earlier or last is not earlier[-1] or time.restores:
         return ""
     if not last.expiry_s:
         return "resumes a clean session"
-    if time.by(last.gone + last.expiry_s) < link.opened and not time.has_trouble(
-        last.alive, link.opened
-    ):
+    expired = last.gone + last.expiry_s
+    is_calm = not time.has_trouble(last.alive, link.opened)
+    if (time.is_slow and expired < link.opened) or (is_calm and time.by(expired) < link.opened):
         return "resumes a session that has expired"
     for answer in evidence.answers:
         is_forgotten = (
@@ -69,7 +70,7 @@ def _why_present(evidence, fates, earlier, link):
         evidence.reached[f"reset: {reason}"] += bool(reason)
         return "", ""
     told = _unconfirmed(evidence, earlier)
-    if told is None:
+    if told is None or _is_new_and_stored(fates, told, link):
         return "needless-reset", f"is reset ({link.resume or 'no reason'}) without a cause"
     if _publisher_reports(evidence, told) >= PUBLISHER_REPORTS:
         return "reset-for-ever", f"is told of one reset for the {len(told) + 1}th time"
@@ -88,6 +89,18 @@ def _unconfirmed(evidence, earlier):
             told.pop()
             break
     return told or None
+
+
+def _is_new_and_stored(fates, told, link):
+    """Whether there is no reset to repeat, and the broker has confirmed a change of the session."""
+    if {cause.reason for cause in fates.causes(link.client, 0, link.accepted)} - {"ended"}:
+        return False
+    answers = (fact.packet for one in told for fact in one.packets if type(fact) is Got)
+    return any(
+        (type(one) is Suback and min(one.reasons) < FAILED)
+        or (type(one) is Pubrec and one.reason < FAILED)
+        for one in answers
+    )
 
 
 def _has_read_connack(evidence, link):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from functools import cache
 from math import inf
 
 from tests.simulation.facts import Denied, Down, Ended, Restored, Sent, Trouble, Up
+from tests.simulation.judge.spans import Spans
 
 GRACE_S = 2.0
 """A broker without trouble handles a packet, and commits what follows from it, within this."""
@@ -13,6 +15,8 @@ QUIET_S = 2.0
 """A prompt client that gets nothing for so long, from a broker without trouble, is owed nothing."""
 BURST_S = 2.0
 """Under a rate limit, a client may publish so many seconds' worth at once."""
+SLOW = "the machine may be slow"
+"""A trouble that never ends: the broker is a real process."""
 
 
 @cache
@@ -41,6 +45,7 @@ def first_free(busy, at, seconds):
 class Timeline:
     """troubles: the spans in which anything may be late, in their order.
 
+    is_slow: see ``SLOW``.
     ended: the time of ``Ended``; inf = the facts end before.
     """
 
@@ -52,6 +57,9 @@ class Timeline:
         self._acls = of(Denied)
         self.ended = next((fact.at for fact in of(Ended)), inf)
         self.last = facts[-1].at if facts else 0.0
+        self.is_slow = any(one.what == SLOW for one in of(Trouble))
+        self._up_times = [*(up.at for up in self.ups), inf]
+        self._down_times = [*(down.at for down in self.downs), inf]
         self.faults = []
         for one in of(Trouble):
             ends = (f.at for f in of(Trouble) if f.what == one.what and f.at > one.at)
@@ -60,7 +68,8 @@ class Timeline:
         outages = [(down.at, self.next_up(down.at)) for down in self.downs]
         stops = [self.next_down(up.at) for up in self.ups]
         options = (up.options for up in self.ups)
-        self._runs = list(zip(options, [0.0, *stops], map(self.next_up, stops), strict=False))
+        self._runs = Spans(zip([0.0, *stops], map(self.next_up, stops), options, strict=False))
+        self._has_rules = any(self.values("filters"))
         self.troubles = sorted(self.faults + outages)
         self.troubles = sorted([*self.troubles, *self._throttled(of(Sent))])
 
@@ -82,10 +91,10 @@ class Timeline:
                     yield at, paid[client] - BURST_S + 0.1
 
     def next_up(self, at):
-        return next((up.at for up in self.ups if up.at > at), inf)
+        return self._up_times[bisect_right(self._up_times, at, hi=len(self.ups))]
 
     def next_down(self, at):
-        return next((down.at for down in self.downs if down.at > at), inf)
+        return self._down_times[bisect_right(self._down_times, at, hi=len(self.downs))]
 
     def by(self, at, seconds=GRACE_S):
         """Return when the broker has certainly done what it had to do at a time."""
@@ -112,7 +121,7 @@ class Timeline:
 
     def options(self, begin=0.0, end=inf):
         """Return the options of each run that may have acted between two times."""
-        return [options for options, first, last in self._runs if first <= end and last >= begin]
+        return self._runs.during(begin, end)
 
     def values(self, option, begin=0.0, end=inf, default=None):
         return [options.get(option, default) for options in self.options(begin, end)]
@@ -122,6 +131,8 @@ class Timeline:
 
     def rules(self, topic, begin, end):
         """Return what ``filters`` says of a topic, for each run between two times."""
+        if not self._has_rules:
+            return [{}]
         return [
             {
                 key: one
@@ -134,6 +145,8 @@ class Timeline:
 
     def denials(self, client, topic, begin, end):
         """Return whether each ACL that may have been in force denies a topic to a client."""
+        if not self._acls:
+            return [False]
         acls = [Denied(0.0, ()), *self._acls]
         ends = [*(self.by(acl.at) for acl in self._acls), inf]
         return [

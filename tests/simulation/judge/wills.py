@@ -118,12 +118,9 @@ def _retained(evidence, subscription):
     """A new subscription gets the retained message of each topic, and no older one."""
     time, link, client = evidence.time, subscription.link, subscription.client
     until = evidence.served(client, subscription.granted)
-    is_alone = [one for one in evidence.subscriptions if one.client == client] == [subscription]
-    if (
-        not is_alone
-        or until > min(link.left, subscription.changed)
-        or subscription.retain_handling == 2
-    ):
+    if until == inf or until > min(link.left, subscription.changed):
+        return
+    if evidence.subscriptions_of(client) != [subscription] or subscription.retain_handling == 2:
         return
     if min(time.lowest("max_retained_messages"), time.lowest("max_retained_bytes")) < inf:
         return

@@ -1,0 +1,55 @@
+"""The facts of a campaign with real processes and real time, for the simulation's judge."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import Counter
+
+from broker_ext.wire import Publish
+from tests.simulation.facts import Facts, Trouble
+from tests.simulation.judge import Finding, judge
+from tests.simulation.judge.timeline import SLOW
+
+SHOWN_MAX = 20
+
+
+class Recording(Facts):
+    """The judge is told that anything may be late, so the speed of the machine does not count.
+
+    reached: how often the judge has granted each exception, and what else it has counted.
+    """
+
+    def __init__(self, now=time.monotonic):
+        super().__init__(now)
+        self.add(Trouble, SLOW, True)
+        self.reached = Counter()
+        self._failures = []
+        self._links = itertools.count(1)
+        self._bytes = {}
+
+    def new_link(self):
+        return next(self._links)
+
+    def packet(self, kind, link, packet):
+        """Add a ``Sent`` or a ``Got``. All copies of a payload share their memory."""
+        if type(packet) is Publish:
+            shared = self._bytes.setdefault
+            topic, payload = packet.topic, packet.payload
+            packet = packet._replace(topic=shared(topic, topic), payload=shared(payload, payload))
+        self.add(kind, link, packet)
+
+    def fail(self, rule, text):
+        """Note what the campaign itself has found, such as a broker that does not start."""
+        self._failures.append(Finding(rule, text, self.tick()))
+
+    def findings(self):
+        return sorted([*self._failures, *judge(self, self.reached)], key=lambda one: one.at)
+
+    def report(self, findings):
+        """Return the first findings as text, with the times of ``write``."""
+        return "\n".join(f"{one.at:.7f} {one.rule}: {one.text}" for one in findings[:SHOWN_MAX])
+
+    def write(self, file):
+        with file.open("w", encoding="utf-8") as lines:
+            lines.writelines(f"{fact.at:.7f} {fact!r:.400}\n" for fact in self)
