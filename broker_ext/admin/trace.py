@@ -57,6 +57,11 @@ _STALE: Final[dict[DropReason, answers.Outcome]] = {
 }
 
 
+def _dropped_as(reason: DropReason, position: str) -> _Fate:
+    why = f"{position}, and it was dropped: {reason.name.lower()}"
+    return _Fate(_STALE.get(reason, "lost"), why)
+
+
 class _Traced(NamedTuple):
     """The message that is traced, and the evidence about it.
 
@@ -69,7 +74,8 @@ class _Traced(NamedTuple):
     letters: The consumers that have the message as a dead letter.
     gaps: The consumers that skipped the message.
     denied: The online clients whose ACL denies the topic.
-    dropped: The consumers for which the message is known to be dropped, and why.
+    dropped: The consumers for which the message is known to be dropped, and why. b"" stands for
+        all who had it queued when it was deleted.
     """
 
     offset: int
@@ -84,8 +90,10 @@ class _Traced(NamedTuple):
     denied: frozenset[bytes]
     dropped: dict[bytes, DropReason]
 
-    def ahead(self, position: str) -> _Fate:
+    def ahead(self, client_id: bytes, position: str) -> _Fate:
         """Return the fate for a consumer that has not reached the message."""
+        if reason := self.dropped.get(client_id) or self.dropped.get(b""):
+            return _dropped_as(reason, position)
         if self.message is None:
             return _Fate("lost", f"{position}, and the message was deleted")
         if self.given_up:
@@ -95,8 +103,10 @@ class _Traced(NamedTuple):
     def passed(self, client_id: bytes, position: str) -> _Fate:
         """Return the fate for a consumer that is past the message."""
         if (reason := self.dropped.get(client_id)) is not None:
-            why = f"{position}, and it was dropped: {reason.name.lower()}"
-            return _Fate(_STALE.get(reason, "lost"), why)
+            return _dropped_as(reason, position)
+        if (reason := self.dropped.get(b"")) is not None:
+            why = f"{position}, but those who were behind it have dropped it: {reason.name.lower()}"
+            return _Fate("delivered or given up", why)
         if client_id in self.denied:
             return _Fate("delivered or given up", f"{position}, but its ACL denies the topic now")
         if self.given_up and (self.given_up in self.counted or not self.is_counted):
@@ -477,7 +487,7 @@ async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, sinc
 
 def _by_position(traced: _Traced, client_id: bytes, position: int) -> _Fate:
     if traced.offset > position:
-        return traced.ahead(f"its position is {position}")
+        return traced.ahead(client_id, f"its position is {position}")
     if client_id in traced.gaps:
         return _lost(traced.gaps[client_id])
     if client_id.startswith(SINK_PREFIX):

@@ -108,6 +108,10 @@ class Fates:
     def passed_over(self, name: bytes, offset: int, reason: DropReason) -> None:
         """Note a drop whose receipt is not made here, if it has one."""
         self._metrics.drop(reason)
+        self.remember(name, offset, reason)
+
+    def remember(self, name: bytes, offset: int, reason: DropReason) -> None:
+        """Keep a drop for ``trace``. name: b"" = all who had the message queued."""
         if offset > 0:
             self.drops[name, offset] = reason
             if len(self.drops) > DROPS_MAX:

@@ -88,6 +88,7 @@ class Reports:
         self.room: Callable[[], Awaitable[Room | None]] = _ample_room
         self._room_until = Room(0, 0)
         """In terms of the publisher's counts."""
+        self.fates = fates
         self._pages = Pages(receipts, fates, self._has_room)
         self._publisher = receipts.publisher
         self._committer = receipts.publisher.committer

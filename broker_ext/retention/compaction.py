@@ -12,7 +12,7 @@ from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.metrics.counters import DropReason, Metrics
-from storage.api import LogState, LostBacklog, Prune, Pruned
+from storage.api import LogState, Prune, Pruned
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, Committer, Pace
 
 PRUNE_BLOCKS_MAX: Final = 256
@@ -53,7 +53,7 @@ class Compaction:
 
     bytes_max, messages_max: the limits of the history, 0 = none.
     wake: starts a run when enough has been published.
-    on_lost: is called with what a sink or bridge has lost.
+    on_pruned: is called with the outcome of each commit.
     state: the history after the last commit of a run, None = there was none yet.
     """
 
@@ -67,7 +67,7 @@ class Compaction:
     ) -> None:
         self._committer = committer
         self._settings = settings
-        self.on_lost: Callable[[LostBacklog], None] = lambda _: None
+        self.on_pruned: Callable[[Pruned], None] = lambda _: None
         self._metrics = metrics
         self._wake = wake
         self.bytes_max = bytes_max
@@ -152,8 +152,7 @@ class Compaction:
         metrics.drop(DropReason.RETENTION, outcome.forced)
         if outcome.expired or outcome.superseded:  # a reader would count them again
             self._committer.deletions.note_some(self._committer.head)
-        for lost in outcome.lost:
-            self.on_lost(lost)
+        self.on_pruned(outcome)
 
     def _prune(self, *, indexes_all: bool, forces: bool) -> Prune:
         now_ms, max_age_s = self._committer.clock.now_ms(), self._settings.max_age_s

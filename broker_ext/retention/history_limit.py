@@ -107,7 +107,6 @@ class HistoryLimit:
         self._resets = resets
         self._enforcing = asyncio.Lock()
         self.forced_by = ""
-        compaction.on_lost = losses.forced
 
     async def enforce(self) -> None:
         """Make the history fit, and let publishers go on, also if it does not. Raises

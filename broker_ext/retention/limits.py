@@ -17,14 +17,14 @@ from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.history.losses import Losses
-from broker_ext.metrics.counters import Metrics
+from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.history_limit import HistoryLimit
 from broker_ext.retention.report_pace import ReportPace
 from broker_ext.retention.session_limits import SessionLimits
 from broker_ext.retention.urgency import BacklogSize, Urgency
-from storage.api import LogState
+from storage.api import LogState, Pruned
 from storage.api.errors import StoreError
 from storage.system.tasks import Tasks
 
@@ -49,6 +49,8 @@ class Retention:
         self._committer = consumers.committer
         self._has_max_age = settings.max_age_s is not None
         self.compaction = Compaction(self._committer, settings, metrics, bytes_max, self.wake)
+        self.compaction.on_pruned = self._note_drops
+        self._losses = losses
         resets = settings.on_history_pruned == "reset"
         self.history_limit = HistoryLimit(
             consumers, self.compaction, losses, metrics, resets=resets
@@ -85,6 +87,15 @@ class Retention:
         self._is_closed = True
         await self._tasks.cancel()
         self.compaction.give_up()
+
+    def _note_drops(self, outcome: Pruned) -> None:
+        for lost in outcome.lost:
+            self._losses.forced(lost)
+        for reason, offsets in zip(
+            (DropReason.EXPIRED, DropReason.SUPERSEDED), outcome.stale, strict=True
+        ):
+            for offset in offsets:
+                self._consumers.reports.fates.remember(b"", offset, reason)
 
     def _note_lagging(self) -> None:
         self._recount_s = self._committer.clock.monotonic() + RECOUNT_S

@@ -15,6 +15,7 @@ from broker_ext.delivery.ledger import Changes, InFlightMessage
 from broker_ext.delivery.window import PACKET_IDS, Window
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.reader import Reader
+from broker_ext.history.record import Record
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.history.stale import StaleMessages
 from broker_ext.metrics.counters import DropReason
@@ -30,6 +31,7 @@ from storage.api import (
     RETAINED_COPY,
     SENT,
     Entry,
+    PassQos0,
     Snapshot,
     Subscription,
 )
@@ -63,6 +65,7 @@ class Subscriber:
 
     __slots__ = (
         "__weakref__",
+        "_has_passed_qos0",
         "_is_verified",
         "_last_missed",
         "_latest",
@@ -100,7 +103,7 @@ class Subscriber:
             s.filter for s in snapshot.subscriptions if s.downgraded_at is not None
         )
         self._needs_bind = needs_bind
-        self._is_verified = False
+        self._is_verified = self._has_passed_qos0 = False
         self._last_missed = 0
         self._latest: LatestQueued[InFlightMessage] | None = None
         size = min(client.parts.settings.max_inflight, client.peer.receive_maximum)
@@ -397,10 +400,19 @@ class Subscriber:
         record, router = self.client.record, self.client.router
         if record is None:
             return
+        if not (self.cursor.live or self.cursor.catches_up or self._has_passed_qos0):
+            self._pass_qos0(record)
         if record.saved_unsent_after not in {None, self.window.unsent_after}:
             record.save_position(lazy=True)  # the store waits to hear that these were sent
         elif router.last_logged(self.subscriptions) > record.saved_at:
             record.checkpoint()
+
+    def _pass_qos0(self, record: Record) -> None:
+        """Tell the store that it need keep no QoS 0 for a session that lags, once all is sent."""
+        unsent_after = self.window.unsent_after
+        if record.consumer_id and (unsent_after is None or unsent_after >= self.cursor.qos0_after):
+            self._has_passed_qos0 = True
+            record.submit(PassQos0(record.consumer_id, record.incarnation))
 
     def end_expired(self) -> None:
         """End the unsent deliveries that have expired while they wait for a stalled client."""

@@ -210,6 +210,15 @@ class Notify(Operation[None]):
     notice: Notice | None
 
 
+@dataclass(frozen=True, slots=True)
+class PassQos0(Operation[None]):
+    """Note that a session needs no entry with QoS 0 until its Detach: it gets such messages as they
+    are published. Outcome: None or Fenced."""
+
+    consumer_id: int
+    incarnation: bytes
+
+
 @dataclass(slots=True)
 class Detach(Operation[None]):
     """The last save of an owner: it leaves at ``now_ms``, and the expiry of the record starts. Also
@@ -392,6 +401,7 @@ class Pruned(NamedTuple):
     expired, superseded, forced: how many queued messages were deleted that had expired, had a newer
         one (``Entry.flags``), or neither. Those for which each subscriber gets a receipt are left
         out.
+    stale: the offsets of the expired and of the superseded ones.
     lost: what sinks and bridges have lost. The store has recorded it (``LostBacklog.continues``).
     """
 
@@ -402,6 +412,7 @@ class Pruned(NamedTuple):
     superseded: int = 0
     forced: int = 0
     lost: tuple[LostBacklog, ...] = ()
+    stale: tuple[tuple[int, ...], tuple[int, ...]] = (), ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -499,6 +510,7 @@ Op: TypeAlias = (
     | PutState
     | DropState
     | EndStale
+    | PassQos0
 )
 
 Outcome: TypeAlias = object

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from storage.api import Loss, Subscription
+from storage.api.reports import OPEN_ENDED
 from storage.engine import index, marks
 from storage.engine.filter_state import FilterState, start_of
 from storage.engine.history import WriterState
@@ -13,7 +14,7 @@ from storage.engine.records import client_id_of
 from storage.engine.stale import DeletionReports
 from storage.rows.kv import U64_U16, U64_U64, Rows, Space, WriteTxn
 from storage.rows.meta import Ends
-from storage.rows.records import encode_claim
+from storage.rows.records import ConsumerRow, encode_claim
 from storage.topics.filters import matches
 from storage.topics.prefilter import Prefilter
 
@@ -78,6 +79,16 @@ def take_offline(
         filter_state.offline_position = None
 
 
+def note_dropped(
+    txn: WriteTxn, history: WriterState, record: ConsumerRow, subs: Sequence[Subscription]
+) -> None:
+    """Have the filter states keep the messages of a dropped backlog. The broker sets the end of an
+    open-ended one before compaction comes to a message behind the head of now."""
+    through = history.ends.head if record.qos0_after == OPEN_ENDED else record.qos0_after
+    for filter_state, _ in history.filter_states.of(subs):
+        filter_state.note_dropped(txn, through)
+
+
 def go_back(
     txn: WriteTxn, history: WriterState, subs: Sequence[Subscription], position: int
 ) -> None:
@@ -96,7 +107,7 @@ def go_back(
                 filter_state.lose(txn, ends, loss, client_id_of(txn, own.consumer_id))
             filter_state.sifted = 0, 0
             filter_state.write(txn)
-        if start < (slowest := filter_state.slowest(txn)):
+        if start < (slowest := filter_state.slowest_reader(txn)):
             if loss := _loss(txn, filter_state, slowest, start, ends):
                 filter_state.lose(txn, ends, loss)
             ends.indexed = min(ends.indexed, start)

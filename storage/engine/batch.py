@@ -92,6 +92,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.Unsubscribe: consumers.unsubscribe,
     api.Bind: consumers.bind,
     api.Notify: consumers.notify,
+    api.PassQos0: consumers.pass_qos0,
     api.Detach: consumers.detach,
     api.Discard: consumers.discard,
     api.Expire: consumers.expire,

@@ -14,6 +14,7 @@ Rule 3. An operation that finds no work changes no row.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from itertools import islice, takewhile
 from math import ceil
 from typing import Final
@@ -69,9 +70,10 @@ def prune(txn: WriteTxn, history: WriterState, op: Prune) -> Pruned:
     more = pruning.close() or more or has_more_tasks or pruning.reports.has_more
     ends = history.ends
     marks.fold(txn, ends, op.marks_max)
-    dropped = pruning.expired, pruning.superseded, pruning.forced
+    stale = tuple(pruning.expired), tuple(pruning.superseded)
+    dropped = len(pruning.expired), len(pruning.superseded), pruning.forced
     lost = tuple(losses.extend(txn, one) for one in pruning.skippers.lost.values())
-    return Pruned(ends.floor, pruning.removal.blocks, more, *dropped, lost)
+    return Pruned(ends.floor, pruning.removal.blocks, more, *dropped, lost, stale)
 
 
 def _reasons(expired: set[int], superseded: set[int]) -> dict[int, str]:
@@ -99,7 +101,9 @@ class _Pruning:
         self.removal = Removal(txn, history, op.now_ms)
         self.reports = DeletionReports(txn, history)
         self.skippers = Skippers(txn, history.journal)
-        self.expired = self.superseded = self.forced = 0
+        self.expired: list[int] = []
+        self.superseded: list[int] = []
+        self.forced = 0
 
     def close(self) -> bool:
         """Write what the steps have collected."""
@@ -198,17 +202,19 @@ class _Pruning:
         lost = {at for at in queued - expired - superseded if block.qos(at)}
         self.expired += self._without_receipts(block, queued & expired)
         self.superseded += self._without_receipts(block, queued & superseded)
-        self.forced += self._without_receipts(block, lost)
+        self.forced += len(self._without_receipts(block, lost))
         self.skippers.lose(block, lost, superseded, limit, now_ms)
         removal.lose(block, range(count), matches, superseded)
         removal.keep_only(block_range, block, range(count, block.count), matches)
 
-    def _without_receipts(self, block: Block, dropped: set[int]) -> int:
-        """Return how many of these queued entries a consumer drops without a receipt."""
+    def _without_receipts(self, block: Block, dropped: set[int]) -> list[int]:
+        """Return the offsets of the queued entries that a consumer drops without a receipt."""
         with_receipts = self.reports.with_receipts(block, dropped)
-        return len(dropped) - sum(
-            not self.skippers.sinks_that_need(block, at) for at in with_receipts
-        )
+        return [
+            block.offsets[at]
+            for at in sorted(dropped)
+            if at not in with_receipts or self.skippers.sinks_that_need(block, at)
+        ]
 
     # ------------------------------------------------------------------------- tasks that are due
 
@@ -237,6 +243,7 @@ class _Pruning:
         for number, _ in due:
             filter_state = self._filter_states.by_id.get(number) or FilterState(number, b"")
             released = self._release_filter(filter_state, entries_left)
+            released += self._release_unneeded(filter_state, entries_left - len(released))
             self._to_revisit += released
             entries_left -= len(released)
             entries_left -= self._sift(filter_state, entries_left)
@@ -263,6 +270,15 @@ class _Pruning:
             indexed.save()
             return released
         return []
+
+    def _release_unneeded(self, filter_state: FilterState, limit: int) -> Sequence[int]:
+        with self.removal.repairing(filter_state):
+            if limit > 0 and (offsets := self.removal.unneeded.indexed(filter_state, limit)):
+                indexed = FilterIndex(self._txn, filter_state)
+                indexed.remove(offsets)
+                indexed.save()
+                return offsets
+        return ()
 
     def _sift(self, filter_state: FilterState, limit: int) -> int:
         """Find the indexed ``OwnEntries`` that the other subscribers have passed since the last

@@ -34,6 +34,7 @@ from storage.api import (
     LostBacklog,
     Notice,
     Notify,
+    PassQos0,
     Subscribe,
     Subscription,
     Unsubscribe,
@@ -41,8 +42,9 @@ from storage.api import (
     notice_s,
 )
 from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
+from storage.api.reports import DROPPED_INCARNATION
 from storage.engine import index, losses, reports
-from storage.engine.activity import bring_online, go_back, take_offline
+from storage.engine.activity import bring_online, go_back, note_dropped, take_offline
 from storage.engine.backlogs import BATCH_EFFORT, OPERATION_EFFORT, Tally, Turn, backlog_owner_of
 from storage.engine.filter_state import start_of
 from storage.engine.history import WriterState
@@ -61,7 +63,7 @@ from storage.engine.retained_copies import delete_copy, put_copy
 from storage.engine.stale import DeletionReports
 from storage.outbox import operations as outbox
 from storage.outbox.tables import Tables
-from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
+from storage.rows.kv import MAX_OFFSET, U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 from storage.rows.names import subscription_key
 from storage.rows.records import (
     ConsumerRow,
@@ -386,6 +388,12 @@ def notify(txn: WriteTxn, history: WriterState, op: Notify) -> None:
     _put(txn, record)
 
 
+def pass_qos0(txn: WriteTxn, history: WriterState, op: PassQos0) -> None:
+    record = _owned(txn, history, op.consumer_id, op.incarnation)
+    record.qos0_after = MAX_OFFSET
+    _put(txn, record)
+
+
 def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
     record, subs = history.acquired.pop(op.consumer_id, (None, ()))
     if record is None or record.incarnation != op.incarnation:
@@ -403,6 +411,8 @@ def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
     record.detached_ms = op.now_ms
     if op.qos0_after is not None:
         record.qos0_after = op.qos0_after
+        if op.incarnation == DROPPED_INCARNATION:
+            note_dropped(txn, history, record, subs)
     if op.expiry_s != UNCHANGED:
         record.expiry_s = op.expiry_s
     replace_rows(txn, before, presence_rows(record))
@@ -421,6 +431,8 @@ def restore(
     for sub in subs:
         _replace_subscription(txn, history, progress, None, sub)
         _put_subscription(txn, record, sub)
+    if record.incarnation == DROPPED_INCARNATION:
+        note_dropped(txn, history, record, subs)
     take_offline(txn, history, progress, subs)
     _save(txn, record, {})
 

@@ -1,10 +1,11 @@
 """Filter states: who waits for the messages of each durable filter, and what the filter has lost.
 
-    FILTER     name -> u64 id, u64 subscribers, u64 deleted, u64 consumer id and u64 offset of
-                       ``sifted``, u64 lost offset, u64 that of other origins, u16 length of each
-                       of the next three: lost topic, its origin, topic of other origins; filter;
-                       checksum
-    POSITION   filter id u64, position u64, consumer id u64 -> nothing, or u8 1 with No Local
+    FILTER     name -> u64 id, u64 subscribers, u64 deleted, u64 dropped_through, u64 consumer id
+                       and u64 offset of ``sifted``, u64 lost offset, u64 that of other origins,
+                       u16 length of each of the next three: lost topic, its origin, topic of other
+                       origins; filter; checksum
+    POSITION   filter id u64, position u64, consumer id u64 -> nothing, or u8 1 with No Local.
+                       The position of a dropped backlog has the bit DROPPED, so these come last
     IN_FLIGHT  offset // BUCKET u64, consumer id u64 -> offset % BUCKET u16 of each delivery
 
 The last two have the offline consumers, so an offline session costs no memory. Online ones are in
@@ -12,6 +13,7 @@ The last two have the offline consumers, so an offline session costs no memory. 
 
 Rule 1. An entry is *needed* while it is in flight, or matches a filter above the position of that
         filter's slowest subscriber. If that one has No Local, it does not need its own entries.
+        ``storage.engine.unneeded`` has the other exceptions.
 Rule 2. ``FilterState.lost`` is at least the highest entry that was deleted above that position. So
         a subscriber at or above it has lost nothing, however many topics there were.
 Rule 3. A delivery in flight keeps its own entry, and no later one.
@@ -21,12 +23,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
-from heapq import nsmallest
-from itertools import islice
+from heapq import merge, nsmallest
+from itertools import islice, takewhile
 from struct import Struct
 from typing import Final, NamedTuple
 
 from storage.api import NO_LOCAL, Loss, Subscription
+from storage.api.reports import DROPPED_INCARNATION
 from storage.engine.journal import ConsumerProgress
 from storage.rows.blocks import Block
 from storage.rows.checksum import checked, with_crc
@@ -39,9 +42,10 @@ BUCKET: Final = 512
 TOPICS_MAX: Final = 16_384
 TOPICS_BYTES_MAX: Final = 2 << 20
 """Topics whose filter states are remembered until a filter comes or goes, and their bytes."""
+DROPPED: Final = MAX_OFFSET + 1
 NO_LOSS: Final = Loss(b"", 0)
 
-_FILTER_STATE: Final = Struct(">7Q3H")
+_FILTER_STATE: Final = Struct(">8Q3H")
 _POSITION: Final = Struct(">QQQ")
 _U16: Final = Struct(">H")
 
@@ -104,12 +108,14 @@ class FilterState:
     lost: see rule 2.
     deleted: the highest matching entry that was deleted, needed or not. It is kept only for the
         filters of ``history_filters``.
+    dropped_through: no dropped backlog needs an entry above this offset, 0 = there was none.
     sifted: a consumer id, and the offset up to which compaction has looked for its ``OwnEntries``.
     online: its online subscribers.
     no_local: how many of them have No Local.
     offline_position: the lowest position of the others, None = it must be read.
     is_offline_no_local: whether the subscriber at that position has No Local.
     is_indexed: whether the index has entries of it, None = that must be read.
+    has_qos0: False = its index has no entry with QoS 0.
     first_indexed: the lowest offset in its index, 0 = that must be read.
     """
 
@@ -119,12 +125,14 @@ class FilterState:
     lost: FilterLoss = _NOTHING_LOST
     deleted: int = 0
     sifted: tuple[int, int] = 0, 0
+    dropped_through: int = 0
     online: dict[ConsumerProgress, Subscription] | None = None
     no_local: int = 0
     offline_position: int | None = None
     is_offline_no_local: bool = False
     is_indexed: bool | None = None
     first_indexed: int = 0
+    has_qos0: bool = True
 
     @classmethod
     def unpack(cls, raw: bytes) -> FilterState:
@@ -132,7 +140,7 @@ class FilterState:
         packed = checked(raw, 0, _FILTER_STATE)
         if packed is None:
             raise MetaDamaged("a filter of its sessions is damaged")
-        number, subscribers, deleted, sifted_for, sifted, last, other, *lengths = (
+        number, subscribers, deleted, dropped, sifted_for, sifted, last, other, *lengths = (
             _FILTER_STATE.unpack_from(packed)
         )
         names, at = [], _FILTER_STATE.size
@@ -141,13 +149,21 @@ class FilterState:
             at += length
         lost = FilterLoss(Loss(names[0], last), names[1], Loss(names[2], other))
         lost = lost if last else _NOTHING_LOST
-        return cls(number, packed[at:], subscribers, lost, deleted, (sifted_for, sifted))
+        return cls(number, packed[at:], subscribers, lost, deleted, (sifted_for, sifted), dropped)
 
     def write(self, txn: WriteTxn) -> None:
         """Put its row."""
         (topic, last), origin, (other_topic, other) = self.lost
         names = topic, origin, other_topic
-        numbers = self.id, self.subscribers, self.deleted, *self.sifted, last, other
+        numbers = (
+            self.id,
+            self.subscribers,
+            self.deleted,
+            self.dropped_through,
+            *self.sifted,
+            last,
+            other,
+        )
         packed = _FILTER_STATE.pack(*numbers, *map(len, names)) + b"".join(names) + self.filter
         txn.put(Space.FILTER, topic_key(txn, self.filter), with_crc(packed))
 
@@ -162,6 +178,12 @@ class FilterState:
         """Note that a matching entry was deleted."""
         if offset > self.deleted:
             self.deleted = offset
+            self.write(txn)
+
+    def note_dropped(self, txn: WriteTxn, through: int) -> None:
+        """Note a dropped backlog that needs entries up to an offset."""
+        if through > self.dropped_through or not self.dropped_through:
+            self.dropped_through, self.offline_position = max(through, 1), None
             self.write(txn)
 
     def join(self, progress: ConsumerProgress, sub: Subscription) -> None:
@@ -191,8 +213,32 @@ class FilterState:
 
     def _offline(self, txn: ReadTxn) -> Iterator[tuple[int, int, bool]]:
         """Yield position, consumer id and No Local of its offline subscribers, slowest first."""
-        for key, value in txn.scan(Space.POSITION, U64.pack(self.id), U64.pack(self.id + 1)):
-            yield int.from_bytes(key[8:16], "big"), int.from_bytes(key[16:], "big"), bool(value)
+        if not self.dropped_through:
+            return self._positions(txn, 0)
+        return merge(self._positions(txn, 0), self._positions(txn, DROPPED))
+
+    def _positions(self, txn: ReadTxn, bit: int) -> Iterator[tuple[int, int, bool]]:
+        start, stop = U64_U64.pack(self.id, bit), U64_U64.pack(self.id, bit | MAX_OFFSET)
+        for key, value in txn.scan(Space.POSITION, start, stop):
+            _, position, consumer_id = _POSITION.unpack(key)
+            yield position ^ bit, consumer_id, bool(value)
+
+    def offline_behind(self, txn: ReadTxn, offset: int) -> list[int]:
+        """Return the ids of its offline subscribers that have not come to an offset."""
+        return [one[1] for one in takewhile(lambda one: one[0] < offset, self._offline(txn))]
+
+    def first_readers(self, txn: ReadTxn, count: int) -> list[tuple[int, int]]:
+        """Return position and consumer id of its slowest subscribers, without dropped backlogs."""
+        readers = [one[:2] for one in islice(self._positions(txn, 0), count)]
+        readers += (
+            (start_of(sub, progress.position()), progress.id)
+            for progress, sub in (self.online or {}).items()
+        )
+        return nsmallest(count, readers)
+
+    def slowest_reader(self, txn: ReadTxn) -> int:
+        """Return what ``slowest`` would be without dropped backlogs."""
+        return next((position for position, _ in self.first_readers(txn, 1)), MAX_OFFSET)
 
     def slowest(self, txn: ReadTxn) -> int:
         """Return the offset up to which no subscriber needs its entries."""
@@ -309,9 +355,10 @@ class FilterStates:
     def waiting_rows(self, progress: ConsumerProgress, subs: Iterable[Subscription]) -> Rows:
         """Return the rows that say what an offline consumer needs."""
         position = progress.position()
+        bit = DROPPED if progress.incarnation == DROPPED_INCARNATION else 0
         rows: Rows = {}
         for filter_state, sub in self.of(subs):
-            key = _POSITION.pack(filter_state.id, start_of(sub, position), progress.id)
+            key = _POSITION.pack(filter_state.id, start_of(sub, position) | bit, progress.id)
             rows[Space.POSITION, key] = b"\1" if sub.options & NO_LOCAL else b""
         for offset in sorted(progress.in_flight()) if progress.claims else ():
             at = Space.IN_FLIGHT, U64_U64.pack(offset // BUCKET, progress.id)

@@ -7,7 +7,7 @@ indexes the others, up to ``Ends.indexed``. ``storage.rows.index`` has the layou
     QOS0_INDEX  the key of an index row -> nothing
 
 Rule 1. Up to ``Ends.indexed``, a filter has an index entry for each message that its slowest
-        subscriber has not passed.
+        subscriber has not passed, unless nobody needs it (storage.engine.unneeded).
 Rule 2. An index entry is deleted with its message, or when the slowest subscriber has passed it.
 Rule 3. A filter with index entries has the task RELEASE while its slowest position may move.
 Rule 4. A filter with index entries has a RANK row for each measure, so the largest backlogs are
@@ -223,6 +223,7 @@ class FilterIndex:
             self._open = b""
         total = IndexSums(self._first, self._last, self._messages, self._bytes, self._qos0)
         self._state.is_indexed, self._state.first_indexed = total.messages > 0, total.first
+        self._state.has_qos0 = total.qos0 > 0
         if (total, self._open) == (before.summary, before.packed):
             return
         if total.messages:

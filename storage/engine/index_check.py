@@ -13,7 +13,7 @@ from storage.engine.filter_state import FilterStates
 from storage.engine.tasks import CompactionTask
 from storage.outbox.check import missing, surplus
 from storage.rows.blocks import Block
-from storage.rows.index import OPEN, IndexDamaged, IndexEntry, IndexSums, key_of_row
+from storage.rows.index import OPEN, QOS0, IndexDamaged, IndexEntry, IndexSums, key_of_row
 from storage.rows.kv import ReadTxn, Space
 from storage.rows.meta import Ends
 
@@ -28,7 +28,7 @@ class IndexCheck:
         self._txn = txn
         self._ends = ends
         self._filter_states = filter_states
-        self._slowest = cache(lambda filter_state: filter_state.slowest(txn))
+        self._slowest = cache(lambda filter_state: filter_state.slowest_reader(txn))
         self._row = lru_cache(maxsize=ROWS_MAX)(self._decode)
         self._bounds: dict[int, int] = {}
         self._found: Counter[int] = Counter()
@@ -47,7 +47,9 @@ class IndexCheck:
             except IndexDamaged:
                 continue  # ``totals`` reports it
             self._found[number] += sum(found is not None for _, found in pairs)
-            absent = [entry.offset for entry, found in pairs if found is None]
+            absent = [
+                entry.offset for entry, found in pairs if found is None and not entry.kind & QOS0
+            ]
             if any(found is not None and not _agree(entry, found) for entry, found in pairs):
                 yield f"the index of filter {number} differs from block {block.first}"
             elif absent and self._slowest(filter_state) < absent[-1] <= self._ends.indexed:

@@ -33,6 +33,7 @@ from storage.engine.records import (
 )
 from storage.engine.stale import unmark
 from storage.engine.tasks import CompactionTask
+from storage.engine.unneeded import Unneeded
 from storage.rows.blocks import Block, encode_sparse
 from storage.rows.index import IndexDamaged, IndexEntry
 from storage.rows.kv import U64, Space, WriteTxn
@@ -68,6 +69,7 @@ class Removal:
         self._to_unindex: dict[FilterState, list[int]] = defaultdict(list)
         self._is_index_damaged = False
         self.latest = LatestOffsets(txn)
+        self.unneeded = Unneeded(txn)
         self.blocks = 0
 
     def close(self) -> None:
@@ -132,13 +134,14 @@ class Removal:
         return found
 
     def ahead(self, block: Block, matches: Matches) -> Matches:
-        """Return those of the matches that a subscriber has not passed."""
-        offsets = block.offsets
-        return {
-            filter_state: positions[bisect_left(positions, bisect_right(offsets, slowest)) :]
-            for filter_state, positions in matches.items()
-            if (slowest := self.slowest(filter_state)) < offsets[positions[-1]]
-        }
+        """Return those of the matches that a subscriber has yet to read."""
+        offsets, found = block.offsets, {}
+        for filter_state, positions in matches.items():
+            if (slowest := self.slowest(filter_state)) < offsets[positions[-1]]:
+                later = positions[bisect_left(positions, bisect_right(offsets, slowest)) :]
+                if later := self.unneeded.others(filter_state, block, later):
+                    found[filter_state] = later
+        return found
 
     def is_passed(self, block: Block, topics: set[bytes]) -> bool:
         """Return whether all subscribers have passed a block, and no filter keeps track of it.

@@ -27,7 +27,7 @@ from storage.api.reports import (
     MessagesDeleted,
     SessionDeleted,
 )
-from storage.engine.activity import take_offline
+from storage.engine.activity import note_dropped, take_offline
 from storage.engine.debts import from_cursor, name_of, receipt_filters, store_report
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
@@ -204,6 +204,7 @@ def _drop_backlog(
             history.filter_states.count(txn, ends, sub.filter, 1)
         key = subscription_key(txn, number, sub.filter)
         txn.put(Space.SUBSCRIPTION, key, encode_subscription(number, sub))
+    note_dropped(txn, history, record, subs)
     take_offline(txn, history, progress, subs)
     replace_rows(txn, {}, indexes(record))
     txn.put(Space.CONSUMER, U64.pack(number), record.pack())

@@ -199,8 +199,7 @@ class DeletionReports:
                 for progress, sub in (filter_state.online or {}).items()
                 if sub.denied_ms or progress.position() < last
             )
-            start = U64.pack(filter_state.id)
-            offline.update(_consumer_ids(txn.scan(Space.POSITION, start, start + U64.pack(last))))
+            offline.update(filter_state.offline_behind(txn, last))
         offsets = {entry.offset for entry in entries if Scope.IN_FLIGHT in scope}
         for offset in offsets:  # also of subscriptions that are gone
             online.update(self._in_flight_online.get(offset, ()))

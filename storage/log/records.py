@@ -98,6 +98,7 @@ NUMBERED: Final = (
     "Notify",
     "PutState",
     "DropState",
+    "PassQos0",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)

@@ -49,6 +49,28 @@ async def test_receipts_do_not_reset_the_backend_that_is_to_hear_of_them(files, 
         await backend.quiet()
 
 
+@pytest.mark.parametrize("waits_s", [0, 6])
+async def test_a_dropped_backlog_that_waits_keeps_no_later_message(files, waits_s):
+    async with running(files, **RECEIPTS, max_held_messages=20) as broker:
+        await listen(broker)
+        await broker.sleeper(b"dev", b"cmd/all", b"+/all")
+        await send(broker, b"cmd/all", *numbers(15))
+        await broker.core.forget(b"dev")
+        await broker.sleeper(b"other", b"+/all")
+        await send(broker, b"news/all", *numbers(12))
+        await compact(broker, waits_s)
+        other = await broker.connect(b"other")
+        await other.payloads(12)
+        await other.quiet()
+        await broker.restart()
+        await settled(broker)
+        await compact(broker, 6)
+        assert (await broker.store.log()).messages == 10 + 5  # receipts, and what waits for one
+        assert await broker.store.check() == []
+        events = await read(await broker.connect(b"backend"), 15)
+        assert len({event["correlation_data"] for event in events}) == 15
+
+
 async def test_an_abandoned_reader_does_not_keep_receipts_from_another(files):
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
         await broker.sleeper(b"abandoned", b"$events/#")

@@ -581,11 +581,17 @@ async def test_stale_messages_are_not_counted_again_when_their_subscriber_return
 ):
     for name in (b"one", b"two"):
         await broker.sleeper(name, topic)
-    await send(broker, topic, b"1", b"2", b"3")
+    await send(broker, topic, b"1")
+    first = broker.core.router.last_logged([topic])
+    await send(broker, topic, b"2", b"3")
     await compact(broker, 10)
-    assert await (await broker.connect(b"one")).payloads(1) == [b"3"]
+    device = await broker.connect(b"one")
+    assert await device.payloads(1) == [b"3"]
+    await device.quiet()
     await settled(broker)
     assert broker.core.metrics.superseded == drops
+    counts = (await trace(broker.core, topic=topic.decode(), offset=first))["counts"]
+    assert counts.keys() <= {"superseded", "delivered or given up"}
 
 
 @with_options(filters=(FilterRule(b"cmd/state", keep_latest=True),), max_queued_messages=2)

@@ -193,3 +193,26 @@ async def test_a_group_with_a_stalled_member_skips_only_what_the_limit_needs(bac
         assert got[-300:] == numbers(450)[-300:]
         device = await broker.connect(b"device")
         assert await device.payloads(1) == [b"open"]
+
+
+@pytest.mark.parametrize("lagging", ["group", "online", "offline"])
+async def test_a_consumer_that_lags_keeps_no_qos0_that_it_is_not_owed(backend, lagging):
+    async with running(backend, max_inflight=1) as broker:
+        await broker.sleeper(b"screen", b"t")
+        slow = await broker.subscriber(b"slow", b"$share/g/t" if lagging == "group" else b"t")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"t", *numbers(3))
+        await publisher.deliver(b"t", *numbers(50), qos=0)
+        await publisher.quiet()
+        if lagging == "offline":
+            await slow.cut()
+        broker.core.registry.checkpoint()
+        broker.clock.advance(ms=6000)
+        await prune(broker)
+        assert (await broker.store.log()).messages == 53
+        screen = await broker.connect(b"screen")
+        assert len(await screen.payloads(53)) == 53
+        await screen.disconnect()
+        await screen.gone()
+        await prune(broker)
+        assert (await broker.store.log()).messages == 3

@@ -42,6 +42,7 @@ from storage.api import (
     Cause,
     Consumer,
     ConsumerBacklog,
+    ConsumerKind,
     CountedBacklog,
     DelayWill,
     Detach,
@@ -63,6 +64,7 @@ from storage.api import (
     Op,
     Opened,
     Outcome,
+    PassQos0,
     Prune,
     Pruned,
     PutState,
@@ -353,6 +355,11 @@ class MemoryStore:
         self._save(replace(found, consumer=replace(found.consumer, notice=op.notice)))
 
     @_apply.register
+    def _pass_qos0(self, op: PassQos0) -> None:
+        found = self._owned(op.consumer_id, op.incarnation)
+        self._save(replace(found, consumer=replace(found.consumer, qos0_after=(1 << 63) - 1)))
+
+    @_apply.register
     def _save_timeline(self, op: SaveTimeline) -> None:
         self._timeline = op.timeline
 
@@ -612,7 +619,7 @@ class MemoryStore:
 
     @_apply.register
     def _prune(self, op: Prune) -> Pruned:
-        blocks, more, expired, superseded, forced = 0, False, 0, 0, 0
+        blocks, more, expired, superseded, forced = 0, False, (), (), 0
         for entry, is_forced in self._prunable(op):
             if blocks == op.blocks_max or blocks > op.topics_max:
                 more = True
@@ -620,14 +627,15 @@ class MemoryStore:
             blocks += 1
             if self._wanted_by(entry):
                 if 0 < entry.expires_ms <= op.now_ms:
-                    expired += 1
+                    expired += (entry.offset,)
                 elif entry.flags & LATEST and entry.offset in self._superseded():
-                    superseded += 1
+                    superseded += (entry.offset,)
                 else:
                     forced += entry.qos > 0
             self.prune_one(entry, op.now_ms, is_forced=is_forced)
         self._fold_marks(op.marks_max)
-        return Pruned(self._tables.ends.floor, blocks, more, expired, superseded, forced)
+        dropped = len(expired), len(superseded), forced
+        return Pruned(self._tables.ends.floor, blocks, more, *dropped, stale=(expired, superseded))
 
     def prune_one(self, entry, now_ms, *, is_forced):
         """Delete an entry that ``_prunable`` has named."""
@@ -1156,6 +1164,10 @@ def _is_own(snapshot, sub, origin):
 
 def _wants(snapshot, position, entry):
     """An own entry is kept for what it supersedes."""
+    consumer = snapshot.consumer
+    is_session = ConsumerKind.of(consumer.client_id) in {ConsumerKind.SESSION, ConsumerKind.BRIDGE}
+    if not (entry.qos or (is_session and entry.offset > consumer.qos0_after)):
+        return False
     return any(
         entry.offset > _start(sub, position)
         and _matches(sub.filter, entry.topic)
