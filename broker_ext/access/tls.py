@@ -4,6 +4,9 @@ Rule 1. A listener asks for a certificate only if something needs one. Chromium 
         whose server asks, and a device would send a certificate that is meant for another server.
 Rule 2. Every Python verifies as OpenSSL and Mosquitto do by default: a chain ends at a root in the
         listener's CAs, and a certificate may lack extensions that RFC 5280 demands.
+Rule 3. With TLS 1.2 a server picks from the groups of a client in its own order. That is best while
+        OpenSSL's order begins with a cheap group, because many devices offer P-521 first. Python
+        cannot set that order, so on a host with another one the client's order holds.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import logging
 import re
 import ssl
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +29,18 @@ log = logging.getLogger("amqtt_durable.access")
 
 _CRL: Final = re.compile(r"-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----")
 _SAN_KINDS: Final = {"san_dns": "DNS", "san_email": "email", "san_uri": "URI"}
+_RANDOM_ENDS_AT: Final = 43
+_CHEAP_GROUP_FIRST: Final = re.compile(rb"\x00\x0a\x00.\x00.\x00[\x1d\x17]", re.DOTALL)
+"""In a ClientHello: the extension supported_groups, two lengths, and X25519 or P-256."""
+
+
+def _prefers_cheap_group() -> bool:
+    """Whether the host's order of groups begins with a cheap one. A ClientHello shows the order."""
+    context, sent = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    with suppress(ssl.SSLError):  # it waits for an answer, or the host forbids TLS 1.2
+        context.wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+    return _CHEAP_GROUP_FIRST.search(sent.read(), _RANDOM_ENDS_AT) is not None
 
 
 class Tls:
@@ -51,6 +67,8 @@ class Tls:
         context.verify_flags &= ~(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
         if options.ciphers:
             self._set_ciphers(options.ciphers)
+        elif not _prefers_cheap_group():  # the same flag keeps the order of ``ciphers``
+            context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
         if options.min_tls_version == "1.3":
             context.minimum_version = ssl.TLSVersion.TLSv1_3
         if options.crl_file:
