@@ -131,9 +131,12 @@ class Session:
 
     def checkpoint(self) -> None:
         """Save what has changed without a delivery (by the clock)."""
-        self.subscriptions.finish_downgrades()
-        self.subscriber.end_expired()
-        self.subscriber.checkpoint()
+        subscriber = self.subscriber
+        if subscriber.downgraded:
+            self.subscriptions.finish_downgrades()
+        if subscriber.window.inflights:
+            subscriber.end_expired()
+        subscriber.checkpoint()
 
     # ----------------------------------------------------------------------------- end
 
@@ -143,7 +146,7 @@ class Session:
         keeps: the record is saved. False = it is deleted, unless another connection owns it.
         """
         client, subscriber, record = self.client, self.subscriber, self.record
-        if keeps:
+        if keeps and subscriber.downgraded:
             self.subscriptions.finish_downgrades()
         client.state = ENDED
         if self.connack_watch is not None:

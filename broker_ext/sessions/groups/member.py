@@ -128,23 +128,16 @@ class Member:
     def quota(self, granted: int) -> int:
         """Return how many more messages with QoS 1 or 2 the member takes. With QoS 0 it is 1 or 0.
 
-        granted: the QoS of its subscription.
-        """
-        if granted:
-            return self._send_quota()
-        window = self.window
-        has_room = len(window.inflights) < PACKET_IDS and self.count < UNACKNOWLEDGED_MAX
-        return (
-            has_room and window.unsent_bytes - window.qos0_bytes < AHEAD_BYTES_MAX and self.is_open
-        )
-
-    def _send_quota(self) -> int:
-        """Return the send quota: how many more deliveries may be assigned to the member now.
-
         If the session's own deliveries fill the window, the member is the last choice, and may have
         half a window of deliveries of groups.
+
+        granted: the QoS of its subscription.
         """
         client, window, count = self.client, self.window, self.count
+        if not granted:
+            has_room = len(window.inflights) < PACKET_IDS and count < UNACKNOWLEDGED_MAX
+            unsent_bytes = window.unsent_bytes - window.qos0_bytes
+            return has_room and unsent_bytes < AHEAD_BYTES_MAX and self.is_open
         if client.peer.congested or client.state is ENDED or len(window.inflights) >= PACKET_IDS:
             return 0
         free = window.size - count if count > window.sent else window.size - window.sent
