@@ -21,23 +21,24 @@ log = logging.getLogger("amqtt_durable.shards")
 class DiskWatch:
     """How long a shard has been waiting for its store.
 
-    is_rekeying: returns whether the store may be rewriting all its files, which takes any time.
+    is_excused: returns whether the store may take any time now, although its disk is sound.
     """
 
-    def __init__(self, is_rekeying: Callable[[], bool]) -> None:
-        self._is_rekeying = is_rekeying
+    def __init__(self, is_excused: Callable[[], bool]) -> None:
+        self._is_excused = is_excused
         self._waited_s: float | None = None
         """None = it does not wait."""
+        self._unexcused_s = 0.0
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Count the time in which the caller waits for the store."""
-        self._waited_s = 0.0
+        self._waited_s = self._unexcused_s = 0.0
         try:
             yield
         finally:
             if self.is_late:
-                log.warning("the wait for the disk has ended")
+                log.warning("the wait for the store has ended")
             self._waited_s = None
 
     def look(self, passed_s: float) -> None:
@@ -45,8 +46,9 @@ class DiskWatch:
         if self._waited_s is not None:
             was_late = self.is_late
             self._waited_s += passed_s
+            self._unexcused_s = 0.0 if self._is_excused() else self._unexcused_s + passed_s
             if self.is_late and not was_late:
-                log.warning("the disk has not answered for %g s: this shard is stalled", LATE_S)
+                log.warning("the store has not answered for %g s: this shard is stalled", LATE_S)
 
     @property
     def is_late(self) -> bool:
@@ -56,4 +58,4 @@ class DiskWatch:
     @property
     def has_hung(self) -> bool:
         """See HUNG_S."""
-        return self._waited_s is not None and self._waited_s > HUNG_S and not self._is_rekeying()
+        return self._waited_s is not None and self._unexcused_s > HUNG_S

@@ -39,7 +39,7 @@ class Shard:
     keys: returns the keys of the store, None = nothing is encrypted.
     sync: puts all commits of the store on the disk. None = each commit does.
     give_way: ends the process or restarts the broker, because the shard cannot go on.
-    is_rekeying: see ``DiskWatch``.
+    is_rekeying: returns whether the store may be rewriting all its files.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Shard:
         self._has_events = settings.events
         self._sync = sync
         self._give_way = give_way
-        self._disk = DiskWatch(is_rekeying)
+        self._is_rekeying = is_rekeying
         self._connects = ConnectOrder()
         self._membership: LogMembership | None = None
 
@@ -83,8 +83,10 @@ class Shard:
         effects = RecordEffects(
             broker, self._codec, writer, table, groups, delivery, self._outgoing, polls
         )
+        cluster = broker.cluster  # its commits wait for NATS
+        disk = DiskWatch(lambda: self._is_rekeying() or bool(cluster and cluster.trouble))
         self._membership = LogMembership(
-            effects, self._bypass, keys, self._sync, self._disk, self._give_way
+            effects, self._bypass, keys, self._sync, disk, self._give_way
         )
 
     @property

@@ -191,11 +191,15 @@ async def test_a_shard_whose_disk_hangs_slows_nobody_and_ends(shards, monkeypatc
     assert len(await (await shards.connect(name)).payloads(3)) == 3
 
 
-@pytest.mark.parametrize("is_rekeying", [False, True])
-def test_a_store_that_is_rewritten_may_take_any_time(is_rekeying):
-    watch = DiskWatch(lambda: is_rekeying)
+def test_the_time_of_a_rekey_or_without_nats_is_not_held_against_the_disk():
+    excuses = ["NATS does not answer"]
+    watch = DiskWatch(lambda: bool(excuses))
     with watch.waiting():
         watch.look(3600)
-        assert (watch.is_late, watch.has_hung) == (True, not is_rekeying)
+        excuses.clear()
+        watch.look(1)
+        assert (watch.is_late, watch.has_hung) == (True, False)
+        watch.look(disk_watch.HUNG_S)
+        assert watch.has_hung
     watch.look(3600)
-    assert not watch.is_late
+    assert (watch.is_late, watch.has_hung) == (False, False)
