@@ -51,15 +51,11 @@ class _Fate(NamedTuple):
 
 
 DEAD_LETTER: Final = _Fate("dead letter", "see `outbox dead-letters`")
-_STALE: Final[dict[DropReason, answers.Outcome]] = {
-    DropReason.EXPIRED: "expired",
-    DropReason.SUPERSEDED: "superseded",
-}
+_STALE: Final[dict[str, answers.Outcome]] = {"expired": "expired", "superseded": "superseded"}
 
 
-def _dropped_as(reason: DropReason, position: str) -> _Fate:
-    why = f"{position}, and it was dropped: {reason.name.lower()}"
-    return _Fate(_STALE.get(reason, "lost"), why)
+def _dropped_as(reason: str, position: str) -> _Fate:
+    return _Fate(_STALE.get(reason, "lost"), f"{position}, and it was dropped: {reason}")
 
 
 class _Traced(NamedTuple):
@@ -88,7 +84,7 @@ class _Traced(NamedTuple):
     letters: frozenset[bytes]
     gaps: dict[bytes, LostBacklog]
     denied: frozenset[bytes]
-    dropped: dict[bytes, DropReason]
+    dropped: dict[bytes, str]
 
     def ahead(self, client_id: bytes, position: str) -> _Fate:
         """Return the fate for a consumer that has not reached the message."""
@@ -105,7 +101,7 @@ class _Traced(NamedTuple):
         if (reason := self.dropped.get(client_id)) is not None:
             return _dropped_as(reason, position)
         if (reason := self.dropped.get(b"")) is not None:
-            why = f"{position}, but those who were behind it have dropped it: {reason.name.lower()}"
+            why = f"{position}, but those who were behind it have dropped it: {reason}"
             return _Fate("delivered or given up", why)
         if client_id in self.denied:
             return _Fate("delivered or given up", f"{position}, but its ACL denies the topic now")
@@ -200,7 +196,7 @@ async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> answer
         message,
         given_up,
         counted,
-        tuple(one for one in counted if offset <= forgotten.get(DropReason[one.upper()], 0)),
+        tuple(one for one in counted if offset <= forgotten.get(one, 0)),
         offset > broker.opened.log.head,
         await _letters(broker, offset),
         _gaps(broker, offset) if message is None else {},
@@ -344,7 +340,7 @@ def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
     }
 
 
-def _dropped(broker: Broker, offset: int) -> dict[bytes, DropReason]:
+def _dropped(broker: Broker, offset: int) -> dict[bytes, str]:
     """The known drops of a message, by client id."""
     groups = {name: client_id for client_id, name in group_names(broker).items()}
     drops = broker.announcer.fates.drops.items()
@@ -467,6 +463,8 @@ async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, sinc
     if offset in backlog_owner.in_flight:
         return _Fate("under way", "not acknowledged yet")
     position = backlog_owner.after
+    if reason := traced.dropped.get(client_id):
+        return _dropped_as(reason, f"its position is {position}")
     is_own = traced.message is not None and traced.message.origin == client_id
     needs_record = is_own or offset <= since or (offset > position and backlog_owner.in_flight)
     if needs_record and (snapshot := await store.snapshot(client_id)) is not None:

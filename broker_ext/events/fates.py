@@ -33,15 +33,15 @@ class Fates:
     A ``name`` is the client id of a subscriber, or the shared subscription of a group.
 
     receipts: None = the option ``receipts`` is empty.
-    drops: (name, offset) -> reason, the newest last.
+    drops: (name, offset) -> the reason as in a receipt, the newest last.
     forgotten: reason -> the highest offset that has left ``drops``.
     """
 
     def __init__(self, metrics: Metrics, receipts: Receipts | None = None) -> None:
         self._metrics = metrics
         self.receipts = receipts
-        self.drops: OrderedDict[tuple[bytes, int], DropReason] = OrderedDict()
-        self.forgotten: dict[DropReason, int] = {}
+        self.drops: OrderedDict[tuple[bytes, int], str] = OrderedDict()
+        self.forgotten: dict[str, int] = {}
 
     def has_receipt(self, entry: Entry) -> bool:
         """Whether a message gets receipts."""
@@ -108,9 +108,9 @@ class Fates:
     def passed_over(self, name: bytes, offset: int, reason: DropReason) -> None:
         """Note a drop whose receipt is not made here, if it has one."""
         self._metrics.drop(reason)
-        self.remember(name, offset, reason)
+        self.remember(name, offset, reason.name.lower())
 
-    def remember(self, name: bytes, offset: int, reason: DropReason) -> None:
+    def remember(self, name: bytes, offset: int, reason: str) -> None:
         """Keep a drop for ``trace``. name: b"" = all who had the message queued."""
         if offset > 0:
             self.drops[name, offset] = reason

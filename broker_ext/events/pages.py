@@ -33,6 +33,7 @@ from storage.api.errors import EntryDamaged
 from storage.api.reports import (
     DROPPED_INCARNATION,
     REPORTS,
+    UNSUBSCRIBED,
     Debt,
     DroppedBacklog,
     MessagesDeleted,
@@ -89,7 +90,7 @@ class Pages:
     """
 
     def __init__(self, receipts: Receipts, fates: Fates, has_room: Callable[[], bool]) -> None:
-        self._count = fates.passed_over
+        self._fates = fates
         self._receipts = receipts
         self._committer = receipts.publisher.committer
         self._has_room = has_room
@@ -104,6 +105,8 @@ class Pages:
     def _dropped(self, name: bytes, entry: Entry, reason: str, *, in_flight: bool) -> None:
         if (command := self._receipts.command_of(entry)) is not None:
             self._receipts.dropped(name, command, reason, in_flight=in_flight)
+            if reason == UNSUBSCRIBED:  # the other backlogs are recorded losses
+                self._fates.remember(name, entry.offset, reason)
 
     def of_messages(self, key: bytes, report: MessagesDeleted) -> bool:
         """Publish receipts of messages that have ended for several subscribers."""
@@ -123,7 +126,7 @@ class Pages:
                 if why == "retention" and debt.dropped_for:
                     why = debt.dropped_for
                 if why in _COUNTED:
-                    self._count(debt.name, entry.offset, _COUNTED[why])
+                    self._fates.passed_over(debt.name, entry.offset, _COUNTED[why])
                 self._dropped(debt.name, entry, why, in_flight=in_flight)
                 self.size += 1
         self._committer.submit(DropState(key))

@@ -36,6 +36,8 @@ Its ``user`` is the name of the subscriber, its ``login`` is the reason, and its
 the last offset that the subscriber was owed. Its subscriptions are those of a ``Debt``.
 """
 DROPPED_INCARNATION: Final = b"dropped backlog "
+UNSUBSCRIBED: Final = "unsubscribed"
+"""The reason of a dropped backlog whose subscriber goes on."""
 OPEN_ENDED: Final = 1 << 62
 """The last offset of a dropped backlog until the broker has set it. The router logs messages for a
 subscription until it hears that the subscription is gone."""

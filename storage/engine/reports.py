@@ -22,6 +22,7 @@ from storage.api.reports import (
     DROPPED_PREFIX,
     OPEN_ENDED,
     REPORTING,
+    UNSUBSCRIBED,
     Debt,
     DroppedBacklog,
     MessagesDeleted,
@@ -108,7 +109,7 @@ def subscriptions_given_up(
     names: Collection[bytes],
     *,
     through: int | None,
-    reason: str = "unsubscribed",
+    reason: str = UNSUBSCRIBED,
     options: int = 0,
 ) -> None:
     """Keep the backlog of some subscriptions of a consumer, before they lose it.

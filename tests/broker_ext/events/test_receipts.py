@@ -641,6 +641,18 @@ async def test_trace_agrees_with_the_receipts_of_a_deleted_session(broker):
     assert outcomes == {b"1": {"lost": 1}, b"2": {"delivered": 1}}
 
 
+@with_options(retain_for_s=600.0)
+async def test_trace_knows_what_was_unsubscribed_after_the_client_has_subscribed_again(broker):
+    device = await broker.subscriber(b"dev", b"cmd/dev", version=5, properties=ONE_AT_A_TIME)
+    await send(broker, b"cmd/dev", b"1", b"2")
+    await device.next(Publish)
+    await device.unsubscribe(b"cmd/dev")
+    await device.subscribe(b"cmd/dev")
+    await settled(broker)
+    (row,) = (await trace(broker.core, topic="cmd/dev"))["subscribers"]
+    assert (row["outcome"], row["why"].rpartition(" ")[2]) == ("lost", "unsubscribed")
+
+
 @with_options(max_bytes=2_000_000)
 async def test_a_dropped_backlog_costs_no_bystander_its_session(broker):
     await broker.sleeper(b"dev", b"cmd/dev")
