@@ -39,6 +39,8 @@ class _NoSockets:
 class ClusterScript(ServersScript):
     """In a step, node 0 is the owner of that moment."""
 
+    restarted_with = ("windows", "webhook")  # a new owner may inherit the others
+
     def moves_of(self):
         return {
             "failovers": (self.kill,),
@@ -132,7 +134,7 @@ class Cluster(Servers):
             self._note_lost(old)
         self.world.reached["failover"] += old not in (None, node)
         self.owner, self._is_down = node, False
-        self.facts.add(Up, self.world.plan.options)
+        self.facts.add(Up, self.options)
 
     def _note_lost(self, old):
         """To its sessions, an owner that was succeeded has crashed when its trouble began."""

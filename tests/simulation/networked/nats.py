@@ -53,18 +53,31 @@ def _matches(pattern, subject):
 
 
 class Stream:
-    """records: number -> subject and data."""
+    """records: number -> subject and data.
 
-    def __init__(self, config):
+    overhead: the bytes that each record takes beside its data.
+    """
+
+    def __init__(self, config, overhead):
         self.config = config
+        self.overhead = overhead
         self.records = {}
         self.last = 0
+
+    @property
+    def bytes(self):
+        return sum(len(data) + self.overhead for _, data in self.records.values())
+
+    def has_room_for(self, message):
+        if not self.overhead:
+            return True
+        return self.bytes + len(message.data) + self.overhead <= self.config["max_bytes"]
 
     def info(self, _question=None):
         state = {
             "first_seq": next(iter(self.records), self.last and self.last + 1),
             "last_seq": self.last,
-            "bytes": sum(len(data) for _, data in self.records.values()),
+            "bytes": self.bytes,
         }
         return {"config": self.config, "state": state}
 
@@ -112,12 +125,16 @@ class Stream:
 class Server:
     """pending_max: a paused process with more unread messages is dropped, as a slow consumer.
 
+    overhead: see ``Stream``. It lets a few records fill a log of the least size.
     unreachable: the machines that nothing comes from or gets to.
+    on_full: is called when a stream refuses a record for its size.
     """
 
-    def __init__(self, world, pending_max=inf):
+    def __init__(self, world, pending_max=inf, overhead=0):
         self.world = world
         self.pending_max = pending_max
+        self.overhead = overhead
+        self.on_full = lambda: None
         self.state = State.SOUND
         self.streams = {}
         self.connections = []
@@ -147,7 +164,7 @@ class Server:
     def load(self, text):
         self.streams = {}
         for config, last, records in json.loads(text):
-            stream = self.streams[config["name"]] = Stream(config)
+            stream = self.streams[config["name"]] = Stream(config, self.overhead)
             stream.last, stream.records = last, {n: (s, b64decode(d)) for n, s, d in records}
 
     def drop(self, connection):
@@ -198,7 +215,10 @@ class Server:
                     self._append(stream, message)
 
     def _append(self, stream, message):
-        if self.state is State.FULL:
+        is_full = not stream.has_room_for(message)
+        if is_full:
+            self.on_full()
+        if is_full or self.state is State.FULL:
             raise _Refusal(10077, 503, "maximum bytes exceeded")
         stream.append(message)
         if pushes := stream.config.get("republish"):
@@ -209,7 +229,9 @@ class Server:
     def _serve(self, message):
         *_, kind, verb, name = message.subject.split(".")
         question = json.loads(message.data or "{}")
-        if verb == "CREATE" and self.streams.setdefault(name, Stream(question)).config != question:
+        if verb == "CREATE" and name not in self.streams:
+            self.streams[name] = Stream(question, self.overhead)
+        if verb == "CREATE" and self.streams[name].config != question:
             raise _Refusal(10058, 400, "stream name already in use with a different configuration")
         if name not in self.streams:
             raise _Refusal(10059, 404, "stream not found")

@@ -7,13 +7,13 @@ from math import inf
 from typing import NamedTuple
 from unittest.mock import patch
 
-from tests.simulation import seams
+from tests.simulation import seams, swarm
 from tests.simulation.deployment import START_AGAIN_S, Deployment
 from tests.simulation.facts import Asked, Denied, Noted, Trouble
 from tests.simulation.loop import CURRENT
 from tests.simulation.machine import Disk
 from tests.simulation.networked import nats
-from tests.simulation.script import Script
+from tests.simulation.script import RESTARTED_WITH, Script
 
 
 class Span(NamedTuple):
@@ -26,22 +26,35 @@ class Span(NamedTuple):
 
 
 class ServersScript(Script):
-    """The moves that shards and a cluster share. Their options never change.
+    """The moves that shards and a cluster share.
 
     ``moves_of``: a further feature -> its moves.
+    restarted_with: the features whose options a restart may change.
     """
+
+    restarted_with = RESTARTED_WITH
 
     def __init__(self, plan):
         super().__init__(plan)
         for feature, moves in self.moves_of().items():
             self.moves |= {move: self.chance.choice([1, 4]) for move in moves if self.has(feature)}
+        if self.has("stops") and any(map(self.has, self.restarted_with)):
+            self.moves[self.reconfigure] = 2
 
     def moves_of(self):
         raise NotImplementedError
 
     def add(self, who, verb, after_s=None, /, **arguments):
-        if "options" not in arguments:
-            super().add(who, verb, after_s, **arguments)
+        verb = "reconfigure" if "options" in arguments else verb
+        super().add(who, verb, after_s, **arguments)
+
+    def reconfigure(self):
+        feature = self.chance.choice([name for name in self.restarted_with if self.has(name)])
+        options = dict.fromkeys(swarm.FEATURES[feature][1])
+        if feature != "webhook" and self.maybe(0.7):
+            options |= swarm.draw_options(feature, self.chance)
+        self.add("operator", "reconfigure", options=options)
+        self.add(self.device(), "connect", 2.5)
 
     def log_fault(self):
         state = self.chance.choice(["DOWN", "FROZEN", "FULL", "LOSSY"])
@@ -59,6 +72,7 @@ class Servers(Deployment):
     """A broker that has ended is started again. A step names a broker by its number, ``node``.
 
     stand_ins: what else is replaced while such a world runs, by its full name.
+    options: those of all brokers, without their sections ``shards`` and ``cluster``.
     spans: the faults so far. To the judge each is a ``Trouble``.
     """
 
@@ -67,8 +81,10 @@ class Servers(Deployment):
     def __init__(self, world):
         super().__init__(world)
         self.nodes = []
+        self.options = world.plan.options
         self.spans = []
-        self.nats = nats.Server(world, world.plan.speeds.get("pending_max", inf))
+        speeds = world.plan.speeds
+        self.nats = nats.Server(world, speeds.get("pending_max", inf), speeds.get("overhead", 0))
         self.facts = world.facts
         self._starts = {}
 
@@ -147,6 +163,25 @@ class Servers(Deployment):
         node.kill()
         self.end(node, "is paused")
 
+    def end_all(self, how):
+        """Have all brokers "stopped" or "killed", until ``start``."""
+        loop, end_s = self.world.loop, self.world.loop.time() + (10 if how == "stopped" else 0)
+        while loop.time() < end_s and any(node.is_alive for node in self.nodes):
+            for node in self.nodes:
+                self.cancel_start(node)
+                if node.is_up and not node.process.is_paused:
+                    self.stop_node(node, down_s=30)
+            loop.run(0.1)
+        for node in self.nodes:
+            self.cancel_start(node)
+            if node.is_alive:
+                self.kill_node(node)
+        loop.run(0.05)
+
+    def stop_node(self, node, down_s):
+        self.ends(node, "stopped")
+        node.stop(lambda: self.start_after(node, down_s))
+
     def heal(self):
         self._set_log(nats.State.SOUND)
         for node in self.nodes:
@@ -192,8 +227,19 @@ class Servers(Deployment):
     def stop(self, node=0, down_s=0.1):
         one = self.node_of(node)
         if one.is_up and not one.process.is_paused:
-            self.ends(one, "stopped")
-            one.stop(lambda: self.start_after(one, down_s))
+            self.stop_node(one, down_s)
+
+    def reconfigure(self, options):
+        """Stop all brokers, and start them with other options. One that is None is removed."""
+
+        def changed(old):
+            return {name: one for name, one in (old | options).items() if one is not None}
+
+        self.end_all("stopped")
+        self.options = changed(self.options)
+        for node in self.nodes:
+            node.options = changed(node.options)
+        self.start()
 
     def pause(self, node=0, seconds=1):
         one = self.node_of(node)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
-from tests.simulation.judge import manual
+from tests.simulation.judge import manual, wills
+from tests.simulation.judge.backlogs import SINK
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.fates import Fates
 from tests.simulation.judge.manual import cite
@@ -18,12 +19,13 @@ _NEARLY_FULL = f"has a disk that {Disk.NEARLY_FULL.value}"
 
 DISK_LOST = "has lost its disk"
 _OF_WATCHER = ("no-receipt", "late-receipt", "presence", "no-will")
-_OF_SESSIONS = (*_OF_WATCHER, "needless-reset", "lost", "wrong-count")
+_OF_SESSIONS = (*_OF_WATCHER, "needless-reset", "wrong-count")
 _OF_LAG = ("superseded", "not-subscribed", "of-an-old-session")
 
 DEAD_DISK = cite("dead disk of a shard", "shards", "Devices whose sessions were on a dead disk")
 LAG = cite("late on a shard", "shards", "one may get messages from before its SUBSCRIBE")
 CRASH = cite("crash of a shard", "events", "`crash`")
+LOSS_OF_GROUP = cite("loss of a group", "shards", "`history` lists a loss for each group")
 GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset")
 
 
@@ -31,15 +33,23 @@ def findings(shards, evidence):
     fates = Fates(evidence)
     yield from _served(shards, evidence)
     yield from _present_after_giving_up(shards, evidence)
+    yield from _wills_over_newer_messages(shards, evidence)
+    for subscription in evidence.subscriptions if evidence.time.restores else ():
+        if subscription.client == "reader":  # a restored shard takes those of another one
+            yield from wills._retained(evidence, subscription)
     for message in evidence.messages.values():
         for subscription in fates.owed(message):
             if not (subscription.group or message.arrivals_at(subscription.client)):
                 yield from _lost(shards, fates, message, subscription)
 
 
+def _is_at_home(shards, span, client):
+    return span.where is shards.home(client, span.begin)
+
+
 def _is_well(shards, client, begin, end):
     """Whether nothing excuses the home of a client from serving it between two times."""
-    home = shards.home(client)
+    home = shards.home(client, begin)
     return not any(
         one.begin < end and one.end + START_S > begin
         for one in (*shards.spans, *shards.given_up, *shards.restored)
@@ -52,7 +62,9 @@ def _served(shards, evidence):
     if evidence.time.lowest("max_connects_per_second") < inf:
         return
     for client, at in shards.refusals:
-        ends = [one for one in shards.spans if one.where is shards.home(client) and one.begin < at]
+        ends = [
+            one for one in shards.spans if one.where is shards.home(client, at) and one.begin < at
+        ]
         is_ending = any(one.what != _NEARLY_FULL and one.begin + START_S > at for one in ends)
         if _is_well(shards, client, at, at) and not (is_ending or shards.restored):
             yield Finding("not-served", f"the shard of {client} does not start", at, client)
@@ -61,7 +73,7 @@ def _served(shards, evidence):
             end = min(link.left, link.opened + ANSWER_S)
             is_ignored = link.opened + ANSWER_S < min(link.accepted, link.left, evidence.time.last)
             is_ending = any(
-                one.where is shards.home(client) and one.what != _NEARLY_FULL
+                _is_at_home(shards, one, client) and one.what != _NEARLY_FULL
                 for one in shards.spans
                 if one.begin < end and one.end > link.opened
             )
@@ -73,7 +85,7 @@ def _served(shards, evidence):
 def _present_after_giving_up(shards, evidence):
     """A session that is reset because its shard was given up, has not resumed since."""
     for client, links in evidence.links.items():
-        times = [one.end for one in shards.given_up if one.where is shards.home(client)]
+        times = [one.end for one in shards.given_up if _is_at_home(shards, one, client)]
         for reset in (link for link in links if link.resume.endswith("shard-given-up")):
             since = max((at for at in times if at < reset.accepted), default=inf)
             for link in links:
@@ -82,11 +94,36 @@ def _present_after_giving_up(shards, evidence):
                     yield Finding("present-with-gap", text, link.accepted, client)
 
 
+def _wills_over_newer_messages(shards, evidence):
+    """P9: a recovered will never replaces a retained message from after the outage."""
+    time = evidence.time
+    if min(time.lowest("max_retained_messages"), time.lowest("max_retained_bytes")) < inf:
+        return
+    for arrival in (one for link in evidence.links.get("reader", ()) for one in link.arrivals):
+        will = arrival.message
+        if will is None or not will.is_will:
+            continue
+        kills = (one for one in shards.spans if one.what == "is killed")
+        outage = min(
+            (
+                one.begin
+                for one in kills
+                if one.begin > will.link.opened and _is_at_home(shards, one, will.publisher)
+            ),
+            default=inf,
+        )
+        for newer in evidence.messages.values():
+            is_retained = newer.retain and newer.accepted < inf and newer.topic == will.topic
+            if is_retained and newer.sent > outage + 0.5:
+                text = f"the will of {will.link} has replaced {newer}"
+                yield Finding("will-over-newer", text, arrival.at, "", will)
+
+
 def _lost(shards, fates, message, subscription):
     """The judge's exceptions for a restore and for a full queue are narrower with shards."""
     client, evidence = subscription.client, fates.evidence
-    home, until = shards.home(client), evidence.served(client, message.accepted)
-    if until == inf or any(one.where is home for one in (*shards.restored, *shards.given_up)):
+    until, losses = evidence.served(client, message.accepted), (*shards.restored, *shards.given_up)
+    if until == inf or any(_is_at_home(shards, one, client) for one in losses):
         return
     ends = fates.ends(message, subscription, until)
     if ends == {manual.UNCHECKED}:
@@ -111,19 +148,41 @@ def _keeps_up(fates, message, link, until):
     return len(near) == 1 == message.copies
 
 
-def _has_had(shards, node, what, begin=0.0, end=inf):
-    """Whether a shard, or NATS, has had one of some faults between two times."""
+def _has_had(shards, client, what, begin=0.0, end=inf):
+    """Whether the home of a client, or NATS, has had one of some faults between two times."""
     return any(
-        one.where in (node, None) and one.begin < end and one.end > begin
+        one.begin < end and one.end > begin
         for one in (*shards.spans, *shards.given_up)
+        if one.where is None or _is_at_home(shards, one, client)
         if any(word in one.what for word in what)
     )
+
+
+def _lost_with_shard(shards, finding, evidence):
+    """A message may be lost with a shard that is given up, if somebody is told."""
+    consumer, message = finding.client, finding.message
+    if consumer == SINK:
+        return DEAD_DISK if any(one.where is shards.nodes[0] for one in shards.given_up) else None
+    if consumer not in evidence.links:
+        reasons = (row["reason"] for row in shards.losses if row["client_id"] == consumer)
+        return LOSS_OF_GROUP if any(one.startswith("shard-") for one in reasons) else None
+    subscriptions = [
+        one for one in evidence.subscriptions if one.client == consumer and one.takes(message)
+    ]
+    asked = max(one.asked for one in subscriptions if one.granted < message.sent)
+    for span in (one for one in shards.given_up if _is_at_home(shards, one, consumer)):
+        links = (one for one in evidence.links[consumer] if one.is_accepted and not one.is_present)
+        if any(one.accepted > span.begin and one.opened > asked for one in links):
+            return DEAD_DISK if span.what == DISK_LOST else GIVEN_UP
+    return None
 
 
 def excuse(shards, finding, evidence):
     rule, message = finding.rule, finding.message
     if rule == "twice" and any(message.sent < at < finding.at for at in shards.all_restored):
         return manual.AGAIN_AFTER_RESTORE
+    if rule == "lost":
+        return _lost_with_shard(shards, finding, evidence)
     clients = [finding.client] if finding.client in evidence.links else []
     if message is not None and not clients:
         clients = [one.client for one in evidence.subscriptions if one.takes(message)]
@@ -134,16 +193,16 @@ def excuse(shards, finding, evidence):
 
 
 def _excuse_at_home(shards, finding, client, evidence):
-    rule, message, home = finding.rule, finding.message, shards.home(client)
-    if rule in _OF_SESSIONS and _has_had(shards, home, [DISK_LOST]):
+    rule, message = finding.rule, finding.message
+    if rule in _OF_SESSIONS and _has_had(shards, client, [DISK_LOST]):
         return DEAD_DISK
-    if rule in _OF_SESSIONS and any(one.where is home for one in shards.given_up):
+    if rule in _OF_SESSIONS and any(_is_at_home(shards, one, client) for one in shards.given_up):
         return GIVEN_UP
-    if rule == "false-crash" and _has_had(shards, home, ["killed", "disk", "NATS"]):
+    if rule == "false-crash" and _has_had(shards, client, ["killed", "disk", "NATS"]):
         return CRASH
     is_clean = not all(link.expiry_s for link in evidence.links[client])
-    if rule == "no-receipt" and is_clean and _has_had(shards, home, ["killed"], message.sent):
+    if rule == "no-receipt" and is_clean and _has_had(shards, client, ["killed"], message.sent):
         return manual.CLEAN_CRASH
-    if rule in _OF_LAG and _has_had(shards, home, [""], message.sent, finding.at):
+    if rule in _OF_LAG and _has_had(shards, client, [""], message.sent, finding.at):
         return LAG
     return None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import shutil
 from contextlib import redirect_stderr, redirect_stdout
+from math import inf
 from types import SimpleNamespace
 from zlib import crc32
 
@@ -15,15 +16,23 @@ from broker_ext.cli import app
 from broker_ext.shards.directory import prepare_layout
 from tests.simulation import swarm
 from tests.simulation.deployment import Node
-from tests.simulation.facts import Noted, Restored, Up
+from tests.simulation.facts import Down, Noted, Restored, Up
 from tests.simulation.machine import Disk
 from tests.simulation.networked import nats, shard_rules
 from tests.simulation.networked.servers import Servers, ServersScript, Span, restart_process
+from tests.simulation.plan import Step
 from tests.simulation.script import SENDER
 
 WITHOUT = ("clock", "restore", "history_filters")
 """Features of a single broker that these worlds lack, or have in a form of their own."""
-FAULTS = {"pauses": 0.4, "log_faults": 0.3, "give_up": 0.2, "backups": 0.25}
+FAULTS = {
+    "pauses": 0.4,
+    "log_faults": 0.3,
+    "give_up": 0.2,
+    "backups": 0.25,
+    "small_log": 0.15,
+    "split": 0.12,
+}
 """Further features, and the share of seeds that have them."""
 THEMES = (
     (),
@@ -31,9 +40,14 @@ THEMES = (
     ("groups", "clean_sessions", "kills"),
     ("queues", "windows", "clean_sessions", "pauses"),
     ("disk_faults", "wills"),
-    ("backups",),
+    ("backups", "retained"),
+    ("give_up", "retained", "wills"),
 )
 """Features that shards have to hold together."""
+LOG_BYTES = 1 << 20
+"""Of a small log."""
+FULL_S = 1.5
+"""A log that has refused nothing for so long has room again."""
 
 
 class ShardScript(ServersScript):
@@ -43,12 +57,22 @@ class ShardScript(ServersScript):
         self.devices = self.chance.sample([f"d{n}" for n in range(1, 7)], len(self.devices))
         self.subscribed, self.last = {name: [] for name in self.devices}, self.devices[0]
 
+    def write(self):
+        super().write()
+        if self.has("split"):
+            steps, count = self.plan.steps, self.count
+            step = Step(self.pause(), "operator", "split", {"count": count})
+            steps.insert(self.chance.randint(len(steps) // 3, len(steps)), step)
+            self.plan.options["shards"] = 2 if count == 4 else 1
+
     def moves_of(self):
         return {
             "pauses": (self.hang, self.lag),
             "log_faults": (self.log_fault,),
             "give_up": (self.give_up, self.lose_disk),
-            "backups": (self.restore_shard, self.restore_all),
+            "backups": (self.restore_shard, self.restore_all, self.lose_first_disk),
+            "small_log": (self.pin_log,),
+            "wills": (self.outlive,) * self.has("retained"),
             "disk_faults": (self.fill,),
             "groups": (self.lose_worker,) * self.has("kills"),
         }
@@ -132,6 +156,27 @@ class ShardScript(ServersScript):
         self.add("operator", "lose_disk", node=self.home() or 1)
         self._go_on(5)
 
+    def lose_first_disk(self):
+        self.add("operator", "lose_first_disk")
+        self.add(self.device(), "connect", 2)
+
+    def pin_log(self):
+        """Messages trickle while a shard is down, until the log is full."""
+        self.add("operator", self.chance.choice(["kill", "stop"]), node=self.home(), down_s=9)
+        for _ in range(self.chance.choice([10, 25])):
+            self.add(SENDER, "publish", 0.15, topic=self.topic, qos=self.chance.choice([1, 2]))
+
+    def outlive(self):
+        """The topic of a device's will gets a retained message while its shard is down."""
+        who = self.device()
+        will = {"topic": f"state/{who}", "qos": 1, "retain": True}
+        self.add(who, "connect", will=will)
+        self.add("operator", "kill", 0.3, node=self.home(who), down_s=8)
+        if self.maybe(0.7, "give_up"):
+            self.add("operator", "give_up", 4, node=self.home(who))
+        self.add(SENDER, "publish", 1, topic=will["topic"], retain=True)
+        self.wait(10)
+
     def restore_shard(self):
         node, qos = self.home(self.chance.choice([None, SENDER])), self.chance.choice([1, 2, 2])
         if self.maybe(0.6):  # so the log keeps the position of the backup
@@ -155,6 +200,8 @@ class Shards(Servers):
 
     given_up, restored: when that has happened to a shard, as spans.
     all_restored: when a backup of the ended broker was restored.
+    losses: the recorded ones of all shards, at the end.
+    nodes: before a split there may be only one, which is no shard.
     """
 
     kind = "shards"
@@ -165,6 +212,8 @@ class Shards(Servers):
         "dead disk",
         "shard restored",
         "all restored",
+        "log filled",
+        "split",
     )
     stand_ins = {  # noqa: RUF012
         "storage.log.links.NatsConnection": nats.Connection,
@@ -182,6 +231,10 @@ class Shards(Servers):
                 plan.features.append(feature)
                 plan.options |= {} if feature in FAULTS else swarm.draw_options(feature, chance)
         plan.options["shards"] = chance.choice([2, 2, 3])
+        if "split" in plan.features and chance.random() < 0.4:
+            plan.options["shards"] = 4
+        if "small_log" in plan.features:
+            plan.speeds["overhead"] = LOG_BYTES // chance.choice([30, 60])
         plan.speeds["pending_max"] = chance.choice([12, 50, 10_000])
         ShardScript(plan).write()
 
@@ -189,19 +242,42 @@ class Shards(Servers):
         super().__init__(world)
         self.data = world.directory / "data"
         self.refusals, self.given_up, self.restored, self.all_restored = [], [], [], []
+        self.losses = []
         self._backups = {}
-        self._has_served = False
-        options = world.plan.options
-        for index in range(options["shards"]):
-            own = {"count": options["shards"], "index": index, "servers": ["nats://nats"]}
-            node = Node(world, f"shard-{index}", options | {"shards": own})
-            node.data = self.data / node.address[0]
-            self.add_node(node)
+        self._is_serving = False
+        self._counts = []
+        self._has_room = None
+        self.nats.on_full = self._log_is_full
         self.data.mkdir()
-        prepare_layout(self.data, len(self.nodes))
+        self._lay_out(self.options["shards"])
+        if len(self.nodes) > 1:
+            prepare_layout(self.data, len(self.nodes))
 
-    def home(self, client):
-        return self.node_of(crc32(client.encode()))
+    def _lay_out(self, count):
+        self._counts.append((self.facts.tick(), count))
+        for index in range(len(self.nodes), count):
+            self.add_node(Node(self.world, f"shard-{index}", {}))
+        for index, node in enumerate(self.nodes):
+            own = {"count": count, "index": index, "servers": ["nats://nats"]}
+            node.options = self.options | {"shards": own}
+            node.data = self.data / node.address[0]
+            if self.nats.overhead:
+                own["log_max_bytes"] = LOG_BYTES
+                node.options["max_packet_bytes"] = LOG_BYTES // 4
+            if count == 1:
+                del node.options["shards"]
+                node.data = self.data
+
+    def home(self, client, at=inf):
+        count = next(count for since, count in reversed(self._counts) if since <= at)
+        return self.nodes[crc32(client.encode()) % count]
+
+    def _log_is_full(self):
+        self.world.reached["log filled"] += 1
+        self.begin(None, "NATS has a full log")
+        if self._has_room is not None:
+            self._has_room.cancel()
+        self._has_room = self.world.loop.later(FULL_S, self.end, None, "NATS has a full log")
 
     @property
     def is_up(self):
@@ -209,9 +285,29 @@ class Shards(Servers):
 
     def serves(self, node):
         super().serves(node)
-        if self.is_up and not self._has_served:
-            self._has_served = True
-            self.facts.add(Up, self.world.plan.options)
+        if self.is_up and not self._is_serving:
+            self._is_serving = True
+            self.facts.add(Up, self.options)
+
+    def _stop_serving(self):
+        if self._is_serving:
+            self._is_serving = False
+            self.facts.add(Down, "stopped")
+
+    def inspect(self):
+        super().inspect()
+        kept = [
+            {
+                topic: message.payload
+                for topic, message in node.plugin.broker.retained.messages.items()
+                if not message.expires_ms
+            }
+            for node in self.nodes
+        ]
+        if any(one != kept[0] for one in kept):
+            self.world.fail("retained-differs", f"the shards retain {kept}")
+        for node in self.nodes:
+            self.losses += (self.answer_of(node, "losses") or {}).get("recent", ())
 
     def dial(self, client):
         endpoint = self.world.network.dial(client, self.home(client).address)
@@ -232,6 +328,29 @@ class Shards(Servers):
         for node in [self.home(client)] if client else self.nodes:
             self.ask_node(node, name, **arguments)
 
+    def reconfigure(self, options):
+        self._stop_serving()
+        super().reconfigure(options)
+
+    def split(self, count):
+        """Stop the broker, and serve more shards. After a fault it may be refused."""
+        if any(node.machine.disk is not Disk.SOUND for node in self.nodes):
+            return
+        since_s = self.world.loop.time() - shard_rules.START_S
+        is_calm = all(one.end < since_s for one in self.spans)
+        self._stop_serving()
+        self.end_all("stopped")
+        target = self._new_directory("split")
+        if self._command("split", target, "--data", self.data, "--shards", count):
+            self.world.reached["split"] += 1
+            self.data = target
+            self.nats.load("[]")
+            self._backups.clear()
+            self._lay_out(count)
+        elif is_calm:
+            self.world.fail("no-split", self.facts[-1].text)
+        self.start()
+
     def give_up(self, node):
         one, since = self.node_of(node), self.facts.tick()
 
@@ -241,10 +360,23 @@ class Shards(Servers):
                 self.world.reached["given up"] += status == 200
                 self.given_up.append(Span(one, str(status), since, self.facts.tick()))
 
-        self.nodes[0].ask("shard_give_up", {"shard": self.nodes.index(one)}, answered)
+        if len(self.nodes) > 1:
+            self.nodes[0].ask("shard_give_up", {"shard": self.nodes.index(one)}, answered)
 
     def lose_disk(self, node):
         """A shard gets an empty directory. The operator gives it up while it does not start."""
+        if self.node_of(node) is not self.nodes[0]:
+            self._lose_disk(node)
+            self.world.loop.later(4, self._give_up_unless_up, node)
+
+    def lose_first_disk(self):
+        """Shard 0 gets an empty directory. The operator restores a backup of what is left."""
+        if len(self.nodes) > 1 and all(node.machine.disk is Disk.SOUND for node in self.nodes):
+            self._lose_disk(0)
+            self.world.loop.run(4)
+            self.restore_all("stopped")
+
+    def _lose_disk(self, node):
         one = self.node_of(node)
         self.facts.add(Noted, f"the disk of {one.address[0]} dies")
         self.given_up.append(Span(one, shard_rules.DISK_LOST, self.facts[-1].at, self.facts[-1].at))
@@ -254,7 +386,6 @@ class Shards(Servers):
         prepare_layout(self.data, len(self.nodes))
         self._backups.pop(one, None)
         self.world.reached["dead disk"] += 1
-        self.world.loop.later(4, self._give_up_unless_up, node)
 
     def _give_up_unless_up(self, node):
         if not self.node_of(node).is_up:
@@ -264,7 +395,7 @@ class Shards(Servers):
     def _command(self, *words):
         """Run `amqtt-durable`. Returns whether it has succeeded."""
         node, said = self.nodes[0], io.StringIO()
-        if "seal_key_file" in node.options and words[0] == "backup":
+        if "seal_key_file" in node.options and words[0] != "restore":
             words += ("--key-file", node.key_file)
         with redirect_stdout(said), redirect_stderr(said):
             code = node.run_command(app, [str(word) for word in words], standalone_mode=False)
@@ -279,7 +410,8 @@ class Shards(Servers):
         one = self.node_of(node)
         target = self._new_directory(f"backup of {one.address[0]}")
         self._backups.pop(one, None)
-        if one.is_up and self._command("backup", target, "--data", one.data):
+        is_shard = len(self.nodes) > 1
+        if is_shard and one.is_up and self._command("backup", target, "--data", one.data):
             self._backups[one] = target, self.facts.tick()
 
     def restore(self, node):
@@ -287,7 +419,7 @@ class Shards(Servers):
         one = self.node_of(node)
         if one in self._backups:
             backup, made = self._backups[one]
-            self._end_all("killed")
+            self.end_all("killed")
             self._restore(backup, one.data)
             self.world.reached["shard restored"] += 1
             self.facts.add(Restored, made)
@@ -296,9 +428,9 @@ class Shards(Servers):
 
     def restore_all(self, how):
         """End the broker, back it up, and restore that. Nothing may be lost on the way."""
-        if any(node.machine.disk is not Disk.SOUND for node in self.nodes):
+        if len(self.nodes) == 1 or any(node.machine.disk is not Disk.SOUND for node in self.nodes):
             return
-        self._end_all(how)
+        self.end_all(how)
         log = self.data / "nats" / "jetstream" / "$G" / "streams" / "SHARDS-0" / "records"
         log.parent.mkdir(parents=True, exist_ok=True)
         log.write_text(self.nats.dump())
@@ -317,14 +449,3 @@ class Shards(Servers):
             self.world.fail("no-restore", self.facts[-1].text)
         for replaced in sorted(self.data.rglob("replaced-*")):
             shutil.rmtree(replaced, ignore_errors=True)
-
-    def _end_all(self, how):
-        if how == "stopped":
-            for number in range(len(self.nodes)):
-                self.stop(number, down_s=30)
-            self.world.loop.run(10, lambda: not any(node.is_alive for node in self.nodes))
-        for node in self.nodes:
-            self.cancel_start(node)
-            if node.is_alive:
-                self.kill_node(node)
-        self.world.loop.run(0.05)
