@@ -20,7 +20,7 @@ _NEARLY_FULL = f"has a disk that {Disk.NEARLY_FULL.value}"
 DISK_LOST = "has lost its disk"
 _OF_WATCHER = ("no-receipt", "late-receipt", "presence", "no-will")
 _OF_SESSIONS = (*_OF_WATCHER, "needless-reset", "wrong-count")
-_OF_LAG = ("superseded", "not-subscribed", "of-an-old-session")
+_OF_LAG = ("superseded", "of-an-old-session")
 
 DEAD_DISK = cite("dead disk of a shard", "shards", "Devices whose sessions were on a dead disk")
 LAG = cite("late on a shard", "shards", "one may get messages from before its SUBSCRIBE")
@@ -177,12 +177,27 @@ def _lost_with_shard(shards, finding, evidence):
     return None
 
 
+def _has_late_subscriber(shards, finding, evidence):
+    """Whether the client has subscribed while its shard may not have read the message yet."""
+    message = finding.message
+    return any(
+        one.takes(message)
+        and message.routed < one.asked < finding.at
+        and (finding.rule == "receipt-twice" or finding.client in (one.client, one.group))
+        and _has_had(shards, one.client, [""], message.sent, one.asked + ANSWER_S)
+        for one in evidence.subscriptions
+    )
+
+
 def excuse(shards, finding, evidence):
     rule, message = finding.rule, finding.message
     if rule == "twice" and any(message.sent < at < finding.at for at in shards.all_restored):
         return manual.AGAIN_AFTER_RESTORE
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
+    is_surplus = rule == "receipt-twice" or finding.text.endswith("that is no subscriber")
+    if (is_surplus or rule == "not-subscribed") and _has_late_subscriber(shards, finding, evidence):
+        return LAG
     clients = [finding.client] if finding.client in evidence.links else []
     if message is not None and not clients:
         clients = [one.client for one in evidence.subscriptions if one.takes(message)]
