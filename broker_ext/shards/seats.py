@@ -4,7 +4,8 @@ Records announce each shard's *seat* in a group. All shards apply them in the or
 all have the same table at each record, and compute the same assignment from nothing local.
 
 Rule 1. Shards get messages in proportion to their members that take messages. If no shard has any,
-        the shards with other members take turns, and keep the messages.
+        the shards with other members take turns, and keep the messages. If there are none of these
+        either, VACATED seats do: a silent shard may only be paused, with its members connected.
 Rule 2. While a group has a durable member anywhere, only shards that store its messages get any.
 Rule 3. A shard that may not have read all that it was assigned keeps a seat, at least VACATED. So
         the table names the groups that lose messages with it (``passed_over``).
@@ -22,7 +23,7 @@ from storage.topics.filters import Filters
 
 NO_SEAT: Final = Seat()
 VACATED: Final = Seat(has_record=True)
-"""It has no members, so it is assigned nothing more."""
+"""It is not known to have members."""
 SLOTS_MAX: Final = 1000
 """A shard counts with so many members at most."""
 
@@ -49,7 +50,8 @@ def _slots(seats: Mapping[int, Seat]) -> list[int]:
     most = min(max((seat.takers for _, seat in able), default=0), SLOTS_MAX)
     # interleaved, so that a few messages in a row go to different shards
     taking = [shard for turn in range(most) for shard, seat in able if turn < seat.takers]
-    return taking or [shard for shard, seat in able if seat.has_members]
+    keeping = [shard for shard, seat in able if seat.has_members]
+    return taking or keeping or [shard for shard, seat in able if seat == VACATED]
 
 
 class SeatTable:

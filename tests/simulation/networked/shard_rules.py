@@ -26,6 +26,7 @@ DEAD_DISK = cite("dead disk of a shard", "shards", "Devices whose sessions were 
 LAG = cite("late on a shard", "shards", "one may get messages from before its SUBSCRIBE")
 CRASH = cite("crash of a shard", "events", "`crash`")
 LOSS_OF_GROUP = cite("loss of a group", "shards", "`history` lists a loss for each group")
+UNKNOWN = cite("shard unknown", "shards", "a `gap` with the reason `shard-unknown`")
 GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset")
 
 
@@ -191,8 +192,11 @@ def _has_late_subscriber(shards, finding, evidence):
 
 def excuse(shards, finding, evidence):
     rule, message = finding.rule, finding.message
-    if rule == "twice" and any(message.sent < at < finding.at for at in shards.all_restored):
+    is_again = rule in ("twice", "receipt-twice")
+    if is_again and any(message.sent < at < finding.at for at in shards.all_restored):
         return manual.AGAIN_AFTER_RESTORE
+    if "'shard-unknown'" in finding.text and (shards.given_up or shards.restored):
+        return UNKNOWN
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
     is_surplus = rule == "receipt-twice" or finding.text.endswith("that is no subscriber")

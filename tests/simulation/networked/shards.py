@@ -347,6 +347,8 @@ class Shards(Servers):
             self.nats.load("[]")
             self._backups.clear()
             self._lay_out(count)
+            for node in self.nodes:
+                self.ends(node, "stopped")
         elif is_calm:
             self.world.fail("no-split", self.facts[-1].text)
         self.start()
