@@ -219,7 +219,10 @@ class LogMembership:
         self._tasks.spawn(self._read())
         self._tasks.spawn(self._ahead.run())
         effects.groups.is_stalled = self._reader.is_stalled
-        first = self._writer.start(stream, await _patiently(lambda: stream.last_of(self._index)))
+        if self._stored is None:  # so a shard with a record in the log has a position
+            self._keeper.moved()
+            await self._broker.committer.barrier()
+        first = self._writer.start(stream, await self._last_own())
         first.contents.starts = True
         first.contents.retained_bytes_max = self._broker.settings.max_retained_bytes
         effects.groups.start(first.contents)
@@ -243,6 +246,8 @@ class LogMembership:
         stored = self._stored
         if stored is None and self._is_restored and not self._log.last:
             raise LogGap("it is new, and other shards may have newer retained messages")
+        if stored is None and not self._is_restored and await self._last_own():
+            raise LogGap("it has records of a store that is gone")
         if stored is not None:
             if stored.log_id != self._log.id:
                 raise LogGap("it is not the log that this shard has read")
@@ -258,6 +263,9 @@ class LogMembership:
             self._seek(stored)
             self._effects.own_through = stored.own_through
         self._phase = "starting"
+
+    async def _last_own(self) -> int:
+        return await _patiently(lambda: self._connected.last_of(self._index))
 
     def _seek(self, position: LogPosition) -> None:
         self._reader.seek(position.at, position.digest, position.read_from)
@@ -375,7 +383,8 @@ class LogMembership:
     def _position(self) -> LogPosition:
         reader = self._reader
         place = reader.at, reader.digest, reader.read_from, self._effects.joined
-        names = self._index, self._options.count, self._log.id, self._generation
+        log_id = "" if self._stored is None and self._phase == "lost" else self._log.id
+        names = self._index, self._options.count, log_id, self._generation
         own_through = self._effects.own_through
         is_stopped = self._has_stopped and own_through <= reader.at
         return LogPosition(*names, *place, is_stopped, own_through, self._effects.retained_limits)

@@ -20,12 +20,6 @@ from nats.errors import TimeoutError as NatsTimeoutError
 
 from tests.simulation.loop import CURRENT
 
-PAYLOAD_BYTES_MAX = 1 << 20
-VARZ = {
-    "server": {"name": "nats"},
-    "data": {"max_payload": PAYLOAD_BYTES_MAX, "jetstream": {"config": {"sync_always": True}}},
-}
-
 
 class State(Enum):
     """What the server does."""
@@ -83,6 +77,8 @@ class Stream:
 
     def update(self, config):
         self.config = config
+        while self.overhead and self.bytes > config["max_bytes"]:
+            del self.records[next(iter(self.records))]
         return self.info()
 
     def purge(self, question):
@@ -127,13 +123,17 @@ class Server:
 
     overhead: see ``Stream``. It lets a few records fill a log of the least size.
     unreachable: the machines that nothing comes from or gets to.
+    on_update: is called with the new configuration of a stream.
     on_full: is called when a stream refuses a record for its size.
     """
 
-    def __init__(self, world, pending_max=inf, overhead=0):
+    def __init__(self, world):
+        speeds = world.plan.speeds
         self.world = world
-        self.pending_max = pending_max
-        self.overhead = overhead
+        self.pending_max = speeds.get("pending_max", inf)
+        self.overhead = speeds.get("overhead", 0)
+        self.payload_max = speeds.get("payload_max", 1 << 20)
+        self.on_update = lambda _: None
         self.on_full = lambda: None
         self.state = State.SOUND
         self.streams = {}
@@ -204,7 +204,8 @@ class Server:
 
     def _handle(self, message):
         if message.subject.startswith("$SYS."):
-            self._answer(message, VARZ)
+            data = {"max_payload": self.payload_max, "jetstream": {"config": {"sync_always": True}}}
+            self._answer(message, {"server": {"name": "nats"}, "data": data})
         elif message.subject.startswith("$JS.API."):
             if message.reply:
                 self._serve(message)
@@ -245,6 +246,8 @@ class Server:
         else:
             serve = stream.info if verb == "CREATE" else getattr(stream, verb.lower())
             self._answer(message, serve(question))
+            if verb == "UPDATE":
+                self.on_update(question)
 
 
 class _Subscription:
@@ -283,13 +286,13 @@ class Connection:
     inbox = denied = ""
     denied_optional = discovered_servers = frozenset()
     tcp = last_error = None
-    max_payload = PAYLOAD_BYTES_MAX
     connected_server_version = SimpleNamespace(major=2, minor=12)
 
     def __init__(self):
         self.process = CURRENT.get()
         self._loop = self.process.loop
         self._server = self.process.machine.nats
+        self.max_payload = self._server.payload_max
         self._last_s = Counter()
         self.greeting = {}
         self.is_connected = False

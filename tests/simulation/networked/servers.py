@@ -83,8 +83,7 @@ class Servers(Deployment):
         self.nodes = []
         self.options = world.plan.options
         self.spans = []
-        speeds = world.plan.speeds
-        self.nats = nats.Server(world, speeds.get("pending_max", inf), speeds.get("overhead", 0))
+        self.nats = nats.Server(world)
         self.facts = world.facts
         self._starts = {}
 

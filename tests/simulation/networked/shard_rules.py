@@ -17,6 +17,8 @@ START_S = 5.0
 ANSWER_S = 5.0
 _NEARLY_FULL = f"has a disk that {Disk.NEARLY_FULL.value}"
 
+FULL_LOG = "NATS has a full log"
+BY_A_SHARD = "given up by another shard"
 DISK_LOST = "has lost its disk"
 _OF_WATCHER = ("no-receipt", "late-receipt", "presence", "no-will")
 _OF_SESSIONS = (*_OF_WATCHER, "needless-reset", "wrong-count")
@@ -34,6 +36,7 @@ def findings(shards, evidence):
     fates = Fates(evidence)
     yield from _served(shards, evidence)
     yield from _present_after_giving_up(shards, evidence)
+    yield from _full_log(shards, evidence)
     yield from _wills_over_newer_messages(shards, evidence)
     for subscription in evidence.subscriptions if evidence.time.restores else ():
         if subscription.client == "reader":  # a restored shard takes those of another one
@@ -93,6 +96,22 @@ def _present_after_giving_up(shards, evidence):
                 if since < link.opened < reset.opened and link.is_present:
                     text = f"{link} resumes on a shard that has missed messages"
                     yield Finding("present-with-gap", text, link.accepted, client)
+
+
+def _full_log(shards, evidence):
+    """A shard that fills the log is given up in time, and no sooner."""
+    after_s = shards.world.plan.speeds.get("give_up_after", 60)
+    for span in (one for one in shards.given_up if one.what == BY_A_SHARD):
+        faults = [one for one in shards.spans if one.begin < span.begin < one.end + START_S]
+        is_full = any(one.what == FULL_LOG for one in faults)
+        if not (after_s and is_full and any(one.where is span.where for one in faults)):
+            yield Finding("needless-give-up", f"{span.where.address[0]} is given up", span.begin)
+    for full in (one for one in shards.spans if one.what == FULL_LOG and after_s):
+        due = full.begin + after_s + 10
+        others = (one for one in shards.spans if one.what != FULL_LOG)
+        sick = {one.where for one in others if one.begin < due and one.end + START_S > full.begin}
+        if min(full.end, evidence.time.last) > due and len(sick) < 2 and None not in sick:
+            yield Finding("log-stays-full", "one sick shard stops all others", due)
 
 
 def _wills_over_newer_messages(shards, evidence):
@@ -159,14 +178,19 @@ def _has_had(shards, client, what, begin=0.0, end=inf):
     )
 
 
+def _has_lost_first_disk(shards):
+    return any((one.where, one.what) == (shards.nodes[0], DISK_LOST) for one in shards.given_up)
+
+
 def _lost_with_shard(shards, finding, evidence):
     """A message may be lost with a shard that is given up, if somebody is told."""
     consumer, message = finding.client, finding.message
-    if consumer == SINK:
-        return DEAD_DISK if any(one.where is shards.nodes[0] for one in shards.given_up) else None
+    if consumer == SINK and _has_lost_first_disk(shards):
+        return DEAD_DISK
     if consumer not in evidence.links:
-        reasons = (row["reason"] for row in shards.losses if row["client_id"] == consumer)
-        return LOSS_OF_GROUP if any(one.startswith("shard-") for one in reasons) else None
+        names = (row["client_id"] for row in shards.losses if row["reason"].startswith("shard-"))
+        is_listed = any(name == consumer or (consumer == SINK and "hook" in name) for name in names)
+        return LOSS_OF_GROUP if is_listed else None
     subscriptions = [
         one for one in evidence.subscriptions if one.client == consumer and one.takes(message)
     ]
@@ -215,7 +239,10 @@ def _excuse_at_home(shards, finding, client, evidence):
     rule, message = finding.rule, finding.message
     if rule in _OF_SESSIONS and _has_had(shards, client, [DISK_LOST]):
         return DEAD_DISK
-    if rule in _OF_SESSIONS and any(_is_at_home(shards, one, client) for one in shards.given_up):
+    is_reset = rule == "false-receipt" and "'session_reset'" in finding.text
+    if (is_reset or rule in _OF_SESSIONS) and any(
+        _is_at_home(shards, one, client) for one in shards.given_up
+    ):
         return GIVEN_UP
     if rule == "false-crash" and _has_had(shards, client, ["killed", "disk", "NATS"]):
         return CRASH

@@ -31,6 +31,7 @@ FAULTS = {
     "give_up": 0.2,
     "backups": 0.25,
     "small_log": 0.15,
+    "large": 0.12,
     "split": 0.12,
 }
 """Further features, and the share of seeds that have them."""
@@ -42,10 +43,11 @@ THEMES = (
     ("disk_faults", "wills"),
     ("backups", "retained"),
     ("give_up", "retained", "wills"),
+    ("small_log",),
 )
 """Features that shards have to hold together."""
 LOG_BYTES = 1 << 20
-"""Of a small log."""
+"""Of a small log, after it was lowered."""
 FULL_S = 1.5
 """A log that has refused nothing for so long has room again."""
 
@@ -72,6 +74,7 @@ class ShardScript(ServersScript):
             "give_up": (self.give_up, self.lose_disk),
             "backups": (self.restore_shard, self.restore_all, self.lose_first_disk),
             "small_log": (self.pin_log,),
+            "large": (self.break_large,),
             "wills": (self.outlive,) * self.has("retained"),
             "disk_faults": (self.fill,),
             "groups": (self.lose_worker,) * self.has("kills"),
@@ -141,7 +144,7 @@ class ShardScript(ServersScript):
 
     def give_up(self):
         who = self.device()
-        node = self.home(who) or 1
+        node = self.home(who)
         if self.maybe(0.7):
             self.add("operator", "pause", node=node, seconds=11)
         else:
@@ -153,18 +156,34 @@ class ShardScript(ServersScript):
         self.add(who, "connect", 4)
 
     def lose_disk(self):
-        self.add("operator", "lose_disk", node=self.home() or 1)
+        self.add("operator", "lose_disk", node=self.home())
         self._go_on(5)
 
     def lose_first_disk(self):
-        self.add("operator", "lose_first_disk")
+        self.add("operator", "lose_first_disk", has_log=self.maybe(0.5))
         self.add(self.device(), "connect", 2)
 
     def pin_log(self):
         """Messages trickle while a shard is down, until the log is full."""
-        self.add("operator", self.chance.choice(["kill", "stop"]), node=self.home(), down_s=9)
+        node, seconds = self.home(), self.chance.choice([9, 25])
+        if self.maybe(0.3):
+            self.add("operator", "disk", node=node, state="NEARLY_FULL", seconds=seconds)
+        else:
+            self.add("operator", self.chance.choice(["kill", "stop"]), node=node, down_s=seconds)
         for _ in range(self.chance.choice([10, 25])):
             self.add(SENDER, "publish", 0.15, topic=self.topic, qos=self.chance.choice([1, 2]))
+        if self.maybe(0.2):
+            self.add("operator", "lower_log", node=node + 1)
+        self.wait(self.chance.choice([0, seconds]))
+
+    def break_large(self):
+        """A message takes several records, and a shard may die between them."""
+        self.add(SENDER, "publish", 0.1, topic=self.topic)
+        self.add(SENDER, "publish", 0.1, topic=self.topic, size=12_000)
+        if self.maybe(0.6):
+            node, down_s = self.shard(), self.chance.choice([0.05, 5])
+            self.add("operator", "kill", 2 * self.within_a_commit(), node=node, down_s=down_s)
+            self._go_on(down_s)
 
     def outlive(self):
         """The topic of a device's will gets a retained message while its shard is down."""
@@ -213,6 +232,7 @@ class Shards(Servers):
         "shard restored",
         "all restored",
         "log filled",
+        shard_rules.BY_A_SHARD,
         "split",
     )
     stand_ins = {  # noqa: RUF012
@@ -234,7 +254,12 @@ class Shards(Servers):
         if "split" in plan.features and chance.random() < 0.4:
             plan.options["shards"] = 4
         if "small_log" in plan.features:
-            plan.speeds["overhead"] = LOG_BYTES // chance.choice([30, 60])
+            plan.speeds["overhead"] = LOG_BYTES // chance.choice([15, 30])
+            plan.speeds["give_up_after"] = chance.choice([0, 6, 6])
+        if "large" in plan.features:
+            plan.speeds["payload_max"] = 5000
+        if "disk_faults" in plan.features and chance.random() < 0.5:
+            plan.constants["broker_ext.shards.disk_watch.HUNG_S"] = 8
         plan.speeds["pending_max"] = chance.choice([12, 50, 10_000])
         ShardScript(plan).write()
 
@@ -247,7 +272,8 @@ class Shards(Servers):
         self._is_serving = False
         self._counts = []
         self._has_room = None
-        self.nats.on_full = self._log_is_full
+        self._marked, self._doomed = set(), set()
+        self.nats.on_full, self.nats.on_update = self._log_is_full, self._note_marks
         self.data.mkdir()
         self._lay_out(self.options["shards"])
         if len(self.nodes) > 1:
@@ -262,7 +288,8 @@ class Shards(Servers):
             node.options = self.options | {"shards": own}
             node.data = self.data / node.address[0]
             if self.nats.overhead:
-                own["log_max_bytes"] = LOG_BYTES
+                own["log_max_bytes"] = 2 * LOG_BYTES
+                own["give_up_after"] = self.world.plan.speeds["give_up_after"]
                 node.options["max_packet_bytes"] = LOG_BYTES // 4
             if count == 1:
                 del node.options["shards"]
@@ -272,16 +299,32 @@ class Shards(Servers):
         count = next(count for since, count in reversed(self._counts) if since <= at)
         return self.nodes[crc32(client.encode()) % count]
 
+    def _note_marks(self, config):
+        """Note the shards that are given up, by the operator or by another shard."""
+        marked = set(map(int, config["metadata"].get("amqtt-durable-given-up", "").split()))
+        for node in (self.nodes[number] for number in sorted(marked - self._marked)):
+            how = "given up" if node in self._doomed else shard_rules.BY_A_SHARD
+            self._doomed.discard(node)
+            self.world.reached[how] += 1
+            self.facts.add(Noted, f"{node.address[0]} is {how}")
+            self.given_up.append(Span(node, how, self.facts[-1].at, self.facts[-1].at))
+        self._marked = marked
+
     def _log_is_full(self):
         self.world.reached["log filled"] += 1
-        self.begin(None, "NATS has a full log")
+        self.begin(None, shard_rules.FULL_LOG)
         if self._has_room is not None:
             self._has_room.cancel()
-        self._has_room = self.world.loop.later(FULL_S, self.end, None, "NATS has a full log")
+        self._has_room = self.world.loop.later(FULL_S, self.end, None, shard_rules.FULL_LOG)
 
     @property
     def is_up(self):
         return all(node.is_up for node in self.nodes)
+
+    @property
+    def _is_calm(self):
+        since_s = self.world.loop.time() - shard_rules.START_S
+        return all(one.end < since_s for one in self.spans)
 
     def serves(self, node):
         super().serves(node)
@@ -336,8 +379,7 @@ class Shards(Servers):
         """Stop the broker, and serve more shards. After a fault it may be refused."""
         if any(node.machine.disk is not Disk.SOUND for node in self.nodes):
             return
-        since_s = self.world.loop.time() - shard_rules.START_S
-        is_calm = all(one.end < since_s for one in self.spans)
+        is_calm = self._is_calm
         self._stop_serving()
         self.end_all("stopped")
         target = self._new_directory("split")
@@ -345,6 +387,7 @@ class Shards(Servers):
             self.world.reached["split"] += 1
             self.data = target
             self.nats.load("[]")
+            self._marked = set()
             self._backups.clear()
             self._lay_out(count)
             for node in self.nodes:
@@ -353,30 +396,31 @@ class Shards(Servers):
             self.world.fail("no-split", self.facts[-1].text)
         self.start()
 
+    def lower_log(self, node):
+        """Halve the log in the configuration, and restart one shard."""
+        for one in self.nodes if self.nats.overhead and len(self.nodes) > 1 else ():
+            one.options["shards"]["log_max_bytes"] = LOG_BYTES
+        self.stop(node)
+
     def give_up(self, node):
-        one, since = self.node_of(node), self.facts.tick()
-
-        def answered(status, _):
-            self.facts.add(Noted, f"the operator gives up {one.address[0]}: {status}")
-            if status not in (400, 409):  # else it is refused
-                self.world.reached["given up"] += status == 200
-                self.given_up.append(Span(one, str(status), since, self.facts.tick()))
-
-        if len(self.nodes) > 1:
-            self.nodes[0].ask("shard_give_up", {"shard": self.nodes.index(one)}, answered)
+        one = self.node_of(node)
+        asked = next((other for other in self.nodes if other is not one and other.is_up), None)
+        if asked is not None:
+            self._doomed.add(one)
+            asked.ask("shard_give_up", {"shard": self.nodes.index(one)}, lambda *_: None)
 
     def lose_disk(self, node):
         """A shard gets an empty directory. The operator gives it up while it does not start."""
-        if self.node_of(node) is not self.nodes[0]:
+        if len(self.nodes) > 1:
             self._lose_disk(node)
             self.world.loop.later(4, self._give_up_unless_up, node)
 
-    def lose_first_disk(self):
+    def lose_first_disk(self, *, has_log=False):
         """Shard 0 gets an empty directory. The operator restores a backup of what is left."""
-        if len(self.nodes) > 1 and all(node.machine.disk is Disk.SOUND for node in self.nodes):
+        if len(self.nodes) > 1 and self._is_calm:
             self._lose_disk(0)
             self.world.loop.run(4)
-            self.restore_all("stopped")
+            self.restore_all("stopped", has_log=has_log)
 
     def _lose_disk(self, node):
         one = self.node_of(node)
@@ -428,20 +472,23 @@ class Shards(Servers):
             self.restored.append(Span(one, "is restored", made, self.facts[-1].at))
             self.start()
 
-    def restore_all(self, how):
+    def restore_all(self, how, *, has_log=True):
         """End the broker, back it up, and restore that. Nothing may be lost on the way."""
         if len(self.nodes) == 1 or any(node.machine.disk is not Disk.SOUND for node in self.nodes):
             return
         self.end_all(how)
         log = self.data / "nats" / "jetstream" / "$G" / "streams" / "SHARDS-0" / "records"
-        log.parent.mkdir(parents=True, exist_ok=True)
-        log.write_text(self.nats.dump())
+        if has_log:
+            log.parent.mkdir(parents=True, exist_ok=True)
+            log.write_text(self.nats.dump())
         backup = self._new_directory("backup")
-        if self._command("backup", backup, "--data", self.data):
+        self._command("backup", backup, "--data", self.data)  # it fails if something is missing
+        if backup.exists():
             self._restore(backup, self.data)
             self.world.reached["all restored"] += 1
             self.all_restored.append(self.facts.tick())
             self.nats.load(log.read_text() if log.exists() else "[]")
+            self._marked = self._marked if has_log else set()
             self._backups.clear()
         shutil.rmtree(self.data / "nats", ignore_errors=True)
         self.start()
