@@ -246,8 +246,9 @@ class LogMembership:
         stored = self._stored
         if stored is None and self._is_restored and not self._log.last:
             raise LogGap("it is new, and other shards may have newer retained messages")
-        if stored is None and not self._is_restored and await self._last_own():
-            raise LogGap("it has records of a store that is gone")
+        is_empty = stored is None and not self._is_restored
+        if (is_empty and await self._last_own()) or (stored is not None and not stored.log_id):
+            raise LogGap("it is older than this shard's store")
         if stored is not None:
             if stored.log_id != self._log.id:
                 raise LogGap("it is not the log that this shard has read")

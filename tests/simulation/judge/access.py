@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from tests.simulation.facts import Admitted, Got, TokenExpired
+from tests.simulation.facts import Admitted, Got, TokenExpired, Trouble
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.timeline import BURST_S
 
@@ -51,7 +51,9 @@ def _within_rate(evidence, link):
         return
     answers = (fact for fact in link.packets if type(fact) is Got)
     answered = [fact.at for fact in answers if type(fact.packet).__name__ in ("Puback", "Pubrec")]
-    lifted = min([time.next_down(link.opened), *(one.since for one in evidence.answers)])
+    stops = (one.at for one in evidence.of(Trouble) if one.what.endswith("is stopped"))  # a shard
+    ends = [time.next_down(link.opened), *(at for at in stops if at > link.opened)]
+    lifted = min([*ends, *(one.since for one in evidence.answers)])
     for earlier, at in enumerate(answered):
         evidence.reached["throttled"] += earlier > rate * BURST_S
         if at < lifted and earlier > rate * (at - link.opened + BURST_S) + 1:

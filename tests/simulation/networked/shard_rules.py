@@ -22,6 +22,7 @@ BY_A_SHARD = "given up by another shard"
 DISK_LOST = "has lost its disk"
 _OF_WATCHER = ("no-receipt", "late-receipt", "presence", "no-will")
 _OF_SESSIONS = (*_OF_WATCHER, "needless-reset", "wrong-count")
+_OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset")
 _OF_LAG = ("superseded", "of-an-old-session")
 
 DEAD_DISK = cite("dead disk of a shard", "shards", "Devices whose sessions were on a dead disk")
@@ -187,30 +188,45 @@ def _lost_with_shard(shards, finding, evidence):
     consumer, message = finding.client, finding.message
     if consumer == SINK and _has_lost_first_disk(shards):
         return DEAD_DISK
-    if consumer not in evidence.links:
-        names = (row["client_id"] for row in shards.losses if row["reason"].startswith("shard-"))
-        is_listed = any(name == consumer or (consumer == SINK and "hook" in name) for name in names)
-        return LOSS_OF_GROUP if is_listed else None
     subscriptions = [
-        one for one in evidence.subscriptions if one.client == consumer and one.takes(message)
+        one
+        for one in evidence.subscriptions
+        if consumer in (one.group, one.client) and one.takes(message) and one.granted < message.sent
     ]
-    asked = max(one.asked for one in subscriptions if one.granted < message.sent)
-    for span in (one for one in shards.given_up if _is_at_home(shards, one, consumer)):
-        links = (one for one in evidence.links[consumer] if one.is_accepted and not one.is_present)
-        if any(one.accepted > span.begin and one.opened > asked for one in links):
-            return DEAD_DISK if span.what == DISK_LOST else GIVEN_UP
-    return None
+    ends = [_end_with_shard(shards, one, evidence) for one in subscriptions]
+    if consumer in evidence.links:
+        return None if None in ends else DEAD_DISK if ends[0].what == DISK_LOST else GIVEN_UP
+    names = (row["client_id"] for row in shards.losses if row["reason"].startswith("shard-"))
+    is_listed = any(name == consumer or (consumer == SINK and "hook" in name) for name in names)
+    disks = [one for one in shards.given_up if one.what == DISK_LOST]
+    if is_listed or len(disks + shards.restored) > 1:  # the second may have taken the record
+        return LOSS_OF_GROUP
+    has_no_members = ends and all(one and one.begin < message.sent for one in ends)
+    return GIVEN_UP if has_no_members else None
+
+
+def _end_with_shard(shards, subscription, evidence):
+    """Return the span of a give-up that has ended a subscription, if its client was told."""
+    client = subscription.client
+    told = [
+        link.accepted
+        for link in evidence.links[client]
+        if link.is_accepted and not link.is_present and link.opened > subscription.asked
+    ]
+    spans = (one for one in shards.given_up if _is_at_home(shards, one, client))
+    return next((one for one in spans if any(at > one.begin for at in told)), None)
 
 
 def _has_late_subscriber(shards, finding, evidence):
-    """Whether the client has subscribed while its shard may not have read the message yet."""
-    message = finding.message
+    """Whether the client has subscribed while its shard may not have read a message yet."""
+    messages = [finding.message] if finding.message else evidence.messages.values()
     return any(
         one.takes(message)
         and message.routed < one.asked < finding.at
-        and (finding.rule == "receipt-twice" or finding.client in (one.client, one.group))
-        and _has_had(shards, one.client, [""], message.sent, one.asked + ANSWER_S)
+        and _has_had(shards, one.client, ["disk", "NATS", "paused"], message.sent, one.asked)
         for one in evidence.subscriptions
+        if finding.rule == "receipt-twice" or finding.client in (one.client, one.group)
+        for message in messages
     )
 
 
@@ -223,8 +239,8 @@ def excuse(shards, finding, evidence):
         return UNKNOWN
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
-    is_surplus = rule == "receipt-twice" or finding.text.endswith("that is no subscriber")
-    if (is_surplus or rule == "not-subscribed") and _has_late_subscriber(shards, finding, evidence):
+    is_surplus = rule in _OF_SURPLUS or finding.text.endswith("that is no subscriber")
+    if is_surplus and _has_late_subscriber(shards, finding, evidence):
         return LAG
     clients = [finding.client] if finding.client in evidence.links else []
     if message is not None and not clients:
