@@ -25,6 +25,8 @@ ROUNDING_S: Final = 1e-6
 """A shorter wait is a rounding error."""
 PERIOD_S: Final = 60.0
 """The period in which failed logins are counted."""
+ADVANCE_S: Final = 300.0
+"""A client id may publish beyond its rate, at the end of a connection, once in this time."""
 NETWORK_BYTES: Final = 8
 """The length of the IPv6 prefix that a provider gives to one customer."""
 
@@ -74,6 +76,7 @@ class PublishBudget:
         self.rate = rate
         self._messages = RateLimit(rate.messages_per_second) if rate.messages_per_second else None
         self._bytes = RateLimit(rate.bytes_per_second) if rate.bytes_per_second else None
+        self._advances = RateLimit(1 / ADVANCE_S, ADVANCE_S)
 
     def debt_s(self, client_id: bytes, now_s: float, messages: int = 0, size: int = 0) -> float:
         """Return how long a client would be in debt, after so many messages and bytes more."""
@@ -88,6 +91,15 @@ class PublishBudget:
             self._messages.take(client_id, now_s, messages)
         if self._bytes is not None:
             self._bytes.take(client_id, now_s, size)
+
+    def may_advance(self, client_id: bytes, now_s: float) -> bool:
+        """Return whether a client has had no advance for ADVANCE_S."""
+        return not self._advances.wait_s(client_id, now_s)
+
+    def advance(self, client_id: bytes, now_s: float) -> None:
+        """Note that a message has passed without being charged."""
+        if self.may_advance(client_id, now_s):
+            self._advances.take(client_id, now_s)
 
 
 class NotVerifiedError(Exception):

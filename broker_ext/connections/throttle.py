@@ -6,7 +6,8 @@ Rule 2. A message passes if its client is not in debt, and is charged then. So o
         than a burst passes, too, and the next one waits for it.
 Rule 3. The debt belongs to the client id, so a reconnect does not clear it.
 Rule 4. When the client has hung up or reconnected, its token expires, or the broker stops, the
-        throttle is lifted in time for what waits to be handled at full speed.
+        throttle is lifted in time for what waits to be handled at full speed. That is an
+        *advance*. A client that has just had one gets none by hanging up or reconnecting.
 Rule 5. The keep alive does not run while a message waits. A client whose pings are not read gets
         PINGRESP all the same, or it would hang up.
 """
@@ -89,6 +90,7 @@ class Throttle:
                 self._budget.charge(self._client_id, now_s, 1, _size(packet))
                 return
             await self._wait(min(max(debt_s, WAIT_MIN_S), self._lifts_s - now_s), now_s)
+        self._budget.advance(self._client_id, now_s)
 
     async def _wait(self, seconds: float, now_s: float) -> None:
         connection = self._connection
@@ -105,8 +107,13 @@ class Throttle:
         connection.timer.restart_keep_alive()
 
     def lift(self, after_s: float = 0) -> None:
-        """Let all messages pass after some time, because the connection is about to end."""
-        self._lifts_s = min(self._lifts_s, self._clock.monotonic() + after_s)
+        """Let all messages pass, because the connection is about to end.
+
+        after_s: when, if it is the client that ends it (rule 4). 0 = now, in any case.
+        """
+        now_s = self._clock.monotonic()
+        if not after_s or self._budget.may_advance(self._client_id, now_s):
+            self._lifts_s = min(self._lifts_s, now_s + after_s)
         if self._woken is not None:
             self._woken.set()
 

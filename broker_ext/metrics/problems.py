@@ -196,6 +196,10 @@ class _Recurrences(OrderedDict[bytes, _Recurrence[T]]):
             if self._is_current(known, now_ms):
                 yield known.times, client_id.decode()
 
+    def has(self, client_id: bytes, now_ms: int) -> bool:
+        """Return whether a client has the problem now."""
+        return client_id in self and self._is_current(self[client_id], now_ms)
+
     def of(self, client_id: str, kind: ProblemKind, now_ms: int) -> Iterator[ClientProblem]:
         """Yield the problem of a client, if it is current."""
         known = self.get(client_id.encode())
@@ -308,6 +312,8 @@ class ClientProblems:
         """
         before, self._unacknowledged = self._unacknowledged, {}
         for message in oldest:
+            if self._throttled.has(message.client_id.encode(), now_ms):
+                continue  # its acknowledgement may wait unread behind its messages
             seen, since_ms = before.get(message.client_id, (message, now_ms))
             is_same = seen.delivery == message.delivery
             self._unacknowledged[message.client_id] = message, since_ms if is_same else now_ms

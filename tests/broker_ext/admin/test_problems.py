@@ -10,6 +10,7 @@ from broker_ext.admin.metrics import exposition
 from broker_ext.admin.overview import events
 from broker_ext.admin.problems import problems
 from broker_ext.admin.sessions import session, sessions
+from broker_ext.config.rate_limit import PublishRate
 from broker_ext.metrics.problems import CLIENTS_MAX, HANG_UPS_MIN, RECENT_MS, TAKEOVERS_MIN
 from broker_ext.wire import Puback
 from tests.broker_ext.mqtt import running
@@ -129,6 +130,19 @@ async def test_a_client_is_not_blamed_while_the_store_cannot_write(broker):
         await sample(broker, 60)
     broker.core.committer.failing_since = None
     assert await listed(broker) == []
+
+
+async def test_a_throttled_client_is_not_blamed_for_acknowledgements_that_are_not_read(broker):
+    device = await broker.subscriber(b"device", b"a")
+    await (await broker.connect(b"p", clean=True)).deliver(b"a", b"1")
+    await device.publishes(1, ack=False)
+    broker.core.events.problems.throttled(b"device", PublishRate(1, 0), broker.clock.now_ms())
+    for _ in range(3):
+        await sample(broker, 60)
+    assert await listed(broker) == [("device", "throttled", 1)]
+    await sample(broker, RECENT_MS // 1000)
+    await sample(broker, 60)
+    assert await listed(broker) == [("device", "no_acks", 1)]
 
 
 async def test_clean_start_0_without_a_session_expiry_is_named_and_logged_once(broker, caplog):

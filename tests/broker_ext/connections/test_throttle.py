@@ -5,10 +5,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from broker_ext.access.rate_limits import ADVANCE_S
 from broker_ext.admin.problems import problems
 from broker_ext.config.rate_limit import UNLIMITED, PublishRate
 from broker_ext.config.settings import read_settings
-from broker_ext.connections.connection import THROTTLED_DRAIN_S
+from broker_ext.connections.connection import DRAIN_S, THROTTLED_DRAIN_S
 from broker_ext.wire import (
     Disconnect,
     Pingresp,
@@ -184,6 +185,30 @@ async def test_a_takeover_loses_nothing_and_does_not_clear_the_debt(size):
         assert await broker.history() == sent
         flood(meter, 2)
         await held_at(broker, 1)
+
+
+async def test_a_client_does_not_escape_the_limit_by_hanging_up_again_and_again():
+    async def stored_after_a_hang_up():
+        before = len(await broker.history())
+        meter = await broker.connect(b"meter")
+        flood(meter, 1000)
+        peer = await held_at(broker, BURST)
+        await meter.close()
+        await broker.turns(lambda: peer.has_hung_up)
+        broker.clock.advance(ms=int(THROTTLED_DRAIN_S * 1000))
+        await broker.turns(lambda: peer.published > BURST)
+        broker.clock.advance(ms=int((DRAIN_S - THROTTLED_DRAIN_S) * 1000))
+        broker.core.connection_set.check_deadlines(broker.clock.monotonic())
+        await meter.gone()
+        return len(await broker.history()) - before
+
+    async with limited() as broker:
+        assert await stored_after_a_hang_up() == 1000
+        stored = await stored_after_a_hang_up()
+        assert stored <= 2 * BURST  # the clock jumps, and a bucket has two seconds' worth
+        assert broker.core.metrics.dropped_qos0 == 1000 - stored
+        broker.clock.advance(ms=int(ADVANCE_S * 1000))
+        assert await stored_after_a_hang_up() == 1000
 
 
 async def test_the_limit_holds_again_after_a_takeover_that_was_given_up():
