@@ -33,7 +33,10 @@ _NOT_REPLACEABLE: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
 def check_name(user: str) -> None:
     """Raise ValueError unless a password file can hold a user name."""
     if not user or user != user.strip() or not user.isprintable() or user[0] == "#" or ":" in user:
-        raise ValueError(f"{user[:100]!r} cannot stand in a password file: no ':', no '#' in front")
+        raise ValueError(
+            f"{user[:100]!r} cannot stand in a password file: a name is printable and not empty, "
+            "with no ':', no '#' in front and no space at either end"
+        )
     if len(user.encode()) > FIELD_BYTES_MAX:
         raise ValueError(f"a user name has at most {FIELD_BYTES_MAX:,} bytes")
 

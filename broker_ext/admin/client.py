@@ -77,7 +77,7 @@ def _connected(data: Path, timeout_s: float) -> Iterator[http.client.HTTPConnect
         try:
             connection.connect()
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
-            raise NoBroker(f"no broker is running on {data}") from error
+            raise NoBroker(f"no broker is running on {path.parent}") from error
         except PermissionError as error:
             raise CannotOperate(f"{path}: permission denied: ask as the broker's user") from error
         yield connection

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
 
 from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import history_usage
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, owner_of
 from broker_ext.retention.urgency import NEAR
+
+if TYPE_CHECKING:
+    from broker_ext.access.signing_keys import SigningKeys
 
 FREE_SHARE_MIN: Final = 0.05
 """Of the disk; below it, it is about to be full."""
@@ -46,12 +49,20 @@ class Health:
 
     data: The data directory of the broker.
     is_listening: Returns whether the MQTT listeners are bound.
+    signing_keys: Those of each issuer of tokens.
     """
 
-    def __init__(self, broker: Broker, data: Path, is_listening: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        data: Path,
+        is_listening: Callable[[], bool],
+        signing_keys: Sequence[SigningKeys] = (),
+    ) -> None:
         self._broker = broker
         self._data = data
         self._is_listening = is_listening
+        self._signing_keys = signing_keys
 
     async def ready(self) -> tuple[bool, dict[str, Any]]:
         """Return whether clients are served, and the result of each check."""
@@ -59,6 +70,8 @@ class Health:
         if self._broker.is_loaded:
             serving = [self._listeners(), self._store(), await self._sessions(), self._sinks()]
             checks = [*serving, *checks]
+        if self._signing_keys:
+            checks.append(_tokens(self._signing_keys))
         if self._broker.cluster is not None:
             checks += [_cluster(self._broker.cluster), await _servers(self._broker.cluster)]
         is_ready = all(one.state != "failing" for one in checks)
@@ -110,6 +123,15 @@ class Health:
         if failing:
             return Check("sinks", "warning", f"cannot deliver: {', '.join(failing)}")
         return Check("sinks", "ok", "all are delivering" if sinks or bridges else "none configured")
+
+
+def _tokens(issuers: Sequence[SigningKeys]) -> Check:
+    """Only warn: clients that are connected, or have passwords, are served."""
+    if not all(keys.current for keys in issuers):
+        return Check("tokens", "warning", "no keys could be read yet: tokens are refused")
+    if any(keys.failure for keys in issuers):
+        return Check("tokens", "warning", "the keys cannot be read again: new ones are unknown")
+    return Check("tokens", "ok", "the keys for tokens are read")
 
 
 def _cluster(cluster: Cluster) -> Check:

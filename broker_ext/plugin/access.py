@@ -60,7 +60,7 @@ class AccessControl:
         self._users = list(self._load_users(plugins))
         plugins.password_files.extend(self._users)
         self._plugins = plugins
-        self._signing_keys: list[SigningKeys] = []
+        self.signing_keys: list[SigningKeys] = []
         plugins.tokens = dict(self._load_tokens())
         self._acls = list(self._load_acls(plugins))
         if not self._plugins_verify and not any(o.verifies_users for o in self.options.values()):
@@ -106,7 +106,7 @@ class AccessControl:
                 from broker_ext.access.tokens import Tokens  # noqa: PLC0415 - it slows a start
 
                 issuers[options.jwt] = Tokens(options.jwt, SystemClock())
-                self._signing_keys.append(issuers[options.jwt].keys)
+                self.signing_keys.append(issuers[options.jwt].keys)
             yield name, issuers[options.jwt]
 
     def _load_acls(self, plugins: Plugins) -> Iterator[AclFile]:
@@ -133,7 +133,7 @@ class AccessControl:
 
         on_withdrawn: is called when a key is gone, so that ``keeps`` has other answers.
         """
-        for keys in self._signing_keys:
+        for keys in self.signing_keys:
             keys.start(on_withdrawn)
 
     def mistakes(self) -> Iterator[str]:
@@ -166,7 +166,7 @@ class AccessControl:
                 await file.reload()
             except ValueError as error:
                 failures.append(str(error))
-        for keys in self._signing_keys:
+        for keys in self.signing_keys:
             try:
                 keys.reload()
             except ValueError as error:
@@ -185,7 +185,7 @@ class AccessControl:
 
     def close(self) -> None:
         """Let the threads of the password files end, and read no more keys."""
-        for keys in self._signing_keys:
+        for keys in self.signing_keys:
             keys.close()
         for users in self._users:
             users.file.close()

@@ -354,7 +354,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             is_cluster=self.config.cluster is not None,
         )
         calls = Operations(broker, rekeying=self._rekeying, users=users)
-        health = Health(broker, self._data, lambda: self._is_listening)
+        health = Health(broker, self._data, lambda: self._is_listening, access.signing_keys)
         self._control = Control(calls, health, self._data)
         self._control.start()
         if self.config.admin is not None:

@@ -7,6 +7,7 @@ import ssl
 import time
 from contextlib import asynccontextmanager
 from functools import cache
+from pathlib import Path
 
 import jwt
 import pytest
@@ -17,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from broker_ext.access import signing_keys
 from broker_ext.access.signing_keys import parse_keys
+from broker_ext.admin.client import readiness
 from broker_ext.admin.problems import problems
 from broker_ext.config.access import access_settings
 from broker_ext.wire import Disconnect
@@ -257,9 +259,19 @@ async def test_an_outage_of_the_key_server_is_never_a_bad_password(outage):
         assert await answer(broker, token("EdDSA"), version=4) == 3
         assert await answer(broker, token()) == 0
         await known.quiet()
+        assert await health_of_tokens() == ("warning", "the keys cannot be read again")
         server.body, server.status = jwks("ES256", "EdDSA"), 200
         while (reason := await answer(broker, token("EdDSA"))) != 0:
             assert reason == 0x88
+        assert await health_of_tokens() == ("ok", "the keys for tokens are read")
+
+
+async def health_of_tokens():
+    (socket,) = await asyncio.to_thread(lambda: list(Path().rglob("control.sock")))
+    health = await asyncio.to_thread(readiness, socket.parent)
+    assert health["ready"]
+    (check,) = (one for one in health["checks"] if one["name"] == "tokens")
+    return check["state"], check["reason"].partition(":")[0]
 
 
 async def test_the_broker_starts_while_the_key_server_hangs(monkeypatch, caplog):
@@ -269,6 +281,7 @@ async def test_the_broker_starts_while_the_key_server_hangs(monkeypatch, caplog)
         server.may_answer.clear()
         async with deployed(access={"jwt": server.options, "password_file": "passwd"}) as broker:
             assert await answer(broker, token()) == 0x88
+            assert await health_of_tokens() == ("warning", "no keys could be read yet")
             await broker.reload()
             assert await broker.admits(b"backend")
     assert caplog.text.count("does not answer in time; no token is accepted meanwhile") == 1
