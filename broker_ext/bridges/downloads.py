@@ -62,17 +62,16 @@ class Downloads:
         """A refused message that has come again, and has no acknowledgement (rule 3)."""
         self._has_answered_ahead = False
 
-    def handling(self, download: Download, *, dup: bool, is_too_large: bool) -> Handling:
+    def handling(self, download: Download, *, is_too_large: bool) -> Handling:
         """Decide about a PUBLISH whose head has come."""
-        if download in self._refused:
-            if dup:
-                self._repeated = download
-                return Handling.REFUSE_AT_END if is_too_large else Handling.TAKE
-            self._refused.remove(download)
-            if download == self._broken and not download.retain:
-                self._broken = None
-        is_given_up = self._is_given_up and download == self._broken
-        return Handling.REFUSE_NOW if is_too_large or is_given_up else Handling.TAKE
+        if self._is_given_up and download == self._broken:
+            self._is_given_up = False  # a later message may have the same head
+        elif not is_too_large:
+            return Handling.TAKE
+        if not download.qos or download not in self._refused:
+            return Handling.REFUSE_NOW
+        self._repeated = download
+        return Handling.REFUSE_AT_END
 
     def refuse(self, download: Download) -> bool:
         """Note that a message gets its dead letter. Returns whether it may have one already."""
@@ -92,7 +91,9 @@ class Downloads:
         download: the message that has come in part and has no acknowledgement, None = none has.
         carried: the bytes of it that have come.
         """
-        if download != self._repeated or self._has_answered_ahead:
+        if self._has_answered_ahead:
+            download = None  # the remote broker may have read that answer since
+        if download != self._repeated:
             self._repeated = None
         if download is None or not download.qos or carried < CARRIED_BYTES_MIN:
             return

@@ -62,6 +62,8 @@ class Fetcher:
         notes = link.parts.notes
         await self._offer_again()
         await link.is_ready.wait()
+        if self._connection.ended:
+            return
         link.repair()
         await link.forget_removed()
         if Todo.DRAIN in notes:

@@ -189,7 +189,8 @@ class BridgeLink:
     def repair(self) -> None:
         """Send the retained values that the remote broker lacks, behind the backlog."""
         subscriber, retained = self.session.subscriber, self.parts.retained
-        is_possible = self._limits.retains and not self._committer.is_nearly_full
+        is_held_up = self._committer.is_nearly_full or self.connection.ended
+        is_possible = self._limits.retains and not is_held_up
         self._has_repairs_left = retained.has_changes and is_possible
         if not (self._has_repairs_left and subscriber.cursor.live):
             return

@@ -2,8 +2,8 @@
 
 A client that sends a bad PUBLISH is disconnected. A remote broker would send it again on each
 connection, so a PUBLISH that is too large or invalid comes out as ``RefusedPublish``, and the
-packets behind it are read. The rest of one that is too large is never buffered; ``downloads`` says
-whether it comes out before that rest.
+packets behind it are read. The rest of one that is too large is never buffered; it comes out
+before that rest, and once more behind it if ``downloads`` has the acknowledgement wait.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ class RefusedPublish(NamedTuple):
 
     flags: those of the fixed header.
     topic: the topic as it came, which may be invalid.
+    packet_id: 0 = it gets no acknowledgement, or not yet.
     payload: b"" if the packet is too large, or if it is unknown where the payload begins.
     why: the fault, without any bytes of the packet.
     download: None = the packet is invalid, and not too large.
@@ -153,8 +154,8 @@ class PacketReader:
             return None
         topic, packet_id = _head_of(first, Fields(bytes(pending[begin:head_end])))
         download = self.download = Download(first >> 1 & 3, bool(first & 1), topic, packet_id, end)
-        dup, is_too_large = bool(first & _DUP), end > self._packet_bytes_max
-        handling = self._downloads.handling(download, dup=dup, is_too_large=is_too_large)
+        is_too_large = end > self._packet_bytes_max
+        handling = self._downloads.handling(download, is_too_large=is_too_large)
         if handling is Handling.TAKE:
             return None
         limit = "this broker's max_packet_bytes" if is_too_large else "what a connection carries"
@@ -164,8 +165,8 @@ class PacketReader:
         )
         self._unwanted_bytes = end
         if handling is Handling.REFUSE_AT_END:
-            self._refused = refused
-            return self._next()
+            self._refused = refused._replace(flags=refused.flags | _DUP)
+            return refused._replace(packet_id=0)  # without DUP it may be a new one
         self.download = None
         return refused
 

@@ -97,11 +97,20 @@ class BridgeReceiver:
             return
         if qos < 2 or packet_id not in self._publisher.inbound:
             if (packet.retain or not packet.payload) and self._parts.retained.skips(packet, topic):
-                self._acknowledge(packet)
+                self._skip(packet)
                 return
             client.metrics.published += 1
             self._parts.metrics.received += 1
         self._route(packet, topic)
+
+    def _skip(self, packet: Publish) -> None:
+        """Acknowledge a message without routing it. With QoS 2, its repetition is not routed."""
+        if packet.qos == 2:
+            assert self._client.record is not None
+            self._publisher.inbound.add(packet.packet_id)
+            self._client.record.receive_inbound(packet.packet_id)
+            self._client.peer.acknowledge(b"", stored=True)
+        self._acknowledge(packet)
 
     def _route(self, packet: Publish, topic: bytes) -> None:
         expires_ms, properties = 0, b""
@@ -140,7 +149,7 @@ class BridgeReceiver:
         topic = parts.topics.to_local(packet.topic) or packet.topic
         is_known = packet.retain and self._is_known(packet, topic)
         download = packet.download
-        is_repeated = download is not None and parts.downloads.refuse(download)
+        is_repeated = download is not None and parts.downloads.refuse(download) and packet.dup
         if not (is_repeated or is_known):
             client.metrics.drop(DropReason.TOO_LARGE if download else DropReason.PUBLISH_DENIED)
             if packet.qos:
@@ -163,6 +172,6 @@ class BridgeReceiver:
         return is_known
 
     def _acknowledge(self, packet: Publish | RefusedPublish) -> None:
-        if packet.qos:
+        if packet.packet_id:
             head = PUBACK_HEAD if packet.qos == 1 else PUBREC_HEAD
             self._publisher.answer(head + PACKET_ID[packet.packet_id])

@@ -72,7 +72,6 @@ class Fetch:
         values that are known to be older.
     has_no_local: its subscriptions have that option.
     seen: each local topic that has come, and how many of its messages were taken for fetched ones.
-    packet_ids: that of the first of these.
     own_seen: how many of these topics had an own value.
     is_answered: the SUBACK has come.
     has_agreed: a value has come that is here, too.
@@ -82,7 +81,6 @@ class Fetch:
     ours: dict[bytes, tuple[int, ...]]
     has_no_local: bool
     seen: Counter[bytes] = field(default_factory=Counter)
-    packet_ids: dict[bytes, int] = field(default_factory=dict)
     own_seen: int = 0
     is_answered: bool = False
     has_agreed: bool = False
@@ -331,15 +329,11 @@ class MirroredRetained:
             if self._is_retain_cleared and not payload and value is not None:
                 self._doubt(value)
             return False
-        if self._note_fetched(packet, topic, value):
-            fetch = self.fetch
-        else:
-            fetch = self._cut_fetch if self._is_left_over(packet, topic, value) else None
+        fetch = self._fetch_of(packet, topic, value)
         if payload and self._skips_value(packet, topic, fetch):
             return True
         if payload and fetch is not None and self._is_before_copy(packet, value, fetch):
-            fetch.seen[topic] = max(fetch.seen[topic] - 1, 0)
-            fetch.packet_ids.pop(topic, None)
+            fetch.seen[topic] -= 1
         return False
 
     def _is_before_copy(self, packet: Publish, value: Entry | None, fetch: Fetch) -> bool:
@@ -382,27 +376,21 @@ class MirroredRetained:
         if self._is_own(value) and value.topic not in self._notes.topics:
             self._set_origin(value, self._origin)
 
-    def _note_fetched(self, packet: Publish, topic: bytes, value: Entry | None) -> bool:
-        """Return whether a retained message is taken for one of the running fetch."""
-        fetch = self.fetch
+    def _fetch_of(self, packet: Publish, topic: bytes, value: Entry | None) -> Fetch | None:
+        """Count a retained message, and return the fetch that it is taken to belong to."""
+        fetch = self.fetch or self._cut_fetch
         if fetch is None:
-            return False
-        fetch.packet_ids.setdefault(topic, packet.packet_id)
-        if topic not in fetch.seen and value is not None and self._is_own(value):
+            return None
+        if fetch is self._cut_fetch:
+            fetch.is_answered |= packet.dup  # the SUBSCRIBE may have arrived
+            if not (packet.qos and fetch.is_answered) or (value and self._is_hidden(value)):
+                return None
+        elif topic not in fetch.seen and value is not None and self._is_own(value):
             fetch.own_seen += 1
             self._fetches_own |= fetch.has_no_local and packet.payload == value.payload
         fetch.seen[topic] += 1
-        return fetch.seen[topic] <= sum(matches(name, packet.topic) for name in fetch.filters)
-
-    def _is_left_over(self, packet: Publish, topic: bytes, value: Entry | None) -> bool:
-        """Return whether a retained message may be one of a fetch whose connection has ended."""
-        cut = self._cut_fetch
-        if cut is None or not packet.qos:
-            return False
-        cut.is_answered |= packet.dup  # the SUBSCRIBE may have arrived
-        if not cut.is_answered or (value is not None and self._is_hidden(value)):
-            return False
-        return cut.packet_ids.setdefault(topic, packet.packet_id) == packet.packet_id
+        copies = sum(matches(name, packet.topic) for name in fetch.filters)
+        return fetch if fetch.seen[topic] <= copies else None
 
     def _has_come(self, topic: bytes, payload: bytes) -> bool:
         """Return whether a value is the one that is here, or that has found no room."""

@@ -14,8 +14,8 @@ def broken(times, *, each_s=10, carried=2000, download=LARGE):
     return downloads
 
 
-def handling(downloads, download=LARGE, *, dup=True):
-    return downloads.handling(download, dup=dup, is_too_large=False)
+def handling(downloads, download=LARGE):
+    return downloads.handling(download, is_too_large=False)
 
 
 @pytest.mark.parametrize(
@@ -33,12 +33,11 @@ def test_only_a_message_that_the_link_never_carries_is_given_up(downloads, wante
     assert handling(downloads) is wanted
 
 
-def test_a_new_message_with_the_same_head_gets_its_own_trial():
-    downloads = broken(8)
-    downloads.refuse(LARGE)
-    assert handling(downloads, dup=False) is Handling.TAKE
+def test_a_message_that_has_come_whole_leaves_no_count_for_its_packet_id():
+    downloads = broken(7)
+    downloads.completed(LARGE.packet_id)
     downloads.connection_ended(LARGE, 2000, 100)
-    assert (downloads.answer_ahead(), handling(downloads)) == (b"", Handling.TAKE)
+    assert handling(downloads) is Handling.TAKE
 
 
 def test_an_acknowledgement_goes_ahead_only_while_it_is_certainly_awaited():
@@ -46,7 +45,7 @@ def test_an_acknowledgement_goes_ahead_only_while_it_is_certainly_awaited():
     downloads.refuse(LARGE)
     for _ in range(4):
         answers.append(downloads.answer_ahead())
-        handling(downloads)
+        downloads.handling(LARGE, is_too_large=True)
         downloads.connection_ended(LARGE, 2000, 100)
     assert answers == 2 * [b"", b"\x40\2\0\7"]
 
@@ -55,6 +54,6 @@ def test_a_retained_message_that_was_given_up_gets_one_attempt_in_each_fetch():
     value = LARGE._replace(retain=True)
     downloads, again = broken(8, download=value), value._replace(packet_id=9)
     downloads.refuse(value)
-    assert handling(downloads, again, dup=False) is Handling.TAKE
+    assert handling(downloads, again) is Handling.TAKE
     downloads.connection_ended(again, 2000, 100)
     assert handling(downloads, again) is Handling.REFUSE_NOW

@@ -252,7 +252,7 @@ async def test_a_message_that_never_comes_whole_is_given_up(remote, qos, bytes_m
     bridges = bridged(remote.port, IN, max_delivery_attempts=2)
     answer = (Puback if qos == 1 else Pubrec)(1)
     async with running(bridges=bridges, max_packet_bytes=bytes_max) as edge:
-        for number in range(breaks + 2):
+        for number in range(breaks + 3 if breaks else 2):
             end = await remote.accept(present=number > 0, subscribes=not number)
             flags = (number > 0) << 3 | qos << 1
             end.send_bytes(encode(Publish(flags, b"in/a", 1, bytes(300_000)), 5)[:2000])

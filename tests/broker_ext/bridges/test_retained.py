@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.bridges.notes import drop_others
 from broker_ext.history.followers import UNUSED_S
-from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason
+from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason, Subscribe
 from storage.api.outbox import Reissue
 from tests.broker_ext.bridges.steps import (
     IN,
@@ -233,6 +233,16 @@ async def test_a_remote_broker_that_reports_a_restore_gets_our_changes(remote, d
         end = await remote.accept(report, present=True, subscribes=direction == "both")
         again = await end.next(Publish)
         assert (again.payload, again.retain) == (value, True)
+
+
+async def test_connections_that_end_before_their_suback_lose_no_change(remote):
+    async with gateway(remote, {"pattern": "a", "direction": "both", "qos": 0}) as edge:
+        await retain(edge, 0, a=b"x")
+        for _ in range(3):
+            end = await remote.accept()
+            await end.next(Subscribe)
+            end.abort()
+        assert (await (await remote.accept(subscribes=True)).next(Publish)).payload == b"x"
 
 
 async def test_only_the_newest_deletions_are_remembered(broker, monkeypatch):

@@ -8,6 +8,7 @@ from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.manual import cite
 from tests.simulation.networked.bridge_script import AT_EDGE, STATE
 from tests.simulation.networked.remote import is_disliked
+from tests.simulation.networked.uplink import LONG_BYTES
 
 PACKET_OVERHEAD_BYTES = 40
 
@@ -29,7 +30,14 @@ OWN_FILTERS = cite(
     "wider filter refused", "bridges", "If the wider filter is refused, each pattern gets its own."
 )
 ONE_FAILURE = cite("topic of a culprit", "bridges", "From then on one failure is enough")
-CLEARS_RETAIN = cite("RETAIN cleared", "bridges", "its retained values are updated here only by")
+BOTH_CHANGE = cite(
+    "both change", "bridges", "Both end with the remote value if its message arrives"
+)
+COUNT_AS_LOST = cite("values count as lost", "bridges", "They count as lost")
+HUB_RESTORED = cite("hub restored", "bridges", "Its values count as the newer ones")
+ONLY_OUT = cite("out only after a restore", "bridges", "A value that only goes out is not fetched")
+HIDDEN = cite("hidden before MQTT 5", "bridges", "hides them from a fetch before MQTT 5")
+SENT_AGAIN = cite("values sent again", "bridges", "own values are sent again")
 STAYS_HERE = cite("own value stays", "bridges", "was deleted remotely without a queued message")
 NO_SESSION_PRESENT = cite("MQTT 3.1", "bridges", "Nor is any lost session with MQTT 3.1")
 
@@ -52,7 +60,9 @@ def _is_odd(bridged, message):
     """Whether one of the brokers may refuse a message for what it is."""
     size, habits = message.size + PACKET_OVERHEAD_BYTES, bridged.remote and bridged.remote.habits
     if not _is_outbound(message):
-        return size > bridged.options.get("max_packet_bytes", inf) or "invalid" in message.topic
+        carried = inf if bridged.uplink.is_steady else LONG_BYTES
+        size_max = min(bridged.options.get("max_packet_bytes", inf), carried)
+        return size > size_max or "invalid" in message.topic
     return (
         size > bridged.bridge.get("max_packet_bytes", inf)
         or (habits and is_disliked(habits, message.topic, message.size))
@@ -67,9 +77,19 @@ def findings(bridged, evidence):
         if (message.topic, message.key) in bridged.dead_letters and not _is_odd(bridged, message):
             text = f"{message} is a dead letter, and both brokers would take it"
             yield Finding("innocent-dead-letter", text, evidence.time.ended, "", message)
+    if _has_missed_a_wipe(bridged):
+        yield Finding("unrecorded-loss", "the hub has a new store", evidence.time.ended)
     if bridged.hub_options.get("has_retain", True):
         for topic in sorted({*STATE["sensor"], *STATE["office"]}):
             yield from _converged(bridged, evidence, topic)
+
+
+def _has_missed_a_wipe(bridged):
+    span = bridged.forgotten
+    if span is None or span.where is bridged.edge or span.what != "is wiped":
+        return False
+    can_tell = bridged.version == 5 and not bridged.bridge.get("clean_start")
+    return can_tell and len(bridged.losses) == bridged.losses_before
 
 
 # ---------------------------------------------------------------------------------- retained values
@@ -105,14 +125,69 @@ def _converged(bridged, evidence, topic):
     allowed = {one if one.has_id else None for one in possible} | (set() if sure else {None})
     edge, hub = (_value(evidence, reader, topic) for reader in ("panel", "screen"))
     text = f"of {topic} the gateway retains {edge} and the hub {hub}"
-    is_own = edge is not None and _is_outbound(edge)
+    if edge is hub and edge in allowed:
+        return
+    unknown = _forgotten(bridged, writes, edge, hub) or _unseen(
+        bridged, evidence, possible, edge, hub
+    )
+    if (
+        edge is hub
+        and _may_miss_the_hub(bridged, evidence)
+        and _is_contested(bridged, writes, edge)
+    ):
+        unknown = BOTH_CHANGE
+    if not evidence.grants(unknown):
+        rule = "retained-outdated" if edge is hub else "retained-differs"
+        yield Finding(rule, text, evidence.time.ended, "", writes[-1])
+
+
+def _is_contested(bridged, writes, value):
+    """Whether both sides have written in the last round of a topic, and this value is of it."""
+    last = [one for one in writes if one.sent > bridged.round_of(writes[-1].sent)[0]]
+    values = [one if one.has_id else None for one in last]
+    return len(set(map(_is_outbound, last))) == 2 and value in values
+
+
+def _unseen(bridged, evidence, possible, edge, hub):
+    """Return why the gateway may keep a value that the hub has deleted."""
     is_deleted = any(not (one.has_id or _is_outbound(one)) for one in possible)
-    if is_own and hub is None and is_deleted and _may_miss_the_hub(bridged, evidence):
-        evidence.grants(STAYS_HERE)
-    elif edge is not hub:
-        yield Finding("retained-differs", text, evidence.time.ended, "", writes[-1])
-    elif edge not in allowed:
-        yield Finding("retained-outdated", text, evidence.time.ended, "", writes[-1])
+    if edge is None or not is_deleted:
+        return None
+    if hub is None and _is_outbound(edge) and _may_miss_the_hub(bridged, evidence):
+        return STAYS_HERE
+    return COUNT_AS_LOST if _may_lack_its_session(bridged) and hub in (None, edge) else None
+
+
+def _may_lack_its_session(bridged):
+    """Whether a CONNACK of the hub may have had Session Present 0, after the first one."""
+    return bridged.upsets or bridged.bridge.get("clean_start") or bridged.version == 3
+
+
+def _forgotten(bridged, writes, edge, hub):
+    """Return why a value may be missing or old, because a broker has lost its store."""
+    span, last = bridged.forgotten, writes[-1]
+    if span is None or last.sent < span.begin:
+        return None
+    is_ours = all(_is_outbound(one) for one in writes if one.sent > bridged.round_of(last.sent)[0])
+    if span.where is bridged.edge:
+        return _forgotten_here(bridged, last, edge, hub, is_ours=is_ours)
+    if span.what == "is wiped":
+        return (None if bridged.version == 5 else LOST_CONNACK) if is_ours else COUNT_AS_LOST
+    is_told = bridged.version == 5 and not bridged.bridge.get("clean_start")
+    return HUB_RESTORED if not is_told or (edge is hub and not is_ours) else None
+
+
+def _forgotten_here(bridged, last, edge, hub, *, is_ours):
+    """is_ours: only the gateway has written in the round of the last write."""
+    if last.topic not in STATE["office"]:
+        return ONLY_OUT
+    if bridged.remote is None and bridged.version < 5:
+        return HIDDEN
+    if edge is None or (last.has_id and is_ours):
+        return None
+    if _may_lack_its_session(bridged):
+        return COUNT_AS_LOST
+    return STAYS_HERE if hub is None and _is_outbound(edge) else None
 
 
 # --------------------------------------------------------------------------------------- exceptions
@@ -129,8 +204,6 @@ def excuse(bridged, finding, evidence):
         return ONE_FAILURE if _follows_a_culprit(bridged, evidence, message) else None
     if rule == "wrong-qos":
         return PATTERN_QOS if all(one.packet.qos == qos for one in message.arrivals) else None
-    if rule.startswith("retained-"):
-        return None if habits.get("knows_bridges", True) else CLEARS_RETAIN
     return OVERTAKEN if rule in ("lost", "out-of-order") and habits.get("dislikes") else None
 
 
@@ -155,12 +228,12 @@ def _why_lost(bridged, message):
 
 def _why_twice(bridged, message):
     habits = bridged.hub_options
-    if (
-        habits.get("refused_subscribes")
-        and habits.get("sends_copies")
-        and "/valve/" in message.topic
-    ):
+    is_split = habits.get("refused_subscribes") == 1 or habits.get("refuses_wide")
+    if is_split and habits.get("sends_copies") and "/valve/" in message.topic:
         return OWN_FILTERS
+    has_lost_store = bridged.forgotten is not None
+    if message.retain and (bridged.upsets or has_lost_store or bridged.version == 3):
+        return SENT_AGAIN
     return _why_not_once(bridged, message)
 
 

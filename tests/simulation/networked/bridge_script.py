@@ -10,11 +10,13 @@ from tests.simulation import swarm
 from tests.simulation.networked.remote import HABITS
 from tests.simulation.plan import Step
 
-AT_EDGE = ("sensor", "valve", "panel")
+AT_EDGE = ("sensor", "valve", "panel", "spare")
 """The other clients are at the hub."""
 OUT, IN = ("up/a", "up/b"), ("down/a", "down/valve/set")
 STATE = {"sensor": ("state/a", "state/b", "seen/a"), "office": ("state/a", "state/b", "set/a")}
 """Publisher -> its retained topics."""
+KEPT = {"sensor": "up/kept", "office": "down/kept"}
+"""Publisher -> a topic whose retained messages have a subscriber."""
 LARGE_BYTES = 3000
 
 OPTIONS = {
@@ -29,6 +31,7 @@ OPTIONS = {
     "bridge.local_state_topic": [None, None, None, "online/hub"],
     "max_packet_bytes": [None] * 4 + [2000],
     "uplink.bytes_per_s": [None] * 5 + [600],
+    "uplink.is_steady": [None] * 5 + [False],
     "patterns.qos": [None, None, None, 1],
     "patterns.state_qos": [None, None, 0, 2],
     "patterns.overlap": [None, None, True],
@@ -37,13 +40,15 @@ OF_REMOTE = {
     "version_max": [None] * 7 + [4],
     "has_retain": [None] * 7 + [False],
     "dislikes": [None, None, "topic", "control", "size"],
-    "answer": [None, None, "disconnect", 0x97, 0x87],
+    "answer": [None, "disconnect", 0x97, 0x97, 0x87],
     "ack_delay_s": [None, None, 0.1],
     "releases_late": [None, True],
+    "lags_with_qos1": [None, None, True],
     "says_in_use": [None, None, True],
     "sets_dup": [None, None, False],
     "sends_copies": [None, True],
     "refused_subscribes": [None] * 6 + [1, 2],
+    "refuses_wide": [None, None, True],
     "passes_invalid": [None, None, True],
     "knows_bridges": [None] * 7 + [False],
 }
@@ -53,6 +58,8 @@ FEATURES = {
     "inbound": 0.6,
     "mirror": 0.4,
     "odd": 0.5,
+    "fetches": 0.35,
+    "restores": 0.25,
     "cuts": 0.7,
     "kills": 0.35,
     "lost_sessions": 0.25,
@@ -70,6 +77,7 @@ class BridgeScript:
             "inbound": self.send_down,
             "mirror": self.retain,
             "odd": self.send_odd,
+            "fetches": self.cross_a_fetch,
             "cuts": self.cut,
             "kills": self.kill,
             "lost_sessions": self.lose_session,
@@ -90,6 +98,8 @@ class BridgeScript:
             self.add("operator", "settle")
             for _ in range(chance.choice([2, 4, 7])):
                 chance.choice(self.moves + self.traffic)()
+        if "restores" in self.plan.features:
+            self.restore()
 
     def add(self, who, verb, after_s=None, /, **arguments):
         if after_s is None:
@@ -129,6 +139,32 @@ class BridgeScript:
         for who in chance.choices(sorted(STATE), k=chance.choice([1, 2, 3])):
             message = {"count": 1, "qos": chance.choice([0, 1, 1, 2]), "retain": True}
             self._send(who, chance.choice(STATE[who]), empty=chance.random() < 0.2, **message)
+
+    def cross_a_fetch(self):
+        """Retained messages flow while the bridge fetches, and perhaps the uplink breaks again."""
+        chance = self.chance
+        self.add("operator", "cut")
+        self.add("operator", "await_fetch")
+        for _ in range(chance.choice([1, 2, 4])):
+            who = chance.choice(["office", "office", "sensor"])
+            topic = chance.choice([KEPT[who], KEPT[who], STATE[who][0]])
+            self.add(who, "publish", chance.choice([0, 0, 0.002]), topic=topic, qos=2, retain=True)
+        if chance.random() < 0.3:
+            self.add("operator", "cut", 0, at=chance.choice(["PUBLISH", "PUBREC", "SUBACK"]))
+
+    def restore(self):
+        """The last round: values change, and then one broker forgets that, or everything."""
+        chance = self.chance
+        node = 0 if "foreign" in self.plan.features else chance.choice([0, 1])
+        self.retain()
+        self.add("operator", "settle")
+        if has_backup := chance.random() < 0.6:
+            self.add("operator", "back_up", node=node)
+            self.retain()
+            self.add("operator", "settle")
+        if chance.random() < 0.4:
+            self.add("operator", "cut", at="CONNACK")
+        self.add("operator", "replace_store", node=node, has_backup=has_backup)
 
     def cut(self):
         kinds = ["", "", "", "PUBLISH", "PUBACK", "PUBREC", "PUBREC", "PUBREL", "PUBREL", "PUBCOMP"]
@@ -179,4 +215,5 @@ def draw(plan):
     if "hub.has_retain" in plan.options and min(versions) < 5:
         plan.options["bridge.retain"] = False  # only MQTT 5 can tell the bridge
     plan.constants["broker_ext.delivery.window.PACKET_IDS"] = 200
+    plan.constants["broker_ext.bridges.downloads.PATIENCE_S"] = 3
     BridgeScript(plan).write()

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import base64
 import errno
+import shutil
 from math import inf
 
+from storage.encryption.keys import read_keys
+from storage.maintenance.backup import back_up, restore
 from tests.simulation.clients import Client
 from tests.simulation.deployment import Node
-from tests.simulation.facts import Noted, Up
+from tests.simulation.facts import Noted, Restored, Up
 from tests.simulation.networked import bridge_rules, bridge_script, remote, uplink
 from tests.simulation.networked.servers import Servers, Span
 
 SETTLED_S = 20.0
 """Longer than each pause of a bridge before it tries something again."""
-BLOCKED_S = 150.0
+BLOCKED_S = 250.0
 OF_BRIDGE = {"client_id": remote.BRIDGE.decode(), "max_reconnect_delay": 2}
 
 
@@ -42,8 +45,9 @@ class Bridged(Servers):
     """settled: the times at which the bridge had done all that it had to.
 
     upsets: when the hub has "lost" the bridge's session, and when the bridge was "renamed".
+    forgotten: the span that a broker has lost with its store, None = none has.
     dead_letters: the names of those of the gateway, at the end.
-    losses: those that the gateway has recorded.
+    losses: those that the gateway has recorded. losses_before: how many before ``forgotten``.
     """
 
     kind = "bridge"
@@ -55,7 +59,12 @@ class Bridged(Servers):
         "remote: a refused subscription",
         "remote: a repetition without DUP",
         "remote: an invalid packet",
+        *(f"remote: it answers {answer}" for answer in ("hang_up", "disconnect", "a code")),
+        "remote: a copy for each filter",
+        "a download breaks off",
+        "a download outlasts ack_timeout",
         "retained values compared",
+        *(f"{who} {what}" for who in ("edge", "hub") for what in ("is restored", "is wiped")),
     )
     stand_ins = {  # noqa: RUF012
         "tests.simulation.loop.Loop.create_connection": create_connection
@@ -76,10 +85,13 @@ class Bridged(Servers):
             self.remote = remote.Remote(world, self.hub_options)
         else:
             self.add_node(Node(world, remote.ADDRESS[0], self.hub_options))
-        self.uplink = uplink.Uplink(world, remote.ADDRESS, given.get("uplink.bytes_per_s", 0))
+        self.uplink = uplink.Uplink(world, remote.ADDRESS, **_section(given, "uplink."))
         self.settled, self.upsets, self.losses = [], [], []
         self.dead_letters = set()
         self.is_blocked = False
+        self.forgotten = self._backup = None
+        self.losses_before = 0
+        self._sensor = world.clients["sensor"]
 
     def start(self):
         options = self.world.plan.options  # the gateway's own limits do not hold at the hub
@@ -90,6 +102,15 @@ class Bridged(Servers):
     @property
     def is_up(self):
         return all(node.is_up for node in self.nodes)
+
+    @property
+    def version(self):
+        """That of MQTT on the uplink."""
+        return min(self.bridge.get("version", 5), self.hub_options.get("version_max", 5))
+
+    @property
+    def clears_retain(self):
+        return self.version < 5 and not self.hub_options.get("knows_bridges", True)
 
     def dial(self, client):
         is_local = client in bridge_script.AT_EDGE
@@ -107,6 +128,9 @@ class Bridged(Servers):
         for client in world.clients.values():
             client.behave()
         self.settle()
+        if self.clears_retain:
+            self.uplink.cut(0)  # only a fetch brings its values
+            self.settle()
         self.end(None, "the bridge may lag")
         self._read_records()
         for name in ("panel", "screen"):
@@ -115,7 +139,8 @@ class Bridged(Servers):
 
     def _read_records(self):
         edge = self.edge
-        self.losses = (self.answer_of(edge, "losses") or {}).get("recent", [])
+        recent = (self.answer_of(edge, "losses") or {}).get("recent", [])
+        self.losses += [one for one in recent if one not in self.losses]
         page = self.answer_of(edge, "outbox_dead_letters", queue="$sessions", limit=1000) or {}
         for row in page.get("dead_letters", ()):
             letter = self.answer_of(edge, "outbox_show", message_id=row["id"], payload=True)
@@ -134,12 +159,13 @@ class Bridged(Servers):
     def settle(self):
         """Wait until the bridge is connected and has long been idle."""
         loop, line = self.world.loop, self.uplink
-        begun_s, reports = loop.time(), [2 * SETTLED_S, 4 * SETTLED_S]
+        begun_s = loop.time()
+        reports = [number * SETTLED_S for number in (2, 4, 5.5, 7, 8.5)]
         while not self.is_blocked:
             loop.run(2)
             if reports and loop.time() > begun_s + reports[0]:
                 del reports[0]  # only a good message shows that the hub is not at fault
-                self.world.clients["sensor"].publish("up/b", qos=2)
+                self._sensor.publish("up/b", qos=2)
             troubles = (min(one.end, loop.time()) for one in self.spans if one.where)
             if line.is_connected and max(line.busy_s, begun_s, *troubles) + SETTLED_S < loop.time():
                 self.settled.append(self.facts.tick())
@@ -155,6 +181,52 @@ class Bridged(Servers):
             self.uplink.cut_at(at, down_s)
         else:
             self.uplink.cut(down_s)
+
+    def await_fetch(self):
+        """Wait until a SUBSCRIBE of the bridge is on its way to the hub."""
+        asked = self.uplink.subscribes
+        self.world.loop.run(4, lambda: self.uplink.subscribes > asked)
+
+    def back_up(self, node):
+        one = self.node_of(node)
+        if one.is_up:
+            keys = read_keys(file=one.key_file, variable="")
+            keyring = keys if "seal_key_file" in one.options else None
+            target, now_ms = one.machine.directory / "backup", int(one.machine.wall_s() * 1000)
+            one.run_command(back_up, one.data, target, now_ms=now_ms, keyring=keyring)
+            self.facts.add(Noted, f"{one.address[0]} is backed up")
+            self._backup = target, self.facts[-1].at
+
+    def replace_store(self, node, has_backup):
+        """Restore a broker, or give it an empty disk. No traffic may follow."""
+        one = self.node_of(node)
+        if not one.is_up or self.is_blocked or has_backup != (self._backup is not None):
+            return
+        for client in self.world.clients.values():
+            client.behave()
+        self.settle()
+        self._read_records()
+        self.losses_before = len(self.losses)
+        self.kill_node(one)
+        backup, made = self._backup or (None, 0.0)
+        if backup is None:
+            shutil.rmtree(one.data)
+            self._replace_clients(one)
+        else:
+            one.run_command(restore, backup, one.data, keep_in=one.machine.directory / "replaced")
+        self.facts.add(Restored, made)
+        what = "is restored" if backup else "is wiped"
+        self.world.reached[f"{one.address[0]} {what}"] += 1
+        self.facts.add(Noted, f"{one.address[0]} {what}")
+        self.forgotten = Span(one, what, made, self.facts[-1].at)
+        self.start_after(one, 0.1)
+
+    def _replace_clients(self, node):
+        """The clients of a broker with an empty disk do not return. Another one reports."""
+        clients, is_edge = self.world.clients, node is self.edge
+        for name in [one for one in clients if (one in bridge_script.AT_EDGE) == is_edge]:
+            del clients[name]
+        self._sensor = Client(self.world, "spare", {"expiry_s": 0})
 
     def lose_session(self):
         self.facts.add(Noted, "the hub loses the session of the bridge")

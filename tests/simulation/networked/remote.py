@@ -30,6 +30,7 @@ BRIDGE = b"site"
 """The client id of the bridge."""
 LARGE_BYTES = 1000
 WINDOW = 20
+LAG_S = 0.003
 NO_LOCAL, AS_PUBLISHED = 0x04, 0x08
 
 HABITS = {
@@ -40,10 +41,12 @@ HABITS = {
     "answer": "hang_up",  # to that: also "disconnect", or a reason code where there are any
     "ack_delay_s": 0,  # acknowledgements that wait are lost with their connection
     "releases_late": False,  # it passes a QoS 2 message on at its PUBREL, as Mosquitto does
+    "lags_with_qos1": False,  # a later message with another QoS may overtake, as with aedes
     "says_in_use": False,  # 0x91 for a repeated QoS 2 message, as EMQX does
     "sets_dup": True,  # aedes does not
     "sends_copies": False,  # one for each subscription that matches
     "refused_subscribes": 0,
+    "refuses_wide": False,  # its ACL refuses the filter that covers overlapping patterns
     "passes_invalid": False,  # a message on .../invalid has an empty Response Topic
 }
 
@@ -100,6 +103,7 @@ class Remote:
             ]
             if len(found) > 1 and not (name == BRIDGE and self.habits["sends_copies"]):
                 found = [max(found, key=lambda options: options & 3)]
+            self.world.reached["remote: a copy for each filter"] += len(found) > 1
             for options in found:
                 retain = message.retain and bool(options & AS_PUBLISHED)
                 self.deliver(session, message, options & 3, retain=retain)
@@ -214,8 +218,10 @@ class _Peer(asyncio.Protocol):
             self._shows("a refused subscription")
             self._send(Suback(packet.packet_id, b"\x80" * len(packet.filters)))
             return
-        self._send(Suback(packet.packet_id, bytes(one.qos for one in packet.filters)))
-        for one in packet.filters:
+        is_strict = self._habits["refuses_wide"] and self._hello.version > 3
+        codes = [0x80 if is_strict and one.filter == b"+/#" else one.qos for one in packet.filters]
+        self._send(Suback(packet.packet_id, bytes(codes)))
+        for one in itertools.compress(packet.filters, (code < 0x80 for code in codes)):
             name, handling = one.filter.decode(), one.options >> 4
             gets_retained = not handling or (handling == 1 and name not in session.subscriptions)
             of_bridge = NO_LOCAL | AS_PUBLISHED if self._hello.is_bridge else 0
@@ -238,6 +244,17 @@ class _Peer(asyncio.Protocol):
             self._send(packet)
 
     def _publish(self, packet):
+        is_state = not packet.topic.startswith(b"up/")
+        if self._habits["lags_with_qos1"] and packet.qos == 1 and is_state:
+            self._remote.world.loop.later(LAG_S, self._take_late, packet)
+        else:
+            self._take(packet)
+
+    def _take_late(self, packet):
+        if self._session is not None:
+            self._take(packet)
+
+    def _take(self, packet):
         habits, unreleased, reason = self._habits, self._session.unreleased, 0
         if is_disliked(habits, packet.topic.decode(), len(packet.payload)):
             self._shows(f"it dislikes a {habits['dislikes']}")
@@ -262,10 +279,12 @@ class _Peer(asyncio.Protocol):
             self._answer((Puback if packet.qos == 1 else Pubrec)(packet.packet_id, reason))
 
     def _refuse(self, packet, answer):
-        if self._is_5 and type(answer) is int:
+        answer = answer if self._is_5 else "hang_up"
+        self._shows(f"it answers {'a code' if type(answer) is int else answer}")
+        if type(answer) is int:
             self._acknowledge(packet, answer)
             return
-        if self._is_5 and answer == "disconnect":
+        if answer == "disconnect":
             self._send(Disconnect(0x90))
         self.hang_up()
 

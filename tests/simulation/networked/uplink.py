@@ -9,6 +9,8 @@ from tests.simulation.facts import Noted
 
 ADDRESS = "uplink", 1883
 PIECE_BYTES = 100
+LONG_BYTES = 2500
+"""A line that is not steady breaks in the middle of a longer packet to the gateway."""
 KINDS = (
     *("", "CONNECT", "CONNACK", "PUBLISH", "PUBACK", "PUBREC", "PUBREL", "PUBCOMP", "SUBSCRIBE"),
     *("SUBACK", "UNSUBSCRIBE", "UNSUBACK", "PINGREQ", "PINGRESP", "DISCONNECT", "AUTH"),
@@ -53,8 +55,20 @@ class _Side(asyncio.Protocol):
         self._unread += data
         while not self.endpoint.is_closing() and (found := _split(self._unread)):
             packet, self._unread = found
-            if self._uplink.passes(self._name, packet):
+            if self._name == "hub" and len(packet) > LONG_BYTES and not self._uplink.is_steady:
+                self._break_off(packet)
+            elif self._uplink.passes(self._name, packet):
                 self._forward(packet)
+
+    def _break_off(self, packet):
+        """The hub hears nothing more, so also no acknowledgement of this packet."""
+        world = self._uplink.world
+        world.facts.add(Noted, f"the uplink breaks in the middle of {_described(packet)}")
+        world.reached["a download breaks off"] += 1
+        self._uplink.busy_s = world.loop.time()
+        self._forward(packet[: len(packet) // 2])
+        self.endpoint.close()
+        self.connection_lost(None)
 
     def _forward(self, packet):
         if not (self._pieces or (self._name == "hub" and self._uplink.bytes_per_s)):
@@ -62,6 +76,8 @@ class _Side(asyncio.Protocol):
             return
         is_idle = not self._pieces
         self._pieces += (packet[at : at + PIECE_BYTES] for at in range(0, len(packet), PIECE_BYTES))
+        if len(packet) > 2 * self._uplink.bytes_per_s:
+            self._uplink.world.reached["a download outlasts ack_timeout"] += 1
         if is_idle:
             self._trickle()
 
@@ -86,14 +102,18 @@ class _Side(asyncio.Protocol):
 class Uplink:
     """bytes_per_s: of the way to the gateway, 0 = any.
 
+    is_steady: see ``LONG_BYTES``.
     busy_s: when it last carried anything but a ping.
+    subscribes: how many SUBSCRIBE packets it has seen.
     connacks: the time and the Session Present of each CONNACK that accepts, and whether it arrived.
     """
 
-    def __init__(self, world, hub_address, bytes_per_s):
+    def __init__(self, world, hub_address, bytes_per_s=0, *, is_steady=True):
         self.world = world
         self.bytes_per_s = bytes_per_s
+        self.is_steady = is_steady
         self.busy_s = 0.0
+        self.subscribes = 0
         self.connacks = []
         self._hub_address = hub_address
         self._sides = []
@@ -122,6 +142,7 @@ class Uplink:
         if kind.startswith("PING"):
             return True
         self.busy_s = self.world.loop.time()
+        self.subscribes += kind == "SUBSCRIBE"
         is_lost = self._trap is not None and self._trap[0] == kind
         if kind == "CONNACK" and not packet[3]:
             self.connacks.append((facts.tick(), packet[2], not is_lost))
