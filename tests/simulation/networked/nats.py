@@ -49,23 +49,22 @@ def _matches(pattern, subject):
 class Stream:
     """records: number -> subject and data.
 
-    overhead: the bytes that each record takes beside its data.
+    record_bytes: what each record takes, whatever its data. 0 = the stream never fills.
     """
 
-    def __init__(self, config, overhead):
+    def __init__(self, config, record_bytes):
         self.config = config
-        self.overhead = overhead
+        self.record_bytes = record_bytes
         self.records = {}
         self.last = 0
 
     @property
     def bytes(self):
-        return sum(len(data) + self.overhead for _, data in self.records.values())
+        return sum(self.record_bytes or len(data) for _, data in self.records.values())
 
-    def has_room_for(self, message):
-        if not self.overhead:
-            return True
-        return self.bytes + len(message.data) + self.overhead <= self.config["max_bytes"]
+    @property
+    def is_full(self):
+        return self.record_bytes and self.bytes + self.record_bytes > self.config["max_bytes"]
 
     def info(self, _question=None):
         state = {
@@ -77,7 +76,7 @@ class Stream:
 
     def update(self, config):
         self.config = config
-        while self.overhead and self.bytes > config["max_bytes"]:
+        while self.record_bytes and self.bytes > config["max_bytes"]:
             del self.records[next(iter(self.records))]
         return self.info()
 
@@ -121,7 +120,7 @@ class Stream:
 class Server:
     """pending_max: a paused process with more unread messages is dropped, as a slow consumer.
 
-    overhead: see ``Stream``. It lets a few records fill a log of the least size.
+    record_bytes: see ``Stream``. It lets a few records fill a log of the least size.
     unreachable: the machines that nothing comes from or gets to.
     on_update: is called with the new configuration of a stream.
     on_full: is called when a stream refuses a record for its size.
@@ -131,7 +130,7 @@ class Server:
         speeds = world.plan.speeds
         self.world = world
         self.pending_max = speeds.get("pending_max", inf)
-        self.overhead = speeds.get("overhead", 0)
+        self.record_bytes = speeds.get("record_bytes", 0)
         self.payload_max = speeds.get("payload_max", 1 << 20)
         self.on_update = lambda _: None
         self.on_full = lambda: None
@@ -164,7 +163,7 @@ class Server:
     def load(self, text):
         self.streams = {}
         for config, last, records in json.loads(text):
-            stream = self.streams[config["name"]] = Stream(config, self.overhead)
+            stream = self.streams[config["name"]] = Stream(config, self.record_bytes)
             stream.last, stream.records = last, {n: (s, b64decode(d)) for n, s, d in records}
 
     def drop(self, connection):
@@ -216,10 +215,9 @@ class Server:
                     self._append(stream, message)
 
     def _append(self, stream, message):
-        is_full = not stream.has_room_for(message)
-        if is_full:
+        if stream.is_full:
             self.on_full()
-        if is_full or self.state is State.FULL:
+        if stream.is_full or self.state is State.FULL:
             raise _Refusal(10077, 503, "maximum bytes exceeded")
         stream.append(message)
         if pushes := stream.config.get("republish"):
@@ -231,7 +229,7 @@ class Server:
         *_, kind, verb, name = message.subject.split(".")
         question = json.loads(message.data or "{}")
         if verb == "CREATE" and name not in self.streams:
-            self.streams[name] = Stream(question, self.overhead)
+            self.streams[name] = Stream(question, self.record_bytes)
         if verb == "CREATE" and self.streams[name].config != question:
             raise _Refusal(10058, 400, "stream name already in use with a different configuration")
         if name not in self.streams:

@@ -254,7 +254,7 @@ class Shards(Servers):
         if "split" in plan.features and chance.random() < 0.4:
             plan.options["shards"] = 4
         if "small_log" in plan.features:
-            plan.speeds["overhead"] = LOG_BYTES // chance.choice([15, 30])
+            plan.speeds["record_bytes"] = LOG_BYTES // chance.choice([16, 32])
             plan.speeds["give_up_after"] = chance.choice([0, 6, 6])
         if "large" in plan.features:
             plan.speeds["payload_max"] = 5000
@@ -287,7 +287,7 @@ class Shards(Servers):
             own = {"count": count, "index": index, "servers": ["nats://nats"]}
             node.options = self.options | {"shards": own}
             node.data = self.data / node.address[0]
-            if self.nats.overhead:
+            if self.nats.record_bytes:
                 own["log_max_bytes"] = 2 * LOG_BYTES
                 own["give_up_after"] = self.world.plan.speeds["give_up_after"]
                 node.options["max_packet_bytes"] = LOG_BYTES // 4
@@ -398,7 +398,7 @@ class Shards(Servers):
 
     def lower_log(self, node):
         """Halve the log in the configuration, and restart one shard."""
-        for one in self.nodes if self.nats.overhead and len(self.nodes) > 1 else ():
+        for one in self.nodes if self.nats.record_bytes and len(self.nodes) > 1 else ():
             one.options["shards"]["log_max_bytes"] = LOG_BYTES
         self.stop(node)
 
