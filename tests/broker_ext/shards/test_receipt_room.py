@@ -30,6 +30,7 @@ async def test_a_reader_that_is_offline_gets_half_its_limit_and_then_the_rest(sh
     await (await shards.connect(backend)).publishes(COMMANDS)
 
 
+@pytest.mark.campaign
 async def test_a_shard_that_is_down_holds_receipts_back_only_for_a_while(shards, monkeypatch):
     backend = await shards.subscriber(0, b"$events/dropped/#")
     device = await queue_commands(shards)
