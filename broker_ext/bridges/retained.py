@@ -19,7 +19,8 @@ Rule 5. A message that is skipped for a change may be a new one, which has come 
         topic is *contested*: only its repair confirms it.
 Rule 6. A value that came from the remote broker is deleted if a whole fetch does not bring it. An
         own value is not, because No Local or an ACL may hide it. But after a restore of this store
-        it is, if the fetch brings at least as many own values as it lacks.
+        it is, if the fetch brings at least as many own values as it lacks. What only a fetch
+        without No Local brings is an own value.
 Rule 7. A remote broker without the session may have lost its retained messages. Own values that
         only go out are sent again. The others are, unless the fetch brings a value that is here,
         too; and without that sign of life, rule 6 does not apply. One that reports a restore gets
@@ -119,6 +120,8 @@ class MirroredRetained:
         """A fetch whose connection has ended, until the next one begins."""
         self._fetches_own = False
         """A fetch with No Local has brought an own value, so that does not hide them."""
+        self._visible: set[bytes] = set()
+        """The topics that the fetch before one without No Local has brought."""
         self._is_retain_cleared = False
         """Whether rule 8 applies."""
         self._is_full = False
@@ -442,8 +445,17 @@ class MirroredRetained:
             for value in gone:
                 if self._store.get(value.topic) is value:
                     self.publish(value.topic, b"")
+        self._note_hidden(fetch)
         self.fetch = None
         self._notes.done(Todo.COMPARE)
+
+    def _note_hidden(self, fetch: Fetch) -> None:
+        """Own the values that No Local hides, or the next fetch would delete them."""
+        if not fetch.has_no_local:
+            for topic in fetch.seen.keys() - self._visible:
+                self._own(topic)
+        is_compared = fetch.has_no_local and Todo.FETCH_OWN in self._notes
+        self._visible = set(fetch.seen) if is_compared else set()
 
     async def _missing(self, fetch: Fetch) -> AsyncIterator[Entry]:
         """Iterate over the values of inbound patterns that a fetch has not brought."""

@@ -265,6 +265,8 @@ async def test_a_new_card_gets_the_values_of_the_old_one_and_no_echo(broker):
     async with site(broker) as both:
         await both.settle()
         await both.settle()
+        async with both.outage():
+            pass
         assert both.values() == 2 * [{b"ours": b"1", b"theirs": b"2"}]
         received = bridge(both.edge).metrics.received
         await retain(both.edge, ours=b"3")

@@ -128,8 +128,8 @@ class Bridged(Servers):
         for client in world.clients.values():
             client.behave()
         self.settle()
-        if self.clears_retain:
-            self.uplink.cut(0)  # only a fetch brings its values
+        if (self.clears_retain or self.forgotten) and not self.is_blocked:
+            self.uplink.cut(0)  # the values have to come with the next fetch, and to outlast it
             self.settle()
         self.end(None, "the bridge may lag")
         self._read_records()
