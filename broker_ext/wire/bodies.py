@@ -175,21 +175,28 @@ _PROTOCOLS: Final = {
     _BRIDGE | 4: b"\x00\x04MQTT\x84",
 }
 """Protocol level -> the beginning of a CONNECT."""
+_LEVELS: Final = {head: level for level, head in _PROTOCOLS.items()}
 
 
 def read_connect(body: bytes) -> Connect:
     """Return a CONNECT. Raises MalformedPacket."""
     fields = Fields(body)
-    if fields.binary() not in (b"MQTT", b"MQIsdp"):
-        raise MalformedPacket("the protocol name is not MQTT", "MQTT-3.1.2-1")
-    level = fields.byte()
-    if _PROTOCOLS.get(level) != body[: fields.at]:
-        # what follows an unknown level may have any shape, so look no further
-        what = f"protocol level {level} is not accepted"
-        raise MalformedPacket(what, "MQTT-3.1.2-2", Reason.UNSUPPORTED_PROTOCOL_VERSION)
+    head = body[: 3 + body[1]] if len(body) > 1 else b""
+    level = _LEVELS.get(head)
+    if level is None:
+        raise _unknown_protocol(fields)
+    fields.at = len(head)
     connect = _read_connect(fields, level & ~_BRIDGE)
     fields.end()
     return connect._replace(is_bridge=True) if level & _BRIDGE else connect
+
+
+def _unknown_protocol(fields: Fields) -> MalformedPacket:
+    if fields.binary() not in (b"MQTT", b"MQIsdp"):
+        return MalformedPacket("the protocol name is not MQTT", "MQTT-3.1.2-1")
+    # what follows an unknown level may have any shape, so look no further
+    what = f"protocol level {fields.byte()} is not accepted"
+    return MalformedPacket(what, "MQTT-3.1.2-2", Reason.UNSUPPORTED_PROTOCOL_VERSION)
 
 
 def _read_connect(fields: Fields, version: int) -> Connect:
@@ -198,7 +205,7 @@ def _read_connect(fields: Fields, version: int) -> Connect:
         flags &= 0xFE if flags & 4 else 0xC2
     _check_connect_flags(flags, version)
     keep_alive_s = fields.two()
-    properties = _read_properties(fields, kinds.CONNECT, version)
+    properties = read_properties(fields, kinds.CONNECT) if version == 5 else None
     client_id = fields.text()  # [MQTT-3.1.3-4]
     will = None
     if flags & 4:
@@ -346,23 +353,30 @@ def _extend_in_steps(filters: list[_Filter], more: Iterator[_Filter]) -> Iterato
 
 def _read_subscribe(fields: Fields, version: int) -> Subscribe | LongRequest:
     ident = fields.packet_id()
-    properties = _read_properties(fields, kinds.SUBSCRIBE, version)
-    filters = tuple(islice(_subscribe_filters(fields, version), STEP_FILTERS_MAX))
-    if not filters:
+    properties = read_properties(fields, kinds.SUBSCRIBE) if version == 5 else None
+    if not fields:
         raise ProtocolError("a SUBSCRIBE without a filter", "MQTT-3.8.3-3")
-    packet = Subscribe(ident, filters, properties)
-    return LongRequest(packet, fields.rest()) if fields else packet
+    filters = [_read_subscribe_filter(fields, version)]
+    while fields:
+        if len(filters) >= STEP_FILTERS_MAX:
+            return LongRequest(Subscribe(ident, tuple(filters), properties), fields.rest())
+        filters.append(_read_subscribe_filter(fields, version))
+    return Subscribe(ident, tuple(filters), properties)
 
 
 def _subscribe_filters(fields: Fields, version: int) -> Iterator[SubscribeFilter]:
     while fields:
-        topic_filter = _read_filter(fields)
-        options = fields.byte()
-        if version == 5:
-            _check_options(topic_filter, options)
-        elif options > 2:
-            raise MalformedPacket("reserved bits of a requested QoS are set", "MQTT-3.8.3-4")
-        yield SubscribeFilter(topic_filter, options)
+        yield _read_subscribe_filter(fields, version)
+
+
+def _read_subscribe_filter(fields: Fields, version: int) -> SubscribeFilter:
+    topic_filter = _read_filter(fields)
+    options = fields.byte()
+    if version == 5:
+        _check_options(topic_filter, options)
+    elif options > 2:
+        raise MalformedPacket("reserved bits of a requested QoS are set", "MQTT-3.8.3-4")
+    return SubscribeFilter(topic_filter, options)
 
 
 def _check_options(topic_filter: bytes, options: int) -> None:
@@ -397,7 +411,8 @@ def _read_suback(fields: Fields, version: int) -> Suback:
 
 def _write_suback(packet: Suback, version: int) -> bytes:
     head = packet_id(packet.packet_id)
-    head += _write_properties(packet.properties, kinds.SUBACK, version)
+    if version == 5:
+        head += encode_properties(packet.properties, kinds.SUBACK)
     reasons = packet.reasons
     if not reasons.strip(b"\0\1\2"):  # all are granted
         return head + reasons

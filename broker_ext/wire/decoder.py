@@ -12,7 +12,7 @@ Rule 5. A CONNECT comes out alone. What follows it stays bytes until its client 
 from struct import Struct
 from typing import Final
 
-from broker_ext.wire.bodies import PUBACK_HEAD, check_header, read_connect, read_packet
+from broker_ext.wire.bodies import DISCONNECT, PUBACK_HEAD, check_header, read_connect, read_packet
 from broker_ext.wire.errors import MalformedPacket, ProtocolError
 from broker_ext.wire.fields import REMAINING_BYTES_MAX
 from broker_ext.wire.kinds import CONNECT, PUBLISH
@@ -185,6 +185,9 @@ class Decoder:
                 packets.append(tuple.__new__(Puback, (packet_id, 0, None)))
                 return end
             pos = _read_pubacks(data, packets)
+        elif data == DISCONNECT and self._server:
+            packets.append(_BODILESS[0xE0])
+            return end
         append = packets.append
         new = tuple.__new__  # a named tuple's own __new__ is a Python function
         known = self._names.known

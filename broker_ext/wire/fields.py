@@ -95,7 +95,8 @@ class Fields:
     def text(self) -> bytes:
         """Return a UTF-8 string, still encoded."""
         text = self.binary()
-        check_text(text)
+        if 0 in text or not text.isascii():
+            check_text(text)
         return text
 
     def rest(self) -> bytes:
