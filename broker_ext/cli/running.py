@@ -14,7 +14,7 @@ import socket
 import sys
 from collections.abc import Iterator, Mapping
 from time import strftime
-from typing import Any, TextIO
+from typing import Any, TextIO, cast
 
 import typer
 import uvloop
@@ -44,7 +44,8 @@ class LogWriter(logging.StreamHandler[TextIO], LineWriter):
     def __init__(self, *, is_shared: bool = False) -> None:
         super().__init__()
         self._is_shared = is_shared
-        self._lines: list[str] = []
+        self._lines: list[str | tuple[str, int, Event, int]] = []
+        """An event is formatted when it is written: in one loop that takes half the time."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -61,12 +62,12 @@ class LogWriter(logging.StreamHandler[TextIO], LineWriter):
         if len(self._lines) == 1:
             loop.call_soon(self.flush)
 
-    def write_line(self, logger: str, level: int, message: str, wall_ms: int) -> bool:
+    def write_event(self, logger: str, level: int, event: Event, wall_ms: int) -> bool:
         """Called in the event loop."""
         if type(self.formatter) is not _TextLines or self.lock is None:
             return False
         with self.lock:
-            self._lines.append(f"{self.formatter.line(logger, level, message, wall_ms)}\n")
+            self._lines.append((logger, level, event, wall_ms))
             if len(self._lines) == 1:
                 asyncio.get_running_loop().call_soon(self.flush)
         return True
@@ -74,7 +75,9 @@ class LogWriter(logging.StreamHandler[TextIO], LineWriter):
     def flush(self) -> None:
         self.acquire()
         try:
-            lines, self._lines = self._lines, []
+            waiting, self._lines = self._lines, []
+            form = cast("_TextLines", self.formatter)
+            lines = [one if isinstance(one, str) else f"{form.line(*one)}\n" for one in waiting]
             if lines and self.stream is not None:
                 with contextlib.suppress(OSError, ValueError):  # nobody reads the log any more
                     for text in _atomic_writes(lines) if self._is_shared else ["".join(lines)]:
@@ -109,7 +112,7 @@ class _TextLines(logging.Formatter):
         wall_ms = int(record.created) * 1000 + int(record.msecs)
         return self.line(record.name, record.levelno, record.getMessage(), wall_ms)
 
-    def line(self, logger: str, level: int, message: str, wall_ms: int) -> str:
+    def line(self, logger: str, level: int, message: object, wall_ms: int) -> str:
         """Return a line without a traceback."""
         second, ms = divmod(wall_ms, 1000)
         if second != self._second[0]:

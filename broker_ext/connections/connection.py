@@ -191,12 +191,9 @@ class Connection(asyncio.Protocol):
         """Whether the socket is gone, and only its last packets are still handled."""
         return self.state is ConnectionState.DRAINING
 
-    def _note(self, kind: str, **about: object) -> None:
+    def _note(self, kind: str, about: dict[str, object]) -> None:
         """Record an event of this connection."""
-        client_id, user = self._names
-        self.connection_set.events.add(
-            kind, client_id, user=user, address=self.peername, version=self.version, **about
-        )
+        self.connection_set.events.record(kind, self._names, self.peername, self.version, about)
 
     # ----------------------------------------------------------------------------------- reading
 
@@ -308,10 +305,11 @@ class Connection(asyncio.Protocol):
         assert session is not None
         self._names = connect.client_id, session.user
         self.since_ms = self.registry.committer.clock.now_ms()
-        made = "new" if session.durable else "transient"
-        has_no_expiry = self.mqtt5 and not (connect.clean_start or self.mqtt5.options.expiry_s)
-        mistake = {"no_expiry": True} if has_no_expiry else {}
-        self._note("connected", session="resumed" if session_present else made, **mistake)
+        state = "resumed" if session_present else "new" if session.durable else "transient"
+        about: dict[str, object] = {"session": state}
+        if self.mqtt5 and not (connect.clean_start or self.mqtt5.options.expiry_s):
+            about["no_expiry"] = True
+        self._note("connected", about)
         if self.mqtt5 is None:
             self.channel.write(_CONNACKS[session_present])
         else:
@@ -342,7 +340,8 @@ class Connection(asyncio.Protocol):
         if self.connack_watch is not None:
             self.connack_watch.observe(packets, are_early=True)
         inbound.handle(packets)
-        self.channel.resume(Pause.CONNECT)
+        if self.channel.paused:
+            self.channel.resume(Pause.CONNECT)
         if inbound.inbox is None:
             self.caught_up()
 
@@ -350,7 +349,7 @@ class Connection(asyncio.Protocol):
         """Answer a CONNECT with a reason why not, and close [MQTT-3.2.2-5]."""
         if self.ended is None:
             self.registry.metrics.connects_refused += 1
-            self._note("refused", code=int(reason), why=text.decode() or reason.text)
+            self._note("refused", {"code": int(reason), "why": text.decode() or reason.text})
             self.finish(LOST, self._refusing_connack(reason, text))
 
     def _refusing_connack(self, reason: int, text: bytes = b"") -> bytes | None:
@@ -508,7 +507,7 @@ class Connection(asyncio.Protocol):
         reason_string = ReasonString(f"{error.what} [{error.clause}]".encode())
         connack = None
         if self.session is None:
-            self._note("refused", code=int(reason), why=reason_string.text.decode())
+            self._note("refused", {"code": int(reason), "why": reason_string.text.decode()})
             # only a CONNECT is answered, if its version has a code for the error
             has_code = self.decoder.level == 5 and valid_reason(CONNACK, reason)
             if has_code or reason == Reason.UNSUPPORTED_PROTOCOL_VERSION:
@@ -557,18 +556,23 @@ class Connection(asyncio.Protocol):
 
     def _leave(self, session: Session, end: End) -> None:
         seconds = (self.registry.committer.clock.now_ms() - self.since_ms) / 1000
-        counts = {"published": self.published, "delivered": self.delivered}
-        why = {"why": end.reason_string.text.decode()} if end.reason_string.text else {}
-        self._note("disconnected", reason=end.kind.value, seconds=seconds, **counts, **why)
-        self._note_hang_up(session)
+        about: dict[str, object] = {
+            "reason": end.kind.value,
+            "seconds": seconds,
+            "published": self.published,
+            "delivered": self.delivered,
+        }
+        if end.reason_string.text:
+            about["why"] = end.reason_string.text.decode()
+        self._note("disconnected", about)
+        if self._first is not None:
+            self._note_hang_up(session, self._first)
         self.registry.leave(session, end)
         self.hooks.disconnected(session, end)
 
-    def _note_hang_up(self, session: Session) -> None:
+    def _note_hang_up(self, session: Session, first: FirstMessage) -> None:
         """Tell ``problems`` whether the connection ends at its first message."""
-        first, problems = self._first, self.connection_set.events.problems
-        if first is None:
-            return
+        problems = self.connection_set.events.problems
         inflight = session.subscriber.window.inflights.get(first.packet_id)
         if inflight is None or inflight.state & RECEIVED:
             problems.acknowledged(session.client_id)

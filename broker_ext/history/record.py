@@ -60,7 +60,8 @@ async def acquire(
     op = Acquire(client_id, incarnation, user, committer.clock.now_ms(), **how)
     outcome = await committer.apply(op)
     committer.deletions.note(outcome.log)  # compaction may not have heard of it yet
-    router.deleted(outcome.dropped_id, outcome.dropped)
+    if outcome.dropped_id:
+        router.deleted(outcome.dropped_id, outcome.dropped)
     return outcome
 
 

@@ -106,7 +106,7 @@ class LineWriter(logging.Handler):
     """A handler that can write a line without a log record, which costs more than the rest of an
     event. It is asked to only while no other handler or filter would see the record."""
 
-    def write_line(self, logger: str, level: int, message: str, wall_ms: int) -> bool:
+    def write_event(self, logger: str, level: int, event: Event, wall_ms: int) -> bool:
         """Write what the record would become. Returns False if that takes a record."""
         raise NotImplementedError
 
@@ -151,15 +151,27 @@ class Events:
         **about: object,
     ) -> None:
         """Record and log an event."""
+        self.record(kind, (client_id, user), address, version, about)
+
+    def record(
+        self,
+        kind: str,
+        names: tuple[bytes, bytes],
+        address: str,
+        version: int,
+        about: dict[str, object],
+    ) -> None:
+        """As ``add``, without the cost of keywords. names: the client id and the user."""
         number = self._last = self._last + 1
-        client, name, logger = text_of(client_id), text_of(user), log
+        client, name, logger = text_of(names[0]), text_of(names[1]) if names[1] else "", log
         if kind in UNAUTHENTICATED:
             client, name, logger = (
                 client[:UNAUTHENTICATED_TEXT_MAX],
                 name[:UNAUTHENTICATED_TEXT_MAX],
                 unauthenticated_log,
             )
-        event = Event(number, self._clock.now_ms(), kind, client, name, address, version, about)
+        fields = number, self._clock.now_ms(), kind, client, name, address, version, about
+        event = tuple.__new__(Event, fields)  # a named tuple's own __new__ is a Python function
         numbers = self._keep(event)
         floods = len(numbers) > LINES_MAX and self._floods(event, numbers)
         level = logging.DEBUG if floods else LEVELS[kind]
@@ -171,11 +183,11 @@ class Events:
             self._added = None
 
     def _log(self, logger: logging.Logger, level: int, event: Event) -> None:
-        message, writer = str(event), _only_writer(logger)
-        if writer and writer.write_line(logger.name, level, message, self._clock.wall_ms()):
+        writer = _only_writer(logger)
+        if writer and writer.write_event(logger.name, level, event, self._clock.wall_ms()):
             return
         # Logger.log would walk the stack for the caller, twice per reconnect.
-        record = logger.makeRecord(logger.name, level, __name__, 0, message, (), None)
+        record = logger.makeRecord(logger.name, level, __name__, 0, str(event), (), None)
         record.event = event
         logger.handle(record)
 

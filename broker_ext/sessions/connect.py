@@ -435,9 +435,10 @@ class Registry:
             self._unchecked.add(session.consumer_id)
             session.publisher.forget_packet_ids()
         reason_string = NO_REASON_STRING
+        may_doubt = finding.error is not None or snapshot.consumer.notice is not None
         if was_reset:
             reason_string = self.losses.why_gone(snapshot)
-        elif present and is_client(packet.client_id):
+        elif present and may_doubt and is_client(packet.client_id):
             reason_string = _doubt(session, finding, outcome.log.generation)
         return _PendingSession(
             session, denied, present, reason_string, not (outcome.existed or was_reset)

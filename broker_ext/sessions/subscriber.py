@@ -97,11 +97,12 @@ class Subscriber:
         self.feeds: Sequence[Feed] = ()
         self.saving: Filters[bytes] | None = None
         self.subscriptions: Filters[Subscription] = Filters()
+        downgraded = []
         for subscription in snapshot.subscriptions:
             self.subscriptions[subscription.filter] = subscription
-        self.downgraded = tuple(
-            s.filter for s in snapshot.subscriptions if s.downgraded_at is not None
-        )
+            if subscription.downgraded_at is not None:
+                downgraded.append(subscription.filter)
+        self.downgraded = tuple(downgraded)
         self._needs_bind = needs_bind
         self._is_verified = self._has_passed_qos0 = False
         self._last_missed = 0
@@ -143,7 +144,8 @@ class Subscriber:
                 self.attach(subscription)
         if router.last_logged(self.subscriptions) <= self.cursor.at:
             self.cursor.skip_to_end()
-        self.send_more()
+        if self.window.ready or self.window.qos0_bytes or self.member is not None:
+            self.send_more()
         self.cursor.pump()
 
     def attach(self, subscription: Subscription) -> None:

@@ -38,13 +38,14 @@ def bring_online(
     Returns False if a row was missing. Retention has not waited for the consumer then, so its
     filter states may have a new loss.
     """
-    DeletionReports(txn, history).resolve(progress.id)
+    if history.has_unresolved or history.awaited:
+        DeletionReports(txn, history).resolve(progress.id)
     is_whole = True
     if progress.id not in history.journal.online:
         for at in _offline_rows(history, progress, subs):
             is_whole &= txn.delete(*at)
         history.with_claims.discard(progress.id)
-        filter_states = list(history.filter_states.of(subs))
+        filter_states = history.filter_states.of(subs)
         for filter_state, _ in filter_states:
             filter_state.offline_position = None
         if not is_whole:
@@ -52,7 +53,7 @@ def bring_online(
         for filter_state, sub in filter_states:
             index.watch(txn, filter_state)
             filter_state.join(progress, sub)
-        for offset in progress.in_flight():
+        for offset in progress.in_flight() if progress.claims else ():
             if offset <= history.ends.cleaned:  # compaction has not watched it meanwhile
                 history.pins.add(txn, offset)
     progress.unsent_after = None
@@ -68,7 +69,8 @@ def take_offline(
         if progress.id in history.awaited:
             DeletionReports(txn, history).follow(progress.id, has_left=True)
         history.journal.end(progress)
-        history.pins.loosen(progress.claims.values())
+        if progress.claims:
+            history.pins.loosen(progress.claims.values())
     progress.unsent_after = None
     for at, value in _offline_rows(history, progress, subs).items():
         txn.put(*at, value)

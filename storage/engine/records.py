@@ -135,7 +135,7 @@ def read_snapshot(
 ) -> Snapshot:
     """Read everything of a consumer, but for nested shared subscriptions, which nobody can serve.
     Raises RecordDamaged."""
-    subs = [sub for sub in subscriptions_of(txn, record.id) if not is_nested_share(sub.filter)]
+    subs = subscriptions_of(txn, record.id)
     claims = sorted(progress.claims.values())
     try:
         copies = copies_of(txn, record.id) if record.next_copy > 1 else {}
@@ -143,13 +143,18 @@ def read_snapshot(
         raise RecordDamaged(record.id) from None
     position = progress.position()
     lost: list[Loss] = []
-    for sub in filter(needs, subs):
-        filter_state = filter_state_of(sub.filter)
-        if filter_state is None:
+    has_others = False
+    for sub in subs:
+        if not needs(sub):
+            has_others = True
+        elif (filter_state := filter_state_of(sub.filter)) is None:
             raise RecordDamaged(record.id)
-        loss = filter_state.lost.of(record.client_id, sub)
-        if loss.pruned_through > start_of(sub, position):
-            lost.append(loss)
+        elif filter_state.lost.last.pruned_through:
+            loss = filter_state.lost.of(record.client_id, sub)
+            if loss.pruned_through > start_of(sub, position):
+                lost.append(loss)
+    if has_others:
+        subs = [sub for sub in subs if not is_nested_share(sub.filter)]
     if claims and not lost:
         deleted_through = min(ends.floor, ends.forced)
         lost = [Loss(b"", one) for one in progress.unacknowledged() if one <= deleted_through]
