@@ -5,16 +5,8 @@ Each has a plan of its name in ``plans/open``. A test fails when that plan passe
 
 from __future__ import annotations
 
-
-def _accounts_differ(finding, _evidence):
-    """Messages that expire, are superseded or deleted while they are queued are counted twice or
-    not at all, and traced as delivered."""
-    return finding.rule in ("wrong-counter", "false-trace")
-
-
-KNOWN = {
-    "accounts-differ": _accounts_differ,
-}
+KNOWN = {}
+"""Name -> a function of a finding and the evidence, which says whether the fault explains it."""
 
 
 def name_of(finding, evidence):

@@ -7,8 +7,11 @@ fault, `python -m tests.simulation --find NAME` searches random seeds for anothe
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import NamedTuple
 
+from broker_ext.admin import trace
+from broker_ext.admin.users import UserFiles
 from broker_ext.bridges import bridge, subscribing
 from broker_ext.bridges.fetching import Fetcher
 from broker_ext.bridges.packet_ids import IdRelease
@@ -16,10 +19,14 @@ from broker_ext.bridges.reading import PacketReader
 from broker_ext.bridges.retained import MirroredRetained
 from broker_ext.bridges.sending import BridgeSender
 from broker_ext.bridges.suspects import Suspects
+from broker_ext.client.journal import CommandJournal
+from broker_ext.connections.connection import Connection
+from broker_ext.connections.throttle import Throttle
 from broker_ext.delivery.ledger import InFlightMessage
 from broker_ext.events.fates import Fates
-from broker_ext.events.reports import Room
+from broker_ext.events.reports import Reports, Room
 from broker_ext.retention import history_limit, skipping
+from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.history_limit import HistoryLimit
 from broker_ext.retention.report_pace import ReportPace
 from broker_ext.routing.router import Router
@@ -38,7 +45,9 @@ from broker_ext.shards.pacing import CatchUpPace
 from broker_ext.shards.polls import Polls
 from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.shard import Shard
+from broker_ext.sinks.sink import Sink
 from storage.commit.committer import Committer
+from storage.commit.deletions import Deletions
 from storage.engine.backlogs import BacklogCount, Tally
 from storage.engine.compaction import _Pruning
 from storage.engine.filter_state import FilterLoss, FilterState
@@ -116,7 +125,61 @@ MUTATIONS = {
     "receipts-do-not-wait-for-their-reader": Mutation(
         replaced(ReportPace, "room", _ample_room), "needless-reset wrong-count", "max_held,receipts"
     ),
+    "max-age-resets-for-a-superseded-message": Mutation(
+        replaced(_Pruning, "_index_all", lambda _: False),
+        "needless-reset false-receipt",
+        "max_age,rules",
+    ),
+    "webhook-at-max-age-skips-its-young-messages": Mutation(
+        source(Sink, "lost", "return True", "self.cursor.skip_to_end(); return False"),
+        "lost",
+        "max_age,webhook",
+    ),
+    "deleted-message-comes-from-memory": Mutation(
+        replaced(Deletions, "note", lambda *_: None),
+        "false-receipt receipt-twice",
+        "receipts,skip,max_age",
+    ),
+    "reader-keeps-a-filter-after-a-change-to-qos-0": Mutation(
+        source(Subscriptions, "finish_downgrades", "with subscriber.paused():", "if True:"),
+        "needless-reset",
+        "slow_clients,qos0",
+    ),
     # ---------------------------------------------------------------------- receipts and events
+    "acknowledgement-overtakes-a-report": Mutation(
+        replaced(DeletionReports, "_left_to", lambda *_: set()),
+        "receipt-twice",
+        "receipts,max_age,slow_clients",
+    ),
+    "limit-overlooks-a-delivery-without-subscription": Mutation(
+        replaced(DeletionReports, "_in_flight_online", {}),
+        "no-receipt",
+        "receipts,max_age,slow_clients",
+    ),
+    "subscribe-that-is-cut-off-has-no-receipt": Mutation(
+        together(
+            source(
+                Subscriptions,
+                "_put_in_force",
+                "op = Subscribe(",
+                "await asyncio.sleep(0.005); op = Subscribe(",  # as long as a group takes
+            ),
+            replaced(Subscriptions, "_logged_in_vain", lambda *_: None),
+        ),
+        "no-receipt",
+        "receipts",
+    ),
+    "receipts-precede-their-reset": Mutation(
+        source(
+            Reports,
+            "start",
+            "for key in REPORTS",
+            "self._is_running = True; self._start(); await self.published()\n"
+            "    for key in REPORTS",
+        ),
+        "receipt-before-event",
+        "events,receipts,kills,operators",
+    ),
     "unsubscribe-forgets-unsent-claims": Mutation(
         together(
             source(Subscriptions, "_unsubscribe", "self._subscriber.give_back()", "pass"),
@@ -172,6 +235,34 @@ MUTATIONS = {
         source(Subscriber, "__init__", "self.window.ahead = 0", "pass"),
         "expired",
         "slow_clients,expiry,kills",
+    ),
+    # ---------------------------------------------------------------------------------- accounts
+    "reader-counts-what-compaction-has-counted": Mutation(
+        source(Compaction, "_count", "if outcome.expired or outcome.superseded:", "if False:"),
+        "wrong-counter",
+        "expiry",
+    ),
+    "acknowledged-message-is-traced-as-lost": Mutation(
+        source(trace, "_recorded", "<= loss.taken_through and", "<= 0 and"),
+        "false-trace",
+        "receipts,slow_clients",
+    ),
+    # ---------------------------------------------------------------------- access and backends
+    "token-never-expires": Mutation(
+        replaced(Connection, "_token_due_s", lambda *_: inf), "still-connected", "logins"
+    ),
+    "deleted-user-stays-connected": Mutation(
+        source(UserFiles, "__init__", "= disconnect", "= lambda _: None"),
+        "still-connected",
+        "logins",
+    ),
+    "burst-passes-the-rate-limit": Mutation(
+        replaced(Throttle, "admits", lambda *_: True), "beyond-rate", "rate_limit"
+    ),
+    "commander-takes-any-receipt": Mutation(
+        source(CommandJournal, "receipt", "(command_id, device)", "(command_id, None)"),
+        "false-outcome",
+        "commander,events,receipts",
     ),
     # ------------------------------------------------------------------------------------ crowds
     "count-takes-one-turn": Mutation(

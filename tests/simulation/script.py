@@ -346,6 +346,8 @@ class Script:
         """A device connects, takes little, leaves, and perhaps starts anew."""
         who = self.device()
         self.add(who, "connect", pace="withholding", window=1)
+        if self.maybe(0.5):  # with QoS 2, its PUBCOMP is then missing
+            self.add(who, "acknowledge", 0.1)
         self.leave(who, 0.1)
         if self.maybe(0.5):
             self.add(who, "connect", clean=True)
@@ -359,7 +361,8 @@ class Script:
         self.chance.choice([self.connect, self.subscribe, self.unsubscribe])(who)
         if self.maybe(0.5):
             self.publish(SENDER, self.within_a_commit())
-        self.add(who, "hang_up", self.within_a_commit())
+        how = self.chance.choice(["closed", "reset"])
+        self.add(who, "hang_up", self.within_a_commit(), how=how)
 
     def stumble(self):
         """A device dies, and does so again while it connects."""

@@ -68,8 +68,9 @@ class _Counters:
 
     def findings(self):
         evidence, answer = self._evidence, self._answer
-        if self._receipts is None and any(one.name[:2] == "$e" for one in evidence.subscriptions):
-            return  # the events that their reader has lost are counted, too
+        readers = (one for one in evidence.subscriptions if one.name.startswith("$events/"))
+        if any(map(self._may_have_lost_events, readers)):
+            return  # those are counted, too
         counted, least, most = Counter(), Counter(), Counter()
         for reason, count in answer.result["dropped"].items():
             counted[COUNTERS.get(reason)] += count
@@ -87,6 +88,15 @@ class _Counters:
                 text += f"it is {least[name]} to {most[name]}"
                 yield Finding("wrong-counter", text, answer.at)
 
+    def _may_have_lost_events(self, subscription):
+        if subscription.name == "$events/#":
+            return self._receipts is None
+        client, fates = subscription.client, self._fates
+        has_attempts = self._time.lowest("max_delivery_attempts") < inf
+        return (
+            has_attempts or fates.causes(client, 0, inf) or fates.backlogs.necessary(client, 0, inf)
+        )
+
     def _least(self, message):
         fates = self._fates
         certain = {
@@ -98,7 +108,7 @@ class _Counters:
             reason = receipt.fields.get("reason")
             if receipt.at > self._answer.since or reason not in COUNTERS:
                 continue
-            is_unread = reason in ("retention", "unsubscribed") or (
+            is_unread = reason == "unsubscribed" or (
                 COUNTERS[reason] == SESSIONS and receipt.fields["client_id"] not in certain
             )
             if not self._evidence.grants(manual.LOWER_BOUNDS if is_unread else None):

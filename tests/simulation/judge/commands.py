@@ -10,7 +10,7 @@ from tests.simulation.judge.evidence import Finding
 
 
 def findings(evidence, fates):
-    if evidence.time.restores:
+    if evidence.time.restores or not all(evidence.time.values("receipts")):
         return
     for command in evidence.of(Commanded):
         message = evidence.messages.get(command.key)

@@ -22,12 +22,11 @@ def watcher(evidence, fates, name):
         if (
             one.name == name
             and one.qos == 2
+            and not one.no_local
             and one.granted < inf == one.changed
             and not evidence.time.restores
         ):
-            is_skipping = fates.backlogs.necessary(one.client, 0, inf) and (
-                "skip" in evidence.time.values("on_history_pruned")
-            )
+            is_skipping = _may_have_skipped(evidence, fates, one)
             is_poisoned = evidence.time.lowest("max_delivery_attempts") < len(
                 evidence.links[one.client]
             )
@@ -37,6 +36,16 @@ def watcher(evidence, fates, name):
             ):
                 return None if is_skipping or is_poisoned else one
     return None
+
+
+def _may_have_skipped(evidence, fates, subscription):
+    client = subscription.client
+    if "skip" not in evidence.time.values("on_history_pruned"):
+        return False
+    if subscription.name != "$events/#":
+        return bool(fates.backlogs.necessary(client, 0, inf))
+    gaps = (one.fields for one in evidence.events if one.fields["event"] == "gap")
+    return any(gap["client_id"] == client for gap in gaps)
 
 
 def findings(evidence, fates):

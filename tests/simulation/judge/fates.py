@@ -157,6 +157,9 @@ class Fates:
     def members(self, group):
         return self.evidence.members(group)
 
+    def _keeps_latest(self, message):
+        return all("keep" in rule for rule in self.time.rules(message.topic, 0, inf))
+
     def _may_overflow(self, message, subscription, links):
         if not subscription.group and all(link.expiry_s for link in links):
             return False
@@ -171,6 +174,9 @@ class Fates:
             if other.sent <= message.routed
             and (other.retain or any(one.client in clients for one in takers))
         ]
+        if not subscription.group and self._keeps_latest(message):
+            # it takes the place of an older one, once the window is full
+            before = [one for one in before if one.topic != message.topic or one.retain]
         count = sum(one.copies + 4 * one.retain for one in before) * 2  # own and shared
         size = sum((one.size + OVERHEAD_BYTES) * one.copies for one in before)
         return count > self.time.lowest("max_queued_messages", default=1000) or size > (

@@ -35,7 +35,10 @@ class _Session:
     def problems(self):
         time, since = self._evidence.time, 0.0
         for link in (one for one in self._evidence.links[self._client] if one.is_accepted):
-            if not link.is_present or time.restores_in(since, link.accepted):
+            # a clean start may have taken effect although its CONNACK was lost
+            starts = self._evidence.links_in(self._client, since, link.opened)
+            is_new = any(one.clean_start and one.opened > since for one in starts)
+            if is_new or not link.is_present or time.restores_in(since, link.accepted):
                 self._open.clear()
                 self._turns.clear()
             self._open = {key: one for key, one in self._open.items() if one.completed == inf}
@@ -82,7 +85,10 @@ class _Session:
 
     def _released_in_turn(self, arrival):
         is_early = arrival.released < arrival.answered and arrival.message not in self._received
-        if is_early and not self._evidence.time.restores_in(arrival.at, arrival.released):
+        if is_early and not (
+            self._evidence.time.restores_in(arrival.at, arrival.released)
+            or self._may_be_gone(arrival, arrival.released)  # the PUBREL frees its packet id
+        ):
             yield "early-pubrel", arrival, "and a PUBREL before its PUBREC"
         if arrival.answered < inf:
             self._received.add(arrival.message)
