@@ -12,11 +12,15 @@ import pytest
 import yaml
 
 from broker_ext.wire import Puback, Publish
+from interop.mqtt5.mqttjs_device import NotInstalled
 from interop.test_mosquitto import printed
 from storage.system.tasks import Tasks
 from tests.broker_ext.access.deployment import TLS, Authority, deployed, users, write
 from tests.broker_ext.bridges.steps import Scripted, bridge, connected, publish
 from tests.broker_ext.sinks.steps import until
+from tests.gateway.brokers import Aedes, Nats
+from tests.gateway.devices import Logger, Meter
+from tests.gateway.uplink import HOST
 
 QUOTA = 100
 
@@ -29,10 +33,10 @@ def certificates(tmp_path, monkeypatch):
     authority.issue("site-7")
 
 
-def gateway(heading, port):
+def gateway(heading, port, host="mqtts://localhost"):
     (options,) = yaml.safe_load(printed(heading, "yaml", 0, 0))["plugins"].values()
     for one in options["bridges"].values():
-        one["addresses"] = [f"mqtts://localhost:{port}"]
+        one["addresses"] = [f"{host}:{port}"]
     return deployed(access={"allow_anonymous": True}, data="gateway", **options)
 
 
@@ -52,6 +56,34 @@ async def test_a_second_amqtt_durable():
         device.publish(b"telemetry/boiler", b"71", retain=True)
         await until(lambda: hub.core.retained.get(b"sites/7/telemetry/boiler"))
         assert hub.core.retained.get(b"sites/7/online").payload == b"1"
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("kind", [Nats, Aedes])
+async def test_the_recipe_for_mosquitto_with_a_broker_without_mqtt_5(kind, tmp_path):
+    try:
+        remote = kind(tmp_path / "remote")
+    except NotInstalled as error:
+        pytest.skip(str(error))
+    tasks = Tasks()
+    await remote.start()
+    try:
+        async with gateway("To Mosquitto", remote.port, f"mqtt://{HOST}") as edge:
+            await connected(edge)
+            device = await edge.login(None)
+            await device.subscribe(b"commands/#")
+            office = Meter(remote.port, b"commands/valve", 2)
+            archive = Logger(remote.port, b"telemetry/boiler")
+            tasks.spawn(office.run())
+            tasks.spawn(archive.run())
+            office.allow(1)
+            assert (await device.next(Publish)).topic == b"commands/valve"
+            await until(lambda: archive.is_subscribed)
+            await publish(edge, b"telemetry/boiler", b"71", qos=2)
+            await until(lambda: archive.numbers == [71])
+    finally:
+        await tasks.cancel()
+        await remote.kill()
 
 
 async def play_aws(remote, taken):

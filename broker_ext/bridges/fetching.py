@@ -80,7 +80,7 @@ class Fetcher:
         """Send a backlog without notes first. A fetch before that cannot know what is older."""
         if self._retained.fetch is not None:
             await self._calm()
-            self._retained.fetch = None
+            self._retained.drop_fetch()
         await self._until(lambda: self._link.has_sent_backlog)
         self._link.parts.notes.done(Todo.DRAIN)
 
@@ -88,6 +88,7 @@ class Fetcher:
         link, retained, subscriptions = self._link, self._retained, self._subscriptions
         if retained.fetch is None:
             await self._calm(also=lambda: link.has_sent_backlog)
+            await self._announce_fetch()
             self.begin_fetch(list(subscriptions.wanted))
         is_whole = await self._calm() and self._may_be_whole
         retained.backlog_has_arrived()
@@ -95,6 +96,11 @@ class Fetcher:
         link.repair()
         await self._unsubscribe()
         await self._retry_refused()
+
+    async def _announce_fetch(self) -> None:
+        """Store that a fetch begins, so that its messages are known after a crash."""
+        self._link.parts.notes.add(Todo.END_FETCH)
+        await self._link.parts.notes.saved()
 
     async def _offer_again(self) -> None:
         """Have what the remote broker may have lost sent again."""
@@ -135,6 +141,7 @@ class Fetcher:
         )
         is_possible = not sender.has_mirrored_in_flight
         if is_possible:
+            await self._announce_fetch()
             await self._ping()  # behind the messages with QoS 0
             self.begin_fetch(list(subscriptions.wanted), no_local=False)
             is_whole = await self._has_fetched() and self._may_be_whole
@@ -170,7 +177,7 @@ class Fetcher:
             pause_s = min(2 * pause_s, pause_s_max)
             self.begin_fetch(list(self._subscriptions.refused))
             await self._calm()
-            self._retained.fetch = None
+            self._retained.drop_fetch()
             if not self._subscriptions.refused:
                 await self._unsubscribe()
 

@@ -46,6 +46,8 @@ class Todo(Enum):
     """It may have values that have never come as messages."""
     FETCH_OWN = "fetch-own"
     """It may have values from this bridge that this store lacks, and that No Local hides."""
+    END_FETCH = "end-fetch"
+    """A fetch has begun, so the remote session may have its messages."""
     DRAIN = "drain"
     """The backlog is of an earlier release or of an import, so its changes may have no note."""
     CHECK_OWN = "check-own"
@@ -159,6 +161,12 @@ class BridgeNotes:
     def save(self) -> None:
         """Store what there is to do, so that the notes are not new at the next start."""
         self._committer.submit(_TODO.put(self._todo, self._prefix), lazy=True)
+
+    async def saved(self) -> None:
+        """Wait until the notes are stored."""
+        is_committed = asyncio.Event()
+        self._committer.after(is_committed.set)
+        await is_committed.wait()
 
     def note_filters(self, is_split: dict[bytes, bool]) -> None:
         """Replace ``remote.is_split``."""

@@ -40,7 +40,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker_ext.bridges.notes import BridgeNotes, Todo, checksum_of
-from broker_ext.bridges.topics import TopicMap
+from broker_ext.bridges.topics import TopicMap, covering
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
@@ -292,7 +292,10 @@ class MirroredRetained:
         options: as they are adapted to the remote broker.
         is_resumed: the remote session may be the one of the last connection.
         """
-        self._cut_fetch = (self.fetch or self._cut_fetch) if is_resumed else None
+        cut = self.fetch or self._cut_fetch
+        if cut is None and Todo.END_FETCH in self._notes:  # this broker has ended during it
+            cut = Fetch(list(covering(options.remote_filters())), {}, has_no_local=True)
+        self._cut_fetch = cut if is_resumed else None
         self.fetch = None
         self._replaced = dict(self._notes.topics)
         self._is_retain_cleared = options.version < 5 and not options.try_private
@@ -316,6 +319,12 @@ class MirroredRetained:
             for topic in (*changed, *on_their_way)
         }
         self.fetch, self._cut_fetch = Fetch(list(filters), ours, no_local), None
+        self._notes.add(Todo.END_FETCH)
+
+    def drop_fetch(self) -> None:
+        """End a fetch without conclusions."""
+        self.fetch = None
+        self._notes.done(Todo.END_FETCH)
 
     def subscribed(self) -> None:
         """Note a SUBACK."""
@@ -348,7 +357,8 @@ class MirroredRetained:
         return bool(would_be_queued and has_copy) or not fetch.is_answered
 
     def _is_hidden(self, value: Entry) -> bool:
-        return self._is_own(value) and not self._fetches_own
+        is_sent = self._is_own(value) and self._topics.is_mirrored(value.topic)
+        return is_sent and not self._fetches_own
 
     def _skips_value(self, packet: Publish, topic: bytes, fetch: Fetch | None) -> bool:
         """fetch: the one that the message is taken to belong to, None = it is a new message."""
@@ -446,7 +456,7 @@ class MirroredRetained:
                 if self._store.get(value.topic) is value:
                     self.publish(value.topic, b"")
         self._note_hidden(fetch)
-        self.fetch = None
+        self.drop_fetch()
         self._notes.done(Todo.COMPARE)
 
     def _note_hidden(self, fetch: Fetch) -> None:

@@ -338,15 +338,19 @@ async def test_a_deletion_that_is_lost_is_sent_again_although_an_earlier_one_has
 
 
 @pytest.mark.promise("P5")
-async def test_a_fetch_that_is_cut_repeats_no_message(remote):
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_fetch_that_is_cut_repeats_no_message(remote, restarts):
     async with gateway(remote, IN) as edge:
         await edge.sleeper(b"device", (b"in/#", 2))
         await retain(edge, 2, **{"in/a": b"1", "in/b": b"2"})
         end = await remote.accept(subscribes=True)
-        end.send(Publish(5, b"in/a", 1, b"1"))
-        await end.next(Pubrec)
-        end.abort()
-        end = await remote.accept(present=True)
+        if restarts:
+            await edge.restart()
+        else:
+            end.send(Publish(5, b"in/a", 1, b"1"))
+            await end.next(Pubrec)
+            end.abort()
+        end = await remote.accept(present=True, subscribes=restarts)
         rest = Publish(13, b"in/a", 1, b"1"), Publish(5, b"in/b", 2, b"2")
         end.send(*rest, Publish(5, b"in/a", 3, b"1"))
         for _ in range(3):

@@ -37,6 +37,9 @@ COUNT_AS_LOST = cite("values count as lost", "bridges", "They count as lost")
 HUB_RESTORED = cite("hub restored", "bridges", "Its values count as the newer ones")
 ONLY_OUT = cite("out only after a restore", "bridges", "A value that only goes out is not fetched")
 HIDDEN = cite("hidden before MQTT 5", "bridges", "hides them from a fetch before MQTT 5")
+LEFT_OVER = cite(
+    "left over", "bridges", "It counts as a new one, so a value may be delivered twice."
+)
 SENT_AGAIN = cite("values sent again", "bridges", "own values are sent again")
 STAYS_HERE = cite("own value stays", "bridges", "was deleted remotely without a queued message")
 NO_SESSION_PRESENT = cite("MQTT 3.1", "bridges", "Nor is any lost session with MQTT 3.1")
@@ -231,10 +234,15 @@ def _why_twice(bridged, message):
     is_split = habits.get("refused_subscribes") == 1 or habits.get("refuses_wide")
     if is_split and habits.get("sends_copies") and "/valve/" in message.topic:
         return OWN_FILTERS
-    has_lost_store = bridged.forgotten is not None
-    if message.retain and (bridged.upsets or has_lost_store or bridged.version == 3):
-        return SENT_AGAIN
-    return _why_not_once(bridged, message)
+    why = _why_value_twice(bridged, message) if message.retain else None
+    return why or _why_not_once(bridged, message)
+
+
+def _why_value_twice(bridged, message):
+    if _is_outbound(message):
+        return SENT_AGAIN if _may_lack_its_session(bridged) or bridged.forgotten else None
+    last = message.arrivals[-1].at
+    return LEFT_OVER if any(message.sent < at < last for at in bridged.uplink.unmarked) else None
 
 
 def _why_not_once(bridged, message):

@@ -116,6 +116,11 @@ class Bridged(Servers):
         is_local = client in bridge_script.AT_EDGE
         return self.world.network.dial(client, self.edge.address if is_local else remote.ADDRESS)
 
+    def ends(self, node, how):
+        super().ends(node, how)
+        if node is self.edge:
+            self.uplink.gateway_ends()
+
     def ask(self, name, **arguments):
         """The judge cannot know the counts of two brokers."""
 

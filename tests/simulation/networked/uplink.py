@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from math import inf
 
 from tests.simulation.facts import Noted
 
 ADDRESS = "uplink", 1883
 PIECE_BYTES = 100
+FETCH_S = 3.0
 LONG_BYTES = 2500
 """A line that is not steady breaks in the middle of a longer packet to the gateway."""
 KINDS = (
@@ -105,6 +107,7 @@ class Uplink:
     is_steady: see ``LONG_BYTES``.
     busy_s: when it last carried anything but a ping.
     subscribes: how many SUBSCRIBE packets it has seen.
+    unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
     connacks: the time and the Session Present of each CONNACK that accepts, and whether it arrived.
     """
 
@@ -114,6 +117,9 @@ class Uplink:
         self.is_steady = is_steady
         self.busy_s = 0.0
         self.subscribes = 0
+        self.unmarked = []
+        self._subscribed_s = -inf
+        self._is_fetch_unknown = self._has_gateway_ended = False
         self.connacks = []
         self._hub_address = hub_address
         self._sides = []
@@ -142,8 +148,8 @@ class Uplink:
         if kind.startswith("PING"):
             return True
         self.busy_s = self.world.loop.time()
-        self.subscribes += kind == "SUBSCRIBE"
         is_lost = self._trap is not None and self._trap[0] == kind
+        self._follow_fetch(sender, kind, packet[0], is_lost=is_lost)
         if kind == "CONNACK" and not packet[3]:
             self.connacks.append((facts.tick(), packet[2], not is_lost))
         said = f"{sender} sends {_described(packet)}{', which is lost' * is_lost}"
@@ -156,6 +162,22 @@ class Uplink:
             self.world.reached[f"lost {kind}"] += 1
             self.cut(*self._trap[1:])
         return not is_lost
+
+    def _follow_fetch(self, sender, kind, first, *, is_lost):
+        if kind == "SUBSCRIBE":
+            self.subscribes += 1
+            self._subscribed_s, self._is_fetch_unknown = self.world.loop.time(), True
+        elif kind == "SUBACK" and not is_lost:
+            self._is_fetch_unknown = self._has_gateway_ended
+            self._has_gateway_ended = False
+        elif (sender, kind, first & 1) == ("hub", "PUBLISH", 1) and self._is_fetch_unknown:
+            self._is_fetch_unknown = False
+            if not first & 8:
+                self.unmarked.append(self.world.facts.tick())
+
+    def gateway_ends(self):
+        if self.world.loop.time() < self._subscribed_s + FETCH_S:
+            self._is_fetch_unknown = self._has_gateway_ended = True
 
     def cut_at(self, kind, down_s):
         """Lose the next packet of a kind, and break."""
