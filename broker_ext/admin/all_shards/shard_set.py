@@ -71,12 +71,12 @@ class ShardSet:
             raise OperationRefused(refusal.code, f"shard {shard}: {refusal}") from None
 
     async def any_up(self) -> int:
-        """Return the first shard that is up, or else one that answers. Raises OperationRefused.
+        """Return the first shard that is up, or else the one with the least lag that answers.
 
         A change goes to a shard that has just answered, because it cannot be sent to another one
-        after a timeout: the first may still carry it out.
+        after a timeout: the first may still carry it out. Raises OperationRefused.
         """
-        answering: list[int] = []
+        lags: dict[int, int] = {}
         missing: dict[int, str] = {}
         for shard, link in enumerate(self._links):
             try:
@@ -86,10 +86,10 @@ class ShardSet:
                 continue
             if report["shards"][shard]["state"] == "up":
                 return shard
-            answering.append(shard)
-        if not answering:
+            lags[shard] = report["shards"][shard]["lag"]
+        if not lags:
             raise _unavailable(missing)
-        return answering[0]
+        return min(lags, key=lags.__getitem__)
 
     async def ask_all(self, name: str, arguments: Mapping[str, Any]) -> Gathered:
         """Carry out an operation on all shards. Raises as ``ask_each``."""

@@ -150,6 +150,12 @@ async def test_health_has_the_checks_of_each_shard_and_names_one_that_is_down(fl
     assert (status, found["shared log", None]) == (503, ("failing", "the log is full"))
 
 
+async def test_on_a_full_log_the_shard_that_has_filled_it_is_not_asked_for_all(fleet):
+    heard = fleet.brokers[0].core.shard.heard
+    heard[:] = [one._replace(state="stalled", lag=0 if one.number else 500) for one in heard]
+    assert (await fleet.ask("publish", topic="t", payload="m"))["shard"] == 1
+
+
 async def test_metrics_have_the_label_of_their_shard(fleet):
     await (await fleet.brokers[2].connect(clean=True)).deliver(b"a", b"1", b"2")
     await fleet.take_down(1)
