@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import replace
 from enum import Enum, auto
@@ -31,10 +31,11 @@ AHEAD_BYTES_MAX: Final = 32 << 20
 SPARE: Final = 16
 """Within one part in so many of a limit, everything that no consumer needs is deleted at once."""
 RETURNING_MIN: Final = 64
+RETURNING_FILTERS_MIN: Final = 1024
 RETURN_S_MAX: Final = 120.0
-"""While so many sessions catch up, old blocks and their index are left alone, for so long at most.
-The sessions free them bit by bit, and afterwards most are deleted whole. Besides, live messages
-share their commits with this work."""
+"""While so many sessions catch up, or some with so many filters, old blocks and their index are
+left alone, for so long at most. The sessions free them bit by bit, and afterwards most are deleted
+whole. Besides, live messages share their commits with this work."""
 
 
 class Admission(Enum):
@@ -81,9 +82,9 @@ class Compaction:
         ahead_bytes = max(min(bytes_max or math.inf, AHEAD_BYTES_MAX), STEP_BYTES_MIN)
         committer.pace(Pace(wake, STEP_BYTES_MIN, ahead_bytes))
 
-    def note_lagging(self, sessions: int) -> None:
-        """Note how many online sessions catch up now. See RETURNING_MIN."""
-        if sessions < RETURNING_MIN:
+    def note_lagging(self, subscriptions: Collection[int]) -> None:
+        """Note how many subscriptions each online session has that catches up now."""
+        if len(subscriptions) < RETURNING_MIN and sum(subscriptions) < RETURNING_FILTERS_MIN:
             self._return_ends_s = None
         elif self._return_ends_s is None:
             self._return_ends_s = self._committer.clock.monotonic() + RETURN_S_MAX

@@ -30,8 +30,8 @@ class Sessions(Protocol):
         """The client ids of the online sessions."""
         ...
 
-    def lagging(self) -> list[int]:
-        """Return the consumer ids of the online sessions that have not come to the head."""
+    def lagging(self) -> dict[int, int]:
+        """Return consumer id -> subscriptions of the online sessions that are behind the head."""
         ...
 
     def paused(self) -> list[int]:

@@ -97,7 +97,7 @@ class Retention:
 
     def _note_lagging(self) -> None:
         self._recount_s = self._committer.clock.monotonic() + RECOUNT_S
-        self.compaction.note_lagging(len(self._consumers.sessions.lagging()))
+        self.compaction.note_lagging(self._consumers.sessions.lagging().values())
 
     async def _compact(self) -> LogState | None:
         """Returns the state of the history afterwards, None = the store cannot delete now."""

@@ -163,12 +163,13 @@ class Registry:
         for session in self.owners.values():
             session.checkpoint()
 
-    def lagging(self) -> list[int]:
-        """Return the consumer ids of the online sessions that have not come to the head."""
-        sessions = self.owners.values()
-        return [
-            one.consumer_id for one in sessions if one.durable and not one.subscriber.cursor.live
-        ]
+    def lagging(self) -> dict[int, int]:
+        """Return consumer id -> subscriptions of the online sessions that are behind the head."""
+        return {
+            one.consumer_id: len(one.subscriber.subscriptions)
+            for one in self.owners.values()
+            if one.durable and not one.subscriber.cursor.live
+        }
 
     def paused(self) -> list[int]:
         """Return the consumer ids of the online sessions with a subscription that is denied."""

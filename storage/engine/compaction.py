@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from math import ceil
 from typing import Final
 from zlib import crc32
@@ -74,6 +74,10 @@ def prune(txn: WriteTxn, history: WriterState, op: Prune) -> Pruned:
     dropped = len(pruning.expired), len(pruning.superseded), pruning.forced
     lost = tuple(losses.extend(txn, one) for one in pruning.skippers.lost.values())
     return Pruned(ends.floor, pruning.removal.blocks, more, *dropped, lost, stale)
+
+
+def _among(positions: Sequence[int], matches: Matches) -> set[int]:
+    return set(positions).intersection(chain(*matches.values())) if positions else set()
 
 
 def _reasons(expired: set[int], superseded: set[int]) -> dict[int, str]:
@@ -198,7 +202,7 @@ class _Pruning:
         }
         reasons = dict.fromkeys(going, "retention") | _reasons(expired, superseded)
         self.reports.forced(block, reasons)
-        queued = removal.needed(block, removal.ahead(block, matches)) & going
+        queued = removal.queued(block, removal.ahead(block, matches)) & going
         lost = {at for at in queued - expired - superseded if block.qos(at)}
         self.expired += self._without_receipts(block, queued & expired)
         self.superseded += self._without_receipts(block, queued & superseded)
@@ -272,8 +276,10 @@ class _Pruning:
         return []
 
     def _release_unneeded(self, filter_state: FilterState, limit: int) -> Sequence[int]:
+        if limit <= 0 or not (filter_state.dropped_through or filter_state.has_qos0):
+            return ()
         with self.removal.repairing(filter_state):
-            if limit > 0 and (offsets := self.removal.unneeded.indexed(filter_state, limit)):
+            if offsets := self.removal.unneeded.indexed(filter_state, limit):
                 indexed = FilterIndex(self._txn, filter_state)
                 indexed.remove(offsets)
                 indexed.save()
@@ -449,7 +455,7 @@ class _Pruning:
         if is_new and kept:
             self._supersede(block, kept)
         if cleans:
-            kept = self._owed(block, removal.needed(block, ahead), in_flight)
+            kept = self._owed(block, ahead, in_flight)
         if is_new and kept:
             self.reports.watch(block, self._op.now_ms)
         if is_new and ahead:
@@ -475,15 +481,19 @@ class _Pruning:
         for (topic, qos), offset in newest.items():
             self._to_revisit += self.removal.latest.note(topic, offset, qos)
 
-    def _owed(self, block: Block, needed: set[int], in_flight: set[int]) -> set[int]:
-        """Return the entries that stay: needed ones that are not stale, and those in flight."""
-        owed = needed
+    def _owed(self, block: Block, ahead: Matches, in_flight: set[int]) -> set[int]:
+        """Return the entries that stay: needed ones that are not stale, and those in flight.
+
+        An own entry under No Local stays if it supersedes others: they would be owed again.
+        """
+        queued = self.removal.queued(block, ahead)
+        owed = needed = queued | _among(block.replaceable(), ahead)
         if needed:
             now_ms = self._op.now_ms
             expired = {at for at, ms in block.deadlines().items() if ms <= now_ms} & needed
             superseded = self._superseded(block, needed - expired)
-            self.expired += self._without_receipts(block, expired - in_flight)
-            self.superseded += self._without_receipts(block, superseded - in_flight)
+            self.expired += self._without_receipts(block, (expired & queued) - in_flight)
+            self.superseded += self._without_receipts(block, (superseded & queued) - in_flight)
             self.reports.end(block, _reasons(expired, superseded), staying=in_flight)
             owed = needed - expired - superseded
         for at in sorted(in_flight - owed):

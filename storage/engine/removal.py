@@ -114,22 +114,17 @@ class Removal:
             self._own_entries[filter_state] = filter_state.own_entries(self._txn)
         return self._own_entries[filter_state]
 
-    def needed(self, block: Block, ahead: Matches) -> set[int]:
-        """Return the entries that a subscriber needs, of those that are ``ahead`` of one.
-
-        An own entry stays if it supersedes others: they would be owed again without it.
-        """
+    def queued(self, block: Block, ahead: Matches) -> set[int]:
+        """Return the entries that a subscriber has queued, of those that are ``ahead`` of one."""
         found: set[int] = set()
         for filter_state, positions in ahead.items():
             own = self.own_entries(filter_state)
             if own is None or not (client_id := client_id_of(self._txn, own.consumer_id)):
                 found.update(positions)
                 continue
-            offsets, replaceable = block.offsets, set(block.replaceable())
+            offsets = block.offsets
             found.update(
-                at
-                for at in positions
-                if offsets[at] > own.through or block.origin(at) != client_id or at in replaceable
+                at for at in positions if offsets[at] > own.through or block.origin(at) != client_id
             )
         return found
 

@@ -90,8 +90,9 @@ async def test_a_retained_message_is_not_acknowledged_while_its_write_fails(back
 
 
 @pytest.mark.parametrize("ending", ["caught up", "too long", "near the limit"])
-async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypatch, ending):
-    monkeypatch.setattr(compaction, "RETURNING_MIN", 1)
+@pytest.mark.parametrize("many", ["RETURNING_MIN", "RETURNING_FILTERS_MIN"])
+async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypatch, ending, many):
+    monkeypatch.setattr(compaction, many, 1)
     monkeypatch.setattr(subscriber, "AHEAD_MIN", 1)
     async with running(backend, max_inflight=2) as broker:
         await broker.sleeper(b"slow", b"a")
