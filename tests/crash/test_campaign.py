@@ -14,8 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.campaign import Kind, run
+from broker_ext.wire import Publish
+from tests.crash.campaign import Campaign, Kind, run
+from tests.crash.clients import END
 from tests.crash.points import POINTS, arm
+from tests.simulation.facts import Got, Stored
+from tests.simulation.judge import judge
 
 pytestmark = pytest.mark.campaign
 
@@ -62,6 +66,30 @@ async def campaign(
     assert not verdict.wrong, told
     assert verdict.counts["deaths"] >= kills, told
     assert verdict.counts["owed"] > 10 * kills, f"too little happened to judge by: {told}"
+
+
+async def test_falsified_facts_of_a_real_run_are_found(tmp_path: Path) -> None:
+    once = Campaign(tmp_path, "sqlite", seed=1, kills=1)
+    assert not (await once.run()).wrong
+
+    def rules(falsify):
+        return {finding.rule for finding in judge([*map(falsify, once.facts)])}
+
+    def marker_as(payload):
+        def falsify(fact):
+            is_publish = type(fact) is Got and type(fact.packet) is Publish
+            if is_publish and fact.packet.topic == END.encode():
+                return fact._replace(packet=fact.packet._replace(payload=payload))
+            return fact
+
+        return falsify
+
+    def without_subscriptions(fact):
+        return fact._replace(subscriptions={}) if type(fact) is Stored else fact
+
+    assert rules(marker_as(b"")) == {"lost"}
+    assert rules(marker_as(b"unheard-of")) == {"lost", "never-published"}
+    assert rules(without_subscriptions) == {"wrong-record"}
 
 
 def test_a_crash_point_that_is_not_known_is_an_error() -> None:

@@ -222,6 +222,8 @@ BROKEN = {
     "early-pubrel": ["send q2; arrive q2; release q2; connect sub absent clean"],
     "out-of-order": [
         "send a; send b; deliver b; deliver a",
+        "send old; send a; subscribe state; deliver old retained; deliver a",
+        "send old; subscribe state; send a; deliver a; deliver old retained",
         "backup; restore; connect sub; send a; send b; deliver b; deliver a",
         "send a unanswered; send b; deliver b; connect pub; send a; deliver a",
         "connect pub will1; connect pub will2; restart; connect sub; deliver will2; deliver will1",
@@ -257,6 +259,7 @@ BROKEN = {
         "send commit; stored pub",
         "send commit completed; stored pub commit",
     ],
+    "false-retain": ["subscribe state; send old; deliver old retained; deliver old"],
     "lost-retained": ["send old; retains"],
     "wrong-retained": ["send old; send new; retains old", "send old; send clear; retains old"],
 }

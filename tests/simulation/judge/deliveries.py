@@ -13,6 +13,8 @@ from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.timeline import GRACE_S
 
 OF_SESSIONS = {manual.SESSION_RESET, manual.SESSION_EXPIRED, manual.SESSION_ENDED}
+TRANSIT_S = 0.3
+"""Without trouble, a client reads a packet within this."""
 
 
 def findings(evidence, fates):
@@ -243,7 +245,8 @@ def _wrong(evidence, fates, arrival):
         )
         if not min(message.qos, *granted) <= packet.qos <= message.qos:
             yield "wrong-qos", f"with QoS {packet.qos}"
-    written = link.opened if link.spans("deaf") else max(link.opened, arrival.at - GRACE_S)
+    late_s = GRACE_S if time.has_trouble(arrival.at - GRACE_S, arrival.at) else TRANSIT_S
+    written = link.opened if link.spans("deaf") else max(link.opened, arrival.at - late_s)
     if not packet.dup and message.routed + evidence.lifetime_s(message)[1] < written - 0.01:
         yield "expired", "which had expired"
 

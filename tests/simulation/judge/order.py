@@ -1,12 +1,14 @@
-"""P6: messages with QoS 1 or 2 first arrive in the order in which the broker took them."""
+"""P6: messages first arrive in the order in which the broker took them."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from math import inf
 
 from tests.simulation.judge import manual
 from tests.simulation.judge.evidence import Finding
+from tests.simulation.judge.timeline import GRACE_S
 
 COMPARED = 9
 """A message is compared with so many that came before it."""
@@ -14,14 +16,17 @@ COMPARED = 9
 
 def findings(evidence, fates):
     firsts = {client: list(_first_arrivals(evidence, fates, client)) for client in evidence.links}
-    for arrivals in firsts.values():
+    for client, arrivals in firsts.items():
         yield from _as_published(arrivals)
+        for link in evidence.links[client]:
+            yield from _qos0_in_its_place(evidence, link, arrivals)
+            yield from _retained_in_their_place(evidence, link, arrivals)
     if any(evidence.time.values("shards")):
         yield from _same_for_all(firsts)
 
 
 def _first_arrivals(evidence, fates, client):
-    """Yield those that have a certain place in the order."""
+    """Yield those with QoS 1 or 2 that have a certain place in the order."""
     seen = set()
     for arrival in (one for link in evidence.links[client] for one in link.arrivals):
         message = arrival.message
@@ -67,6 +72,45 @@ def _is_before(message, other):
         return True
     is_behind = other.link in (message.link, message.last_link) and other.sent > message.sent
     return is_behind and message.accepted < inf and not other.is_will
+
+
+def _qos0_in_its_place(evidence, link, firsts):
+    """QoS 0 overtakes only when the disk or the subscriber is stalled."""
+    time = evidence.time
+    if time.is_slow or link.spans("withholding", "deaf") or time.lowest("max_queued_bytes") < inf:
+        return
+    for early in link.arrivals:
+        message = early.message
+        if message is None or early.packet.qos or early.packet.retain or message.is_will:
+            continue
+        if time.has_trouble(message.sent - GRACE_S, early.at) or evidence.shared(
+            link.client, message
+        ):
+            continue
+        for late in firsts:
+            if late.link is link and late.at > early.at and _is_before(late.message, message):
+                yield _finding(late, early, "")
+                return
+
+
+def _retained_in_their_place(evidence, link, firsts):
+    """They come after the backlog of their SUBSCRIBE, and before later messages."""
+    for arrival in link.arrivals if not evidence.time.restores else ():
+        message, packet = arrival.message, arrival.packet
+        if message is None or not packet.retain or packet.dup or message.is_will:
+            continue
+        asked = evidence.subscriptions_of(link.client, 0, arrival.at)
+        causes = [one for one in asked if one.granted > message.sent and one.takes(message)]
+        if not causes:
+            text = f"{link} got {message} with RETAIN, and it is newer than the SUBSCRIBE"
+            yield Finding("false-retain", text, arrival.at, link.client, message)
+            return
+        first, last = min(one.asked for one in causes), max(one.granted for one in causes)
+        index = bisect_left(firsts, arrival.at, key=lambda one: one.at)
+        if packet.qos and index and firsts[index - 1].message.sent > last:
+            yield _finding(arrival, firsts[index - 1], ", as a retained message")
+        if packet.qos and index < len(firsts) and firsts[index].message.accepted < first:
+            yield _finding(firsts[index], arrival, ", which is retained")
 
 
 def _same_for_all(firsts):
