@@ -143,6 +143,8 @@ class Client:
         self._unsent = deque()
         self._in_flight = {}
         """Packet id -> the packet that waits for its answer."""
+        self._repeats = deque()
+        """Those of them that this connection has not sent yet."""
         self._last_id = 0
         self._last_packets = None
         self._rejects = 0
@@ -295,9 +297,13 @@ class Client:
 
     def _send_more(self):
         link = self.link
-        while self._unsent and self.is_online:
-            if len(self._in_flight) >= link.limits.get(Property.RECEIVE_MAXIMUM, 65_535):
+        while (self._repeats or self._unsent) and self.is_online:
+            sent = len(self._in_flight) - len(self._repeats)
+            if sent >= link.limits.get(Property.RECEIVE_MAXIMUM, 65_535):
                 return
+            if self._repeats:
+                link.send(self._repeats.popleft())
+                continue
             packet = self._unsent.popleft()(link)
             if packet.packet_id:
                 self._in_flight[packet.packet_id] = packet
@@ -331,10 +337,11 @@ class Client:
         link.limits = connack.properties or Properties(())
         if not connack.session_present:
             self._in_flight.clear()
+        self._repeats.clear()
         for packet_id, packet in list(self._in_flight.items()):
             if type(packet) is Publish:
                 properties = packet.properties if link.version == 5 else None
-                link.send(packet._replace(flags=packet.flags | 8, properties=properties))
+                self._repeats.append(packet._replace(flags=packet.flags | 8, properties=properties))
             elif type(packet) is Pubrel:
                 link.send(packet)
             else:
