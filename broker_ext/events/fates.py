@@ -18,6 +18,7 @@ from typing import Final
 
 from broker_ext.delivery.ledger import PAST, Command, InFlightMessage
 from broker_ext.delivery.window import Window
+from broker_ext.events.publisher import PREFIX
 from broker_ext.events.receipts import NO_SUBSCRIBER, Receipts
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.wire import Puback, Pubrec, Reason
@@ -99,6 +100,10 @@ class Fates:
             command, in_flight = Command.of(what) if self.has_receipt(what) else None, False
         if command is not None and self.receipts is not None:
             self.receipts.dropped(name, command, reason.name.lower(), in_flight=in_flight, **more)
+        if reason is DropReason.NEVER_ACKNOWLEDGED and self.receipts is not None:
+            entry = what.entry if isinstance(what, InFlightMessage) else what
+            if entry is not None and entry.topic.startswith(PREFIX):
+                self.receipts.publisher.gap(name, reason.name.lower(), 1)  # it may be a receipt
 
     def sent_with_qos0(self, name: bytes, inflight: InFlightMessage) -> None:
         """Note the end of a delivery with AT_MOST_ONCE, which nobody will acknowledge."""

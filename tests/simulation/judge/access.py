@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from math import inf
 
 from tests.simulation.facts import Admitted, Got, TokenExpired, Trouble
@@ -32,6 +33,8 @@ def _ends(evidence, link, at, why):
 def _locked_out(evidence, answer):
     user = answer.arguments["user"]
     until = next((one.at for one in evidence.of(Admitted) if one.at > answer.since), inf)
+    if until < answer.at:
+        return
     for link in evidence.links[user]:
         if link.has_token or link.left < answer.at:
             continue
@@ -44,12 +47,14 @@ def _locked_out(evidence, answer):
 
 
 def _within_rate(evidence, link):
-    """No message is acknowledged sooner than the limit lets it pass."""
+    """No message is acknowledged sooner than the limit lets it pass, also on the next links."""
     time = evidence.time
     rate = time.rate()
-    if rate == inf or link.has_token:
+    if rate == inf:
         return
-    answers = (fact for fact in link.packets if type(fact) is Got)
+    links = [one for one in evidence.links[link.client] if one.opened >= link.opened]
+    links = takewhile(lambda one: not one.has_token, links)
+    answers = (fact for one in links for fact in one.packets if type(fact) is Got)
     answered = [fact.at for fact in answers if type(fact.packet).__name__ in ("Puback", "Pubrec")]
     stops = (one.at for one in evidence.of(Trouble) if one.what.endswith("is stopped"))  # a shard
     ends = [time.next_down(link.opened), *(at for at in stops if at > link.opened)]
@@ -57,6 +62,6 @@ def _within_rate(evidence, link):
     for earlier, at in enumerate(answered):
         evidence.reached["throttled"] += earlier > rate * BURST_S
         if at < lifted and earlier > rate * (at - link.opened + BURST_S) + 1:
-            text = f"{link} has {earlier + 1} messages accepted, with a limit of {rate} a second"
+            text = f"from {link} on, {earlier + 1} messages are accepted at a limit of {rate}/s"
             yield Finding("beyond-rate", text, at, link.client)
             return

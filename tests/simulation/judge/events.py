@@ -25,25 +25,22 @@ def watcher(evidence, fates, name):
             and not one.no_local
             and one.granted < inf == one.changed
             and not evidence.time.restores
-        ):
-            is_skipping = _may_have_skipped(evidence, fates, one)
-            is_poisoned = evidence.time.lowest("max_delivery_attempts") < len(
-                evidence.links[one.client]
-            )
-            if not (
+            and not (
                 fates.causes(one.client, one.granted, inf)
                 and fates.told(one.client, one.granted, inf)
-            ):
-                return None if is_skipping or is_poisoned else one
+            )
+        ):
+            return None if _may_have_skipped(evidence, fates, one) else one
     return None
 
 
 def _may_have_skipped(evidence, fates, subscription):
-    client = subscription.client
-    if "skip" not in evidence.time.values("on_history_pruned"):
-        return False
-    if subscription.name != "$events/#":
-        return bool(fates.backlogs.necessary(client, 0, inf))
+    client, time = subscription.client, evidence.time
+    may_skip = time.lowest("max_delivery_attempts") < len(evidence.links[client]) or (
+        "skip" in time.values("on_history_pruned") and fates.backlogs.necessary(client, 0, inf)
+    )
+    if not (may_skip and subscription.name == "$events/#" and all(time.values("receipts"))):
+        return bool(may_skip)
     gaps = (one.fields for one in evidence.events if one.fields["event"] == "gap")
     return any(gap["client_id"] == client for gap in gaps)
 

@@ -72,7 +72,7 @@ def _why_present(evidence, fates, earlier, link):
     told = _unconfirmed(evidence, earlier)
     if told is None or _is_new_and_stored(fates, told, link):
         return "needless-reset", f"is reset ({link.resume or 'no reason'}) without a cause"
-    if _publisher_reports(evidence, told) >= PUBLISHER_REPORTS:
+    if _publisher_reports(evidence, told, link.opened) >= PUBLISHER_REPORTS:
         return "reset-for-ever", f"is told of one reset for the {len(told) + 1}th time"
     evidence.grants(manual.RESET_REPEATED)
     return "", ""
@@ -109,15 +109,16 @@ def _has_read_connack(evidence, link):
     return by < link.left and not evidence.time.has_trouble(answered, by)
 
 
-def _publisher_reports(evidence, told):
+def _publisher_reports(evidence, told, until):
     client, since = told[0].client, told[-1].opened
     if any(one.client == client and one.asked > since for one in evidence.subscriptions):
         return 0
     before = [one for one in evidence.links[client] if one.opened < since]
     if before and not before[-1].is_accepted:  # it may have subscribed behind a lost CONNACK
         return 0
+    meanwhile = (one for one in evidence.links[client] if since <= one.opened < until)
     if evidence.time.has_trouble(since, told[0].gone) or any(
-        one.last_expiry_s < 60 for one in told
+        one.last_expiry_s < 60 or (one.clean_start and not one.is_accepted) for one in meanwhile
     ):
         return 0
     if any(answer.name == "forget" and answer.at > since for answer in evidence.answers):
