@@ -27,6 +27,7 @@ _TITLES: Final = {
     "per_s": "deliveries a second",
     "cpu_us": "CPU a delivery, µs",
     "p50_ms": "median latency, ms",
+    "p90_ms": "90th percentile, ms",
     "p99_ms": "99th percentile, ms",
     "compacted_cpu_us": "CPU a delivery with the compaction afterwards, µs",
     "start_s": "start of the broker, s",

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import statistics
 import tempfile
 import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +24,8 @@ UNACKNOWLEDGED_MAX: Final = 400
 IDLE_S: Final = 3.0
 IDLE_SHARE: Final = 0.03
 """Compaction is over when the broker has used less than this share of a core for so long."""
+LIVE_PER_S: Final = 25
+"""Messages between two clients that are online all the time."""
 
 
 def measure(kind: Kind, devices: int) -> dict[str, float]:
@@ -53,6 +59,47 @@ def _queue_commands(fleet: Fleet, devices: int) -> None:
     backend.leave()
 
 
+def _send_live(port: int, parent: Connection) -> None:
+    """Publish at a steady rate until the parent says stop, and answer with the latencies."""
+    with closing(Fleet(port)) as fleet:
+        fleet.connect("watcher", 1, "live")
+        (sensor,) = fleet.connect("sensor", 1)
+        latencies_s: list[float] = []
+        fleet.on_message = lambda _, sent_s: latencies_s.append(time.monotonic() - sent_s)
+        parent.send(None)
+        began_s = time.monotonic()
+        while not parent.poll() or fleet.published < 2:
+            if fleet.published <= (time.monotonic() - began_s) * LIVE_PER_S:
+                sensor.publish(b"live")
+            fleet.poll(0.01)
+        fleet.drain()
+        parent.send(latencies_s)
+
+
+@contextmanager
+def _live_traffic(port: int) -> Iterator[list[float]]:
+    """Yield a list that gets the latencies of live messages at the end. Raises Lost.
+
+    They have a process of their own, because the fleet keeps this one busy.
+    """
+    ours, theirs = multiprocessing.Pipe()
+    process = multiprocessing.get_context("fork").Process(target=_send_live, args=(port, theirs))
+    process.start()
+    theirs.close()
+    latencies_s: list[float] = []
+    try:
+        ours.recv()
+        yield latencies_s
+        ours.send(None)
+        latencies_s += ours.recv()
+    except (EOFError, BrokenPipeError):
+        raise Lost("live messages did not arrive") from None
+    finally:
+        ours.close()
+        process.kill()
+        process.join()
+
+
 def _return_at_once(broker: Broker, fleet: Fleet, devices: int) -> dict[str, float]:
     """Connect all devices, and wait until they have their messages."""
     last_sent_s = [0.0] * devices
@@ -63,15 +110,16 @@ def _return_at_once(broker: Broker, fleet: Fleet, devices: int) -> dict[str, flo
         last_sent_s[device] = sent_s
 
     fleet.on_message = check_order
-    cpu_s, began_s = broker.cpu_s(), time.monotonic()
-    # all sockets first: a broker that already delivers would let its listen backlog overflow
-    sockets = [fleet.dial() for _ in range(devices)]
-    for n, dialled in enumerate(sockets):
-        Client(fleet, f"device{n}", dialled=dialled)
-    fleet.until(lambda: not fleet.answers_due)
-    connected_s = time.monotonic() - began_s
-    fleet.drain()
-    drained_s = time.monotonic() - began_s
+    with _live_traffic(broker.port) as live_s:
+        cpu_s, began_s = broker.cpu_s(), time.monotonic()
+        # all sockets first: a broker that already delivers would let its listen backlog overflow
+        sockets = [fleet.dial() for _ in range(devices)]
+        for n, dialled in enumerate(sockets):
+            Client(fleet, f"device{n}", dialled=dialled)
+        fleet.until(lambda: not fleet.answers_due)
+        connected_s = time.monotonic() - began_s
+        fleet.drain()
+        drained_s = time.monotonic() - began_s
     if fleet.duplicates:
         raise Lost(f"{broker.kind.name}, outage: {fleet.duplicates} messages arrived twice")
     drained_cpu_s, memory_bytes = broker.cpu_s(), broker.rss()[1]
@@ -83,6 +131,8 @@ def _return_at_once(broker: Broker, fleet: Fleet, devices: int) -> dict[str, flo
         "connected_s": connected_s,
         "drained_s": drained_s,
         "memory_mb": memory_bytes / 1e6,
+        "p50_ms": statistics.median(live_s) * 1e3,
+        "p90_ms": statistics.quantiles(live_s, n=10, method="inclusive")[-1] * 1e3,
     }
 
 
