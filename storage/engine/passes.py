@@ -6,6 +6,7 @@ lowest of these. A block is fetched, checked and decoded once for all. A lone re
 
 Rule 1. A read finds the same entries in any company, only perhaps fewer of them at a time.
 Rule 2. The reads of a pass have equal shares of its limits, so none can starve another.
+Rule 3. A pass often lets the other threads run: a live message changes threads some ten times.
 """
 
 from __future__ import annotations
@@ -27,11 +28,14 @@ from storage.engine.reading import ROW_BYTES, Given, Query, Search, Wanted
 from storage.rows.blocks import PICK_PART
 from storage.rows.kv import ReadTxn
 from storage.rows.meta import Ends, read_ends
+from storage.system.clock import let_threads_run
 
 MEMORY_BYTES_MAX: Final = 8 << 20
 """What the entries of one pass take. Beyond that, each read gets one entry of any size."""
 FETCHED_BYTES_MAX: Final = 128 << 20
 """Blocks that one pass fetches. Those that want a block share its cost."""
+PAUSE_STEPS: Final = 128
+"""Blocks that are given to searches between two pauses: for a fleet, about a millisecond."""
 SHARED_MIN: Final = 16
 """A block of which so many entries are wanted stays decoded for the next passes."""
 EXTEND_MIN: Final = 32
@@ -81,6 +85,7 @@ class _Searches:
         self._waiting: dict[int, list[_Waiting]] = {}
         self._keys: list[int] = []
         """The keys of ``_waiting``, as a heap."""
+        self._since_pause = 0
 
     def go_on(self, number: int, search: _Running, given: Given | None) -> None:
         """Let a search go on to its next block, or its end. given: None = it begins."""
@@ -118,3 +123,7 @@ class _Searches:
                 are_few = block is not None and wanted * PICK_PART < block.count
                 given = block_range, are_few, (len(block_range.raw) + ROW_BYTES) // len(waiting)
             self.go_on(number, search, given)
+            self._since_pause += 1
+            if self._since_pause >= PAUSE_STEPS:
+                self._since_pause = 0
+                let_threads_run()

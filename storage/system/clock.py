@@ -73,6 +73,11 @@ else:
     _uptime_s = time.monotonic
 
 
+def let_threads_run() -> None:
+    """Hand the interpreter to a thread that waits for it, which would else wait for 5 ms."""
+    time.sleep(1e-6)  # a sleep of 0 may be over before that thread is awake
+
+
 @cache
 def _boot_id() -> str:
     try:
