@@ -37,7 +37,7 @@ _CHEAP_GROUP_FIRST: Final = re.compile(rb"\x00\x0a\x00.\x00.\x00[\x1d\x17]", re.
 def _prefers_cheap_group() -> bool:
     """Whether the host's order of groups begins with a cheap one. A ClientHello shows the order."""
     context, sent = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
-    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.check_hostname, context.maximum_version = False, ssl.TLSVersion.TLSv1_2
     with suppress(ssl.SSLError):  # it waits for an answer, or the host forbids TLS 1.2
         context.wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
     return _CHEAP_GROUP_FIRST.search(sent.read(), _RANDOM_ENDS_AT) is not None
