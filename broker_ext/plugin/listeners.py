@@ -350,12 +350,16 @@ class Listeners:
         server: Server = self._amqtt_broker._servers[view.listener]
         is_full = server.semaphore is not None and server.semaphore.locked()
         has_slot = refuse_with is None and not is_full
+        # amqtt's two methods would only count, and make a line each that nobody reads
+        only_counts = server.semaphore is None and not server.logger.isEnabledFor(logging.INFO)
 
         def on_left() -> None:
             nonlocal has_slot
-            if has_slot:
-                has_slot = False
+            if has_slot and only_counts:
+                server.conn_count -= 1
+            elif has_slot:
                 server.release_connection()
+            has_slot = False
             _break_cycle(socket_transport)
 
         hooks = AmqttHooks(self._plugins, self._context, view, on_left)
@@ -363,7 +367,9 @@ class Listeners:
             self._broker.connection_set, transport, hooks, peername=_peername(view)
         )
         hooks.attach(connection)
-        if has_slot:
+        if has_slot and only_counts:
+            server.conn_count += 1
+        elif has_slot:
             run_now(server.acquire_connection())
         elif refuse_with is not None:
             connection.refuse_with = refuse_with

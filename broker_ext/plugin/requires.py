@@ -71,6 +71,8 @@ RELIES_ON: Final[dict[str, tuple[str, ...]]] = {
         "release_connection",
         "instance",
         "semaphore",
+        "conn_count",
+        "logger",
         "max_connections",
     ),
     "Session": ("_init_states", "_on_enter_connected", "_on_enter_disconnected"),
