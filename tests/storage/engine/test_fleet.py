@@ -404,3 +404,24 @@ async def test_a_resume_passes_over_thousands_of_small_new_blocks(db, calls, mon
         await resume(device, after=device * 7 % 200)
         assert calls["scan", Space.HISTORY] <= 3
         assert calls["sift"] < blocks / 5
+
+
+async def test_compaction_leaves_the_index_to_a_returning_fleet_and_then_drops_whole_rows(
+    db, calls, monkeypatch
+):
+    monkeypatch.setattr("storage.engine.compaction.RELEASE_MAX", 2)
+    ids = await devices(db, 8, b"f/%d/x")
+    for _ in range(40):
+        await db.append(*(message(b"f/%d/x" % n) for n in ids))
+    await compact(db)
+    await db.append(*(message(b"f/%d/x" % n) for n in ids))
+    head = (await db.store.log()).head
+    for n in ids[1:]:
+        await db.write(Advance(n, A, head))
+    calls.clear()
+    await compact(db, revisits=False, young_ms=NOW_MS + 1)
+    assert calls["put", Space.FILTER_INDEX] == calls["delete", Space.FILTER_INDEX] == 0
+    await db.write(Advance(ids[0], A, head))
+    await compact(db, topics_max=16)
+    assert calls["put", Space.FILTER_INDEX] == 0
+    assert await stored_bytes(db, Space.FILTER_INDEX) == (await db.store.log()).messages == 0
