@@ -97,6 +97,7 @@ class Script:
             "restore": self.restore,
             "clock": self.set_clock,
             "logins": self.delete_user,
+            "receipts": self.cut_off,
         }.items():
             if self.has(feature):
                 moves[move] = chance.choice([1, 2, 4])
@@ -363,6 +364,15 @@ class Script:
             self.publish(SENDER, self.within_a_commit())
         how = self.chance.choice(["closed", "reset"])
         self.add(who, "hang_up", self.within_a_commit(), how=how)
+
+    def cut_off(self):
+        """A message comes for a new filter while its SUBSCRIBE is saved, and the device is gone."""
+        who, topic = self.device(), f"cmd/new/{len(self.plan.steps)}"
+        filters = [[topic, 1]] + [[GROUPS[0], 1]] * self.maybe(0.5, "groups")
+        self.add(who, "connect")
+        self.add(who, "subscribe", 0.1, filters=filters)
+        self.add(SENDER, "publish", self.within_a_commit(), topic=topic)
+        self.add(who, "hang_up", self.within_a_commit(), how="reset")
 
     def stumble(self):
         """A device dies, and does so again while it connects."""

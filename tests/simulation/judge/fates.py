@@ -115,7 +115,9 @@ class Fates:
             manual.UNSUBSCRIBED: subscription.removed < until
             or (subscription.lowered < until and message.publisher == client),
             manual.LAST_MEMBER: subscription.group
-            and (not subscription.qos or subscription.lowered < until),
+            and (
+                not subscription.qos or subscription.lowered < until or subscription.granted == inf
+            ),
             manual.RETENTION: self.limits_on(message, consumer, until),
             manual.REJECTED: any(one.is_rejected for one in message.arrivals_at(client)),
             manual.FORBIDDEN: any(time.denials(client, message.topic, begin, until)),
