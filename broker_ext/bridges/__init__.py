@@ -14,7 +14,8 @@
     downloads     inbound messages that are too large for this broker, or for the link
     dead_letters  messages that cannot cross
     packet_ids    QoS 2 packet ids that only one of the brokers remembers
-    retained      which retained value both brokers end with
+    retained      which retained values the remote broker lacks
+    remote_values which of its retained values this broker takes, or deletes
     fetching      when the remote retained values are fetched
     topics        local and remote prefixes, and overlapping patterns
 

@@ -261,7 +261,7 @@ class Bridge:
         if not connack.session_present and (left_as or options.clean_start):
             self.parts.notes.add(Todo.RESEND)
             self.parts.notes.add(Todo.COMPARE)
-        if has_loss or not connack.session_present:
+        if has_loss or is_new:
             self.parts.notes.add(Todo.DELIVER_FETCH)
         if is_new:
             self.parts.notes.note_filters({})

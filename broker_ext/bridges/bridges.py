@@ -58,6 +58,7 @@ class Bridges:
             self.bridges.append(bridge)
             await bridge.parts.notes.load(states)
             router.before_retain.append(bridge.parts.retained.will_retain)
+            router.before_retain.append(bridge.parts.remote_values.will_retain)
 
     async def start(self) -> None:
         """Start the bridges."""

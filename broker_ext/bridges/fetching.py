@@ -29,8 +29,8 @@ CALM_S_MAX: Final = 60.0
 """How long to wait for calm. A busy connection never has it."""
 WHOLE_MESSAGES_MAX: Final = 1000
 """By default Mosquitto queues no more for a client, and drops further retained ones in silence."""
-HOLD_S: Final = 3.0
-"""How long the sender may hold messages for a step of the fetch that brings nothing."""
+STEP_S: Final = 3.0
+"""How long a step of a fetch may bring nothing on a busy connection."""
 RETRY_S: Final = (2.0, 300.0)
 """The first and the longest pause before a refused subscription is tried again."""
 
@@ -42,7 +42,7 @@ class Fetcher:
         self._link = link
         self._connection = link.connection
         self._subscriptions = link.subscriptions
-        self._retained = link.parts.retained
+        self._values = link.parts.remote_values
         self._second = asyncio.Event()
         self._messages_before = 0
 
@@ -53,12 +53,12 @@ class Fetcher:
     def begin_fetch(self, filters: list[bytes], *, no_local: bool = True) -> None:
         """Subscribe, and ask for the retained messages."""
         self._messages_before = self._link.receiver.messages
-        self._retained.begin_fetch(filters, self._link.sender.retained_topics(), no_local=no_local)
+        self._values.begin_fetch(filters, self._link.sender.retained_topics(), no_local=no_local)
         self._subscriptions.subscribe(filters, fetches=True, no_local=no_local)
 
     async def run(self) -> None:
         """Do all of it, in order. The end of the connection has to cancel this."""
-        link, retained, subscriptions = self._link, self._retained, self._subscriptions
+        link, values, subscriptions = self._link, self._values, self._subscriptions
         notes = link.parts.notes
         await self._offer_again()
         await link.is_ready.wait()
@@ -70,7 +70,7 @@ class Fetcher:
             await self._drain()
         if subscriptions.wanted:
             await self._fetch()
-        retained.backlog_has_arrived()
+        values.backlog_has_arrived()
         notes.done(Todo.DELIVER_FETCH)
         if not self._may_hide_own or await self._fetch_own():
             notes.done(Todo.FETCH_OWN)
@@ -78,21 +78,21 @@ class Fetcher:
 
     async def _drain(self) -> None:
         """Send a backlog without notes first. A fetch before that cannot know what is older."""
-        if self._retained.fetch is not None:
+        if self._values.fetch is not None:
             await self._calm()
-            self._retained.drop_fetch()
+            self._values.drop_fetch()
         await self._until(lambda: self._link.has_sent_backlog)
         self._link.parts.notes.done(Todo.DRAIN)
 
     async def _fetch(self) -> None:
-        link, retained, subscriptions = self._link, self._retained, self._subscriptions
-        if retained.fetch is None:
+        link, values, subscriptions = self._link, self._values, self._subscriptions
+        if values.fetch is None:
             await self._calm(also=lambda: link.has_sent_backlog)
             await self._announce_fetch()
             self.begin_fetch(list(subscriptions.wanted))
-        is_whole = await self._calm() and self._may_be_whole
-        retained.backlog_has_arrived()
-        await retained.end_fetch(is_whole=is_whole and not self._may_hide_own)
+        is_whole = await self._has_fetched(may_queue=True) and self._may_be_whole
+        values.backlog_has_arrived()
+        await values.end_fetch(is_whole=is_whole and not self._may_hide_own)
         link.repair()
         await self._unsubscribe()
         await self._retry_refused()
@@ -105,12 +105,13 @@ class Fetcher:
     async def _offer_again(self) -> None:
         """Have what the remote broker may have lost sent again."""
         notes, filters = self._link.parts.notes, self._link.options.local_filters()
+        retained = self._link.parts.retained
         if Todo.RESEND_ALL in notes:
-            self._retained.offer_deletions()
-            await self._retained.offer(filters)
+            retained.offer_deletions()
+            await retained.offer(filters)
             notes.done(Todo.RESEND_ALL)
         if Todo.RESEND in notes:
-            await self._retained.offer(filters, mirrored=False)
+            await retained.offer(filters, mirrored=False)
             notes.done(Todo.RESEND)
 
     async def _unsubscribe(self) -> None:
@@ -135,7 +136,7 @@ class Fetcher:
         """Fetch without No Local. Returns False if a message in flight has prevented that."""
         sender, subscriptions = self._link.sender, self._subscriptions
         sender.holds_mirrored = True
-        end_s = self._connection.now_s + HOLD_S
+        end_s = self._connection.now_s + STEP_S
         await self._until(
             lambda: not sender.has_mirrored_in_flight or self._connection.now_s >= end_s
         )
@@ -144,8 +145,8 @@ class Fetcher:
             await self._announce_fetch()
             await self._ping()  # behind the messages with QoS 0
             self.begin_fetch(list(subscriptions.wanted), no_local=False)
-            is_whole = await self._has_fetched() and self._may_be_whole
-            await self._retained.end_fetch(is_whole=is_whole)
+            is_whole = await self._has_fetched(may_queue=False) and self._may_be_whole
+            await self._values.end_fetch(is_whole=is_whole)
             subscriptions.subscribe(list(subscriptions.wanted), fetches=False)
             await self._answered()
         sender.holds_mirrored = False
@@ -153,15 +154,20 @@ class Fetcher:
         await self._retry_refused()
         return is_possible
 
-    async def _has_fetched(self) -> bool:
-        """Wait for calm, but only while further topics come. Returns whether it is calm."""
-        fetch, end_s = self._retained.fetch, self._connection.now_s + CALM_S_MAX
+    async def _has_fetched(self, *, may_queue: bool) -> bool:
+        """Wait for calm, but only while further topics come. Returns whether it is calm.
+
+        may_queue: the values may wait behind a backlog, until one is seen to be a copy.
+        """
+        fetch, end_s = self._values.fetch, self._connection.now_s + CALM_S_MAX
         assert fetch is not None
-        topics = -1
-        while len(fetch.seen) > topics and self._connection.now_s < end_s:
-            topics = len(fetch.seen)
-            if await self._calm(within_s=HOLD_S):
+        while self._connection.now_s < end_s:
+            topics, messages = len(fetch.seen), self._link.receiver.messages
+            if await self._calm(within_s=STEP_S):
                 return True
+            is_only_busy = len(fetch.seen) == topics and self._link.receiver.messages > messages
+            if is_only_busy and (fetch.has_agreed or not may_queue):
+                break
         return False
 
     @property
@@ -177,7 +183,7 @@ class Fetcher:
             pause_s = min(2 * pause_s, pause_s_max)
             self.begin_fetch(list(self._subscriptions.refused))
             await self._calm()
-            self._retained.drop_fetch()
+            self._values.drop_fetch()
             if not self._subscriptions.refused:
                 await self._unsubscribe()
 

@@ -113,7 +113,8 @@ class BridgeLink:
     def start(self, remote: RemoteSession) -> None:
         """Begin to exchange messages. Then run the ``fetcher``."""
         self._remote = remote
-        self.parts.retained.connected(self.options, is_resumed=remote is not RemoteSession.NEW)
+        is_resumed = remote is not RemoteSession.NEW
+        self.parts.remote_values.connected(self.options, is_resumed=is_resumed)
         self._publish_state(CONNECTED)
         if remote is RemoteSession.NEW:
             self.parts.stale_ids.are_void = True
@@ -219,7 +220,7 @@ class BridgeLink:
                 self.receiver.pubrel(packet.packet_id)
             case Suback() | Unsuback():
                 self.subscriptions.answered(packet)
-                self.parts.retained.subscribed()
+                self.parts.remote_values.subscribed()
                 if self._remote is RemoteSession.UNSURE:
                     self.receiver.doubt_earlier_ids()
                 elif self.parts.stale_ids.are_void and type(packet) is Suback:
@@ -280,7 +281,8 @@ class BridgeLink:
         self.sender.check()
         self.session.subscriber.send_more()
         self.repair()
-        self.parts.retained.next_second()
+        if not self.parts.remote_values.awaits_backlog:
+            self.parts.retained.next_second()
         self.fetcher.next_second()
         age_s = self.connection.now_s - self._begun_s
         if age_s >= DOUBT_S and not self.receiver.is_stalled:

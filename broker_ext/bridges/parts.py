@@ -7,6 +7,7 @@ from typing import NamedTuple
 from broker_ext.bridges.downloads import Downloads
 from broker_ext.bridges.notes import BridgeNotes
 from broker_ext.bridges.packet_ids import StaleIds
+from broker_ext.bridges.remote_values import RemoteValues
 from broker_ext.bridges.retained import MirroredRetained
 from broker_ext.bridges.suspects import Suspects
 from broker_ext.bridges.topics import TopicMap
@@ -25,6 +26,7 @@ class BridgeParts(NamedTuple):
     metrics: BridgeMetrics
     notes: BridgeNotes
     retained: MirroredRetained
+    remote_values: RemoteValues
     suspects: Suspects
     stale_ids: StaleIds
     refused: set[int]
@@ -35,7 +37,16 @@ def parts_of(router: Router, options: BridgeOptions) -> BridgeParts:
     """Make the parts of a bridge."""
     topics, notes = TopicMap(options), BridgeNotes(router.committer, options.name)
     retained = MirroredRetained(router, options, topics, notes)
+    remote_values = RemoteValues(router, options, topics, notes, retained)
     downloads = Downloads(options.max_delivery_attempts)
     return BridgeParts(
-        topics, BridgeMetrics(), notes, retained, Suspects(), StaleIds(), set(), downloads
+        topics,
+        BridgeMetrics(),
+        notes,
+        retained,
+        remote_values,
+        Suspects(),
+        StaleIds(),
+        set(),
+        downloads,
     )

@@ -96,7 +96,8 @@ class BridgeReceiver:
         if qos and self.is_stalled:
             return
         if qos < 2 or packet_id not in self._publisher.inbound:
-            if (packet.retain or not packet.payload) and self._parts.retained.skips(packet, topic):
+            may_be_value = packet.retain or not packet.payload
+            if may_be_value and self._parts.remote_values.skips(packet, topic):
                 self._skip(packet)
                 return
             client.metrics.published += 1
@@ -161,7 +162,7 @@ class BridgeReceiver:
 
     def _is_known(self, packet: RefusedPublish, topic: bytes) -> bool:
         """Return whether a retained message was refused before, and is only fetched again."""
-        refused, fetch = self._parts.refused, self._parts.retained.fetch
+        refused, fetch = self._parts.refused, self._parts.remote_values.fetch
         mark = hash((topic, packet.payload, packet.why))
         is_known = mark in refused
         if len(refused) < REFUSED_MAX:

@@ -344,9 +344,18 @@ class Router:
         """
         shared_log = self.log_for(topic)
         if shared_log is None:
-            return self.retained.keep(topic, payload, qos)
+            return self.keep_retained(Entry(0, topic, payload, qos))
         shared_log.retain(Entry(0, topic, payload, qos))
         return bool(payload) or topic in self.retained.messages
+
+    def keep_retained(self, message: Entry) -> bool:
+        """Like ``retain``, but with shards for this shard alone."""
+        _, topic, payload, qos, _, origin, expires_ms, properties = message
+        old = self.retained.get(topic)
+        if payload != (b"" if old is None else old.payload):
+            for note in self.before_retain:
+                note(message)
+        return self.retained.keep(topic, payload, qos, origin, expires_ms, properties)
 
     async def retain_and_wait(self, topic: bytes, payload: bytes, qos: int) -> bool:
         """Like ``retain``, and wait until the change is safe."""
@@ -355,7 +364,7 @@ class Router:
             changes = bool(payload) or topic in self.retained.messages
             await shared_log.retain(Entry(0, topic, payload, qos))
             return changes
-        changes = self.retained.keep(topic, payload, qos)
+        changes = self.keep_retained(Entry(0, topic, payload, qos))
         if changes or self.committer.confirm_ownership():
             await self._committed()
         return changes

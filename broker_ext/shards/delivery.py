@@ -24,7 +24,7 @@ from broker_ext.shards.dates import date_now_ms, expiry_ms
 from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, Contents, LoggedMessage
 from broker_ext.shards.seats import GroupAssignment, SeatTable
-from storage.api import RETAINED
+from storage.api import RETAINED, Entry
 from storage.rows.names import NameCache
 from storage.topics.filters import matches, unshared
 
@@ -159,7 +159,8 @@ class LogDelivery:
                 age_ms=age_ms,
             )
         elif flags & RETAINED:
-            self._router.retained.keep(topic, payload, qos, origin, expires_ms, properties)
+            value = Entry(0, topic, payload, qos, RETAINED, origin, expires_ms, properties)
+            self._router.keep_retained(value)
 
     def _dated(self, message: LoggedMessage, date_ms: int) -> LoggedMessage:
         """Return a group's message with the expiry of rule 5. It may be passed on much later."""

@@ -16,6 +16,7 @@ from broker_ext.bridges import bridge, subscribing
 from broker_ext.bridges.fetching import Fetcher
 from broker_ext.bridges.packet_ids import IdRelease
 from broker_ext.bridges.reading import PacketReader
+from broker_ext.bridges.remote_values import RemoteValues
 from broker_ext.bridges.retained import MirroredRetained
 from broker_ext.bridges.sending import BridgeSender
 from broker_ext.bridges.suspects import Suspects
@@ -315,7 +316,7 @@ MUTATIONS = {
     ),
     "fetch-brings-an-old-value-back": Mutation(
         together(
-            replaced(MirroredRetained, "skips", lambda *_: False),
+            replaced(RemoteValues, "skips", lambda *_: False),
             replaced(MirroredRetained, "repair", lambda *_: None),
         ),
         "retained-differs retained-outdated",

@@ -245,6 +245,15 @@ async def test_connections_that_end_before_their_suback_lose_no_change(remote):
         assert (await (await remote.accept(subscribes=True)).next(Publish)).payload == b"x"
 
 
+async def test_a_value_that_an_operator_deletes_is_deleted_at_the_hub(broker):
+    async with site(broker) as both:
+        await retain(broker, a=b"x")
+        await both.settle()
+        await both.edge.core.router.retain_and_wait(b"a", b"", 0)
+        await both.settle()
+        assert both.values() == [{}, {}]
+
+
 async def test_only_the_newest_deletions_are_remembered(broker, monkeypatch):
     monkeypatch.setattr("broker_ext.bridges.notes.DELETED_MAX", 2)
     async with site(broker) as both:
@@ -283,6 +292,16 @@ async def test_a_new_value_that_a_fetch_has_skipped_is_replaced_at_the_remote_br
         await until(lambda: bridge(edge).metrics.sent)
         pass_time(edge, 1)
         assert (await next_publish(end)).payload == b"ours"
+
+
+async def test_an_answer_to_a_change_during_a_fetch_is_taken(remote):
+    async with gateway(remote, {"pattern": "a", "direction": "both"}) as edge:
+        end = await remote.accept(subscribes=True)
+        await connected(edge)
+        await retain(edge, a=b"asked")
+        end.send(Puback((await end.next(Publish)).packet_id), Publish(3, b"a", 1, b"done"))
+        await end.next(Puback)
+        assert edge.core.retained.get(b"a").payload == b"done"
 
 
 async def test_an_answer_with_the_value_from_before_the_outage_is_taken(remote):
