@@ -25,7 +25,6 @@ from broker_ext.history.record import Record
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
-from broker_ext.routing.rules import Newest
 from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.denials import Denials
@@ -59,6 +58,10 @@ SCHEDULES_FIRST: Final = 100
 SCHEDULES_MAX: Final = 3000
 """A mutation that this many schedules do not catch is not caught."""
 TABLE: Final = Path(__file__).with_name("MUTATIONS.md")
+INTRODUCTION: Final = """\
+Faults that the exploration has to catch. Many show in only a few orders of packets, commits and
+timers, or only in the operations of the store. Others are in `tests/simulation/mutations.py`.
+"""
 
 Patch = Callable[["pytest.MonkeyPatch"], None]
 
@@ -251,11 +254,6 @@ def _table() -> Iterator[Mutation]:
         source(Registry, "_undo", "opened.is_fresh", "False"),
     )
     yield Mutation(
-        "registry: a reset whose CONNACK may be lost is not told again",
-        "reset_that_its_client_never_heard_of",
-        source(Registry, "_durable", "reset=True", "reset=False"),
-    )
-    yield Mutation(
         "session: its end does not seal it",
         "takeover_while_messages_flow",
         source(Session, "end", "client.state = ENDED", "pass"),
@@ -334,16 +332,6 @@ def _table() -> Iterator[Mutation]:
         ),
     )
     yield Mutation(
-        "session: the cursor stays when unsent deliveries are given back",
-        "a_slow_client_with_a_small_window",
-        source(Subscriber, "rewind", "if offset is not None:", "if False:"),
-    )
-    yield Mutation(
-        "session: the cursor passes an entry for which there is no room",
-        "a_slow_client_with_no_send_quota",
-        source(Cursor, "fall_behind", "entry.offset - 1", "entry.offset"),
-    )
-    yield Mutation(
         "wills: the will of a clean end is published",
         "wills_of_two_connections",
         source(Wills, "ended", "if end.publish_will:", "if True:"),
@@ -387,16 +375,6 @@ def _table() -> Iterator[Mutation]:
         "router: who catches up is handed QoS 0 that is logged, too",
         "qos_0_for_an_offline_client",
         source(Router, "_publish_qos0", "not (logged and session.catches_up)", "True"),
-    )
-    yield Mutation(
-        "keep: latest: the last value is passed over, too",
-        "last_values",
-        source(Newest, "supersedes", "> entry.offset", ">= entry.offset"),
-    )
-    yield Mutation(
-        "keep: latest: every topic has it",
-        "last_values",
-        source(Router, "publish", "if route.keeps_latest and", "if"),
     )
     yield from _of_retained_messages()
     yield Mutation(
@@ -503,19 +481,9 @@ def _of_groups() -> Iterator[Mutation]:
         source(Group, "return_delivery", "inflight.begun and inflight.qos == QOS", "False"),
     )
     yield Mutation(
-        "group: what its member did not acknowledge is forgotten",
-        "a_group_with_no_send_quota",
-        source(Group, "return_delivery", "self.unassigned.put(inflight)", "self.settle(inflight)"),
-    )
-    yield Mutation(
         "group: a packet id that goes back stays in its row",
         "the_last_one_here_unsubscribes",
         source(Group, "return_delivery", "self.record.claim(inflight)", "pass"),
-    )
-    yield Mutation(
-        "group: the cursor passes an entry for which nobody has room",
-        "a_group_with_no_send_quota",
-        source(Cursor, "_offer", "self._at = entry.offset - 1", "self._at = entry.offset"),
     )
     yield Mutation(
         "group: it is live while nobody is there",
@@ -601,7 +569,7 @@ def _write() -> None:
             promise, schedules = caught(mutation, monkeypatch)
         print(f"{schedules:5} {mutation.name}: {promise}")  # noqa: T201 - a command
         lines.append(f"{row(mutation)} {promise.replace('|', '/')} |")
-    TABLE.write_text("\n".join(lines) + "\n")
+    TABLE.write_text("\n".join([INTRODUCTION, *lines]) + "\n")
 
 
 if __name__ == "__main__":

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_ext.config.filters import FilterRule
 from broker_ext.config.settings import Settings
 from tests.exploration.clients import (
     disconnect,
@@ -263,17 +262,6 @@ def history_is_lost_under_a_session(world: World) -> None:
     world.link("dev/3", asked("pub/1"), droppable=True)
 
 
-@scenario(faults=1)
-def reset_that_its_client_never_heard_of(world: World) -> None:
-    """A session is reset by a CONNECT whose client leaves: the next one is told."""
-    world.forgets = True
-    world.link("dev/1", subscribe((b"t", 1)), settled(), drop())
-    world.link("pub/1", over("dev/1"), publish(b"t", 1), settled(), disconnect())
-    world.event("history is pruned", lambda w: _link(w, "pub/1").gone, lambda w: w.spawn(w.prune()))
-    world.link("dev/2", until("pruned", lambda w: "pruned" in w.flags), droppable=True)
-    world.link("dev/3", over("dev/2"))
-
-
 @scenario(slow=frozenset({"authenticate"}), settings=Settings(takeover_timeout_s=1.0))
 def the_store_hangs(world: World) -> None:
     """Commits that hang longer than a CONNECT waits."""
@@ -297,20 +285,6 @@ def somebody_else_s_client_id(world: World) -> None:
     world.link("dev/2", user=b"stranger", will=b"t")
     world.link("dev/3", user=b"stranger", clean=True)
     world.link("dev/4", over("dev/2"), over("dev/3"), user=b"owner")
-
-
-@scenario(settings=Settings(max_inflight=1), faults=1)
-def a_slow_client_with_a_small_window(world: World) -> None:
-    world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True)
-    world.link("pub/1", asked("dev/1"), *(publish(b"t", 1 + n % 2) for n in range(5)))
-    world.link("dev/2", until("delivered", lambda w: bool(_link(w, "dev/1").received)))
-
-
-@scenario()
-def a_slow_client_with_no_send_quota(world: World) -> None:
-    """More messages than may be claimed ahead."""
-    world.link("dev/1", subscribe((b"t", 1)), settled(), claims_max=2)
-    world.link("pub/1", asked("dev/1"), *(publish(b"t", 1) for _ in range(6)))
 
 
 @scenario(faults=1)
@@ -416,26 +390,6 @@ def messages_that_expire(world: World) -> None:
     _time_passes(world, 1.1)
 
 
-@scenario(
-    settings=Settings(max_inflight=1, filters=(FilterRule(b"t", keep_latest=True),)), faults=1
-)
-def last_values(world: World) -> None:
-    """Who is behind, or away, gets the last value of one topic and everything of the other."""
-    world.link("dev/1", subscribe((b"t", 2), (b"u", 1)), settled(), droppable=True)
-    world.link(
-        "pub/1",
-        asked("dev/1"),
-        publish(b"t", 1),
-        publish(b"t", 2),
-        publish(b"u", 1),
-        publish(b"t", 1),
-        settled(),
-        publish(b"t", 1),
-        publish(b"u", 1),
-    )
-    world.link("dev/2", until("delivered", lambda w: bool(_link(w, "dev/1").received)))
-
-
 @scenario(faults=1)
 def a_session_of_both_versions(world: World) -> None:
     """3.1.1 and 5 in turn, with QoS 2 both ways."""
@@ -467,15 +421,6 @@ def a_group_whose_members_come_and_go(world: World) -> None:
     world.link("pub/1", subscribed("one/1"), *(publish(b"t", 1 + n % 2) for n in range(5)))
     world.link("one/2", subscribed("one/1"))
     world.link("two/2", until("delivered", lambda w: bool(_link(w, "two/1").received)), drop())
-
-
-@scenario(settings=Settings(max_inflight=1), faults=1)
-def a_group_with_no_send_quota(world: World) -> None:
-    """It lags, reads, and hands on what came back."""
-    world.link("one/1", subscribe((JOBS, 1)), settled(), droppable=True)
-    world.link("two/1", asked("one/1"), subscribe((JOBS, 2)), droppable=True)
-    world.link("pub/1", subscribed("one/1"), *_four(1), *_four(2))
-    world.link("one/2", over("one/1"))
 
 
 @scenario(faults=1)

@@ -26,6 +26,7 @@ from broker_ext.connections.throttle import Throttle
 from broker_ext.delivery.ledger import InFlightMessage
 from broker_ext.events.fates import Fates
 from broker_ext.events.reports import Reports, Room
+from broker_ext.history.cursor import Cursor
 from broker_ext.retention import history_limit, skipping
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.history_limit import HistoryLimit
@@ -88,6 +89,32 @@ async def _skip_if_it_runs(consumers, losses, counted, *more):
 
 
 MUTATIONS = {
+    # ---------------------------------------------------------------------------------- backlogs
+    "cursor-passes-what-has-no-room": Mutation(
+        source(Cursor, "fall_behind", "entry.offset - 1", "entry.offset"), "lost"
+    ),
+    "cursor-stays-when-unsent-go-back": Mutation(
+        source(Subscriber, "rewind", "if offset is not None:", "if False:"), "lost"
+    ),
+    "group-passes-what-has-no-room": Mutation(
+        source(Cursor, "_offer", "self._at = entry.offset - 1", "self._at = entry.offset"),
+        "lost",
+        "groups",
+    ),
+    "group-forgets-the-unacknowledged": Mutation(
+        source(Group, "return_delivery", "self.unassigned.put(inflight)", "self.settle(inflight)"),
+        "lost unfinished not-drained",
+        "groups",
+    ),
+    "latest-supersedes-itself": Mutation(
+        source(Newest, "supersedes", "> entry.offset", ">= entry.offset"), "lost", "rules"
+    ),
+    "every-topic-keeps-the-latest": Mutation(
+        source(Router, "publish", "if route.keeps_latest and", "if"), "lost", "rules"
+    ),
+    "reset-is-told-once": Mutation(
+        source(Registry, "_durable", "reset=True", "reset=False"), "lost"
+    ),
     # ------------------------------------------------------------------------------------ limits
     "removed-webhook-cannot-skip": Mutation(
         replaced(history_limit, "skip", _skip_if_it_runs),
