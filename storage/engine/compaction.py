@@ -205,8 +205,10 @@ class _Pruning:
         queued = removal.queued(block, removal.ahead(block, matches)) & going
         lost = {at for at in queued - expired - superseded if block.qos(at)}
         self.expired += self._without_receipts(block, queued & expired)
-        self.superseded += self._without_receipts(block, queued & superseded)
-        self.forced += len(self._without_receipts(block, lost))
+        # a sink wants every message, so the limit takes a superseded one from it, too
+        of_sinks = {at for at in queued & superseded if self.skippers.sinks_that_need(block, at)}
+        self.superseded += self._without_receipts(block, queued & superseded - of_sinks)
+        self.forced += len(self._without_receipts(block, lost | of_sinks))
         self.skippers.lose(block, lost, superseded, limit, now_ms)
         removal.lose(block, range(count), matches, superseded)
         removal.keep_only(block_range, block, range(count, block.count), matches)

@@ -6,6 +6,7 @@ from math import inf
 
 from tests.simulation.facts import TokenExpired
 from tests.simulation.judge import manual
+from tests.simulation.judge.backlogs import LIMITS
 from tests.simulation.judge.events import watcher
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.timeline import GRACE_S
@@ -58,16 +59,33 @@ def _not_published(evidence, link):
         and not time.has_trouble(link.opened, time.by(link.left))
     ):
         problem = "after its DISCONNECT"
-    elif link.is_accepted and at < link.alive + delay_s - 0.05 and not later:
+    elif link.is_accepted and later and not is_ended_first and _is_in_time(time, link, later[0]):
+        problem = f"although {later[0]} has returned in time"
+    elif (
+        link.is_accepted
+        and at < link.alive + delay_s - 0.05
+        and all(one.opened > at for one in later)
+    ):
         is_deleted = any(answer.name == "forget" for answer in evidence.answers)
-        has_limit = any(
-            time.lowest(name) < inf for name in ("max_held_messages", "max_messages", "max_age")
-        )
+        has_limit = any(time.lowest(name) < inf for name in LIMITS)
         problem = "" if is_deleted or has_limit else "before its delay"
     if problem:
         yield Finding(
             "false-will", f"the will of {link} is published {problem}", at, link.client, will
         )
+
+
+def _is_in_time(time, link, following):
+    """Whether the next connection has certainly come while the will of a link had to wait."""
+    down = time.next_down(link.opened)
+    if following.clean_start or time.has_fault(link.opened, time.by(following.opened)):
+        return False
+    if down > following.accepted:
+        delay_s = min(link.will_delay_s, link.last_expiry_s)
+        return following.is_present and following.accepted < link.alive + delay_s - 0.05
+    up = time.next_up(down)
+    due = min(up + time.lowest("will_recovery_delay", default=10) - 0.2, time.next_down(up))
+    return link.alive == down and up < following.opened and following.accepted < due
 
 
 def _published(evidence, link, witness):
@@ -88,7 +106,7 @@ def _published(evidence, link, witness):
         sentence = manual.WILL_DISCARDED
     elif is_recovered and will.retain:
         sentence = manual.WILL_SUPERSEDED
-    elif link.will_delay_s and later:
+    elif link.will_delay_s and later and not (later[0].clean_start and later[0].is_accepted):
         unanswered = [one for one in later if not one.is_accepted]
         is_replaced = any(one.will is None or one.will.arrivals for one in unanswered)
         is_calm = not time.has_trouble(link.alive, later[-1].will.routed if later[-1].will else inf)
