@@ -11,7 +11,7 @@ Rule 3. A pass often lets the other threads run: a live message changes threads 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from functools import cache, partial
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
@@ -51,7 +51,10 @@ def read(txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks) -> 
     """Answer each query, in their order."""
     searches = _Searches(txn)
     memory_bytes, slice_bytes = MEMORY_BYTES_MAX // len(queries), FETCHED_BYTES_MAX // len(queries)
-    extension = cache(partial(_extension, txn, searches.ends, queries))
+    extension: Callable[[], IndexExtension | None]
+    extension = partial(_extension, txn, searches.ends, queries)
+    if len(queries) >= EXTEND_MIN:  # else there is none, and a cache would cost a lone read 10 us
+        extension = cache(extension)
     for number, query in enumerate(queries):
         search = Search(
             txn,
