@@ -253,13 +253,11 @@ def excuse(shards, finding, evidence):
 
 def _excuse_at_home(shards, finding, client, evidence):
     rule, message = finding.rule, finding.message
-    if rule in _OF_SESSIONS and _has_had(shards, client, [DISK_LOST]):
-        return DEAD_DISK
     is_reset = rule == "false-receipt" and "'session_reset'" in finding.text
-    if (is_reset or rule in _OF_SESSIONS) and any(
-        _is_at_home(shards, one, client) for one in shards.given_up
-    ):
-        return GIVEN_UP
+    needs_gap = rule in ("no-receipt", "late-receipt") and client != WATCHER
+    if (is_reset or rule in _OF_SESSIONS) and not needs_gap:
+        for span in (one for one in shards.given_up if _is_at_home(shards, one, client)):
+            return DEAD_DISK if span.what == DISK_LOST else GIVEN_UP
     if rule == "false-crash" and _has_had(shards, client, ["killed", "disk", "NATS"]):
         return CRASH
     is_clean = not all(link.expiry_s for link in evidence.links[client])
