@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from math import inf
+from zlib import crc32
 
-from tests.simulation.judge import manual, wills
+from broker_ext.wire import Connack, Reason
+from tests.simulation.judge import events, manual, wills
 from tests.simulation.judge.backlogs import SINK
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.fates import Fates
@@ -37,6 +39,7 @@ def findings(shards, evidence):
     fates = Fates(evidence)
     yield from _served(shards, evidence)
     yield from _present_after_giving_up(shards, evidence)
+    yield from _receipts_beside_gaps(evidence, fates)
     yield from _full_log(shards, evidence)
     yield from _wills_over_newer_messages(shards, evidence)
     for subscription in evidence.subscriptions if evidence.time.restores else ():
@@ -62,6 +65,12 @@ def _is_well(shards, client, begin, end):
     )
 
 
+def _is_turned_away(link):
+    """Whether a CONNECT is refused, and not for a limit of its own."""
+    answers = (one.packet for one in link.packets if type(one.packet) is Connack)
+    return any(one.reason not in (0, Reason.QUOTA_EXCEEDED) for one in answers)
+
+
 def _served(shards, evidence):
     """One sick shard harms only its own clients, and a nearly full one still serves them."""
     if evidence.time.lowest("max_connects_per_second") < inf:
@@ -82,7 +91,7 @@ def _served(shards, evidence):
                 for one in shards.spans
                 if one.begin < end and one.end > link.opened
             )
-            is_unserved = (link.is_refused or is_ignored) and not is_ending
+            is_unserved = (_is_turned_away(link) or is_ignored) and not is_ending
             if is_unserved and _is_well(shards, client, link.opened, end):
                 yield Finding("not-served", f"{link} is not accepted", end, client)
 
@@ -97,6 +106,24 @@ def _present_after_giving_up(shards, evidence):
                 if since < link.opened < reset.opened and link.is_present:
                     text = f"{link} resumes on a shard that has missed messages"
                     yield Finding("present-with-gap", text, link.accepted, client)
+
+
+def _receipts_beside_gaps(evidence, fates):
+    """The ``gap`` of a shard stands only for the receipts of that shard's clients."""
+    watcher = events.watcher(evidence, fates, "$events/#")
+    gaps = [one.fields for one in evidence.events if one.fields["event"] == "gap"]
+    of_shards = [one for one in gaps if "shard" in one]
+    if watcher is None or not of_shards or evidence.time.ended == inf:
+        return
+    excused = {one["client_id"] for one in gaps if "shard" not in one and "topic" not in one}
+    for one in of_shards:
+        homes = ((name, crc32(name.encode()) % one["shards"]) for name in evidence.links)
+        excused |= {name for name, home in homes if home == one["shard"]}
+    read = [one for one in evidence.events if one.reader == watcher.client]
+    for finding in events._Receipts(evidence, fates, watcher, read, excused).findings():
+        is_polled = not finding.client and finding.message.publisher in excused
+        if finding.rule == "no-receipt" and not is_polled:
+            yield finding
 
 
 def _full_log(shards, evidence):
