@@ -89,6 +89,8 @@ class RetainedStore:
         self.bytes = 0
         self.on_change: Callable[[Entry], None] | None = None
         """Called with each message that is retained, and with an empty one when it is removed."""
+        self.deletes_through: Callable[[], int] = committer.clock.now_ms
+        """Returns the time up to which expired messages are deleted. A shard goes by its log."""
         self._topics: TopicTree[Entry] = TopicTree()
         self.base = boot << BOOT_BITS
         """The messages of this run of the broker have higher numbers."""
@@ -102,7 +104,7 @@ class RetainedStore:
         after: bytes | None = None
         while page := await store.retained(after, PAGE):
             for message in page:
-                if self._expired(message):
+                if 0 < message.expires_ms <= self.deletes_through():
                     self._delete(message)
                 else:
                     self._set(message, message.size)
@@ -159,10 +161,10 @@ class RetainedStore:
 
     def expire(self) -> bool:
         """Delete expired messages (periodic). Returns whether there may be more."""
-        now_ms = self.committer.clock.now_ms()
+        through_ms = self.deletes_through()
         deadlines = self._deadlines
         for _ in range(EXPIRE_MAX):
-            if not deadlines or deadlines[0][0] > now_ms:
+            if not deadlines or deadlines[0][0] > through_ms:
                 return False
             deadline_ms, topic = heappop(deadlines)
             message = self._topics.values.get(topic)

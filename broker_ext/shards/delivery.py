@@ -8,6 +8,8 @@ Rule 3. While a shard catches up after a start, it delivers nothing with QoS 0: 
 Rule 4. A message of a group that has neither members nor a record here is passed on, also after a
         crash. With QoS 2 no member has had it: it is sent after the commit of its position (P15).
 Rule 5. ``expire_after`` counts from the date of a record, however late the shard reads it.
+Rule 6. An expired retained message is deleted when the log has come to that date. So it takes room
+        for the same records on all shards.
 """
 
 from __future__ import annotations
@@ -59,6 +61,9 @@ class LogDelivery:
         self._table = table
         self._shard_groups = seats
         self._index = index
+        self._read_through_ms = 0
+        """The broker time up to which the log is read."""
+        router.retained.deletes_through = lambda: self._read_through_ms
         self._ahead_through = 0
         """The last record whose messages with QoS 0 were delivered ahead of the position."""
 
@@ -71,6 +76,8 @@ class LogDelivery:
         sends_qos0 = not self.is_replaying and number > self._ahead_through
         turn = number * _SPREAD >> 12
         age_ms = contents.date_ms and max(date_now_ms(self._committer) - contents.date_ms, 0)
+        if contents.date_ms:
+            self.note_read_through(self._committer.clock.now_ms() - age_ms)
         unwanted: list[tuple[bytes, LoggedMessage]] = []
         for message in contents.messages:
             topic, flags = message[0], message[2]
@@ -94,6 +101,10 @@ class LogDelivery:
                 self._take(again, message, unwanted)
         if unwanted:
             self._shard_groups.pass_on(unwanted)
+
+    def note_read_through(self, time_ms: int) -> None:
+        """Apply rule 6."""
+        self._read_through_ms = max(self._read_through_ms, time_ms)
 
     def receivers(self, contents: Contents) -> Iterator[Receiver]:
         """Yield who may get messages with QoS >= 1 of some contents from memory."""
@@ -147,6 +158,8 @@ class LogDelivery:
         qos = flags & QOS_BITS
         if expires_ms:
             expires_ms = expiry_ms(expires_ms, self._committer)
+        if flags & RETAINED:
+            self._make_room(topic, payload, properties)
         if not flags & ONLY_RETAINED and (qos or sends_qos0):
             self._router.publish(
                 topic,
@@ -161,6 +174,12 @@ class LogDelivery:
         elif flags & RETAINED:
             value = Entry(0, topic, payload, qos, RETAINED, origin, expires_ms, properties)
             self._router.keep_retained(value)
+
+    def _make_room(self, topic: bytes, payload: bytes, properties: bytes) -> None:
+        """Delete expired retained messages now, if a new one needs their room (rule 6)."""
+        retained = self._router.retained
+        while not retained.takes(topic, payload, properties) and retained.expire():
+            pass
 
     def _dated(self, message: LoggedMessage, date_ms: int) -> LoggedMessage:
         """Return a group's message with the expiry of rule 5. It may be passed on much later."""

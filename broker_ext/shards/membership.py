@@ -52,6 +52,7 @@ from broker_ext.shards.scrubbing import scrub
 from broker_ext.shards.seats import Seats
 from broker_ext.shards.stream import RESTORE_IT, SharedStream, SharedStreamState
 from broker_ext.shards.subjects import SharedSubjects
+from broker_ext.shards.writer import STUCK_S
 from storage.api import is_client
 from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable, StoreUnusable
 from storage.log.login import Login
@@ -486,6 +487,7 @@ class LogMembership:
         """End the shard if the log is not kept for it any more. Raises StoreUnavailable."""
         at = 0 if self._phase == "lost" else self._reader.at
         was_up, asked_s = self._phase == "up", asyncio.get_running_loop().time()
+        asked_ms = self._broker.clock.now_ms()
         try:
             state = await self._connected.state()
         except StoreUnavailable:
@@ -499,6 +501,8 @@ class LogMembership:
         else:
             self._log, self.watch.given_up, self._looked_s = state, state.given_up, asked_s
             self._reader.note_stored(state.last)
+            if state.last == at:  # records that are on their way are younger, as a rule
+                self._effects.delivery.note_read_through(asked_ms - int(STUCK_S * 1000))
             return
         if not self._reader.is_halted:
             self._end(why)

@@ -39,9 +39,10 @@ from broker_ext.sessions.groups import Group
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
-from broker_ext.shards import backups
+from broker_ext.shards import backups, seats
 from broker_ext.shards.ahead import LookAhead
 from broker_ext.shards.delivery import LogDelivery
+from broker_ext.shards.giving_up import AbsentShards
 from broker_ext.shards.membership import LogMembership
 from broker_ext.shards.pacing import CatchUpPace
 from broker_ext.shards.polls import Polls
@@ -398,6 +399,41 @@ MUTATIONS = {
         "needless-reset",
         "max_held,receipts",
         "shards",
+    ),
+    "expire-after-begins-when-a-shard-reads": Mutation(
+        source(Router, "_deadline", "- age_ms", ""), "expired", "rules,kills", "shards"
+    ),
+    "paused-shard-loses-the-jobs-of-its-members": Mutation(
+        source(seats, "_slots", "if seat == VACATED", "if False"),
+        "lost no-receipt",
+        "groups,pauses,clean_sessions",
+        "shards",
+    ),
+    "expired-retained-message-takes-room-on-some-shards": Mutation(
+        source(LogDelivery, "__init__", "router.retained.deletes_through =", "_ ="),
+        "retained-differs",
+        "retained,expiry,pauses",
+        "shards",
+    ),
+    "empty-shard-starts-on-a-young-log": Mutation(
+        source(LogMembership, "_continue", "is_empty and await", "False and await"),
+        "no-receipt lost",
+        "give_up,receipts",
+        "shards",
+    ),
+    "will-of-a-given-up-shard-replaces-a-newer-message": Mutation(
+        source(
+            LogMembership,
+            "_rejoin",
+            "must_reset = is_given_up",
+            "must_reset = is_given_up and await self._reset_sessions()",
+        ),
+        "will-over-newer",
+        "give_up,retained,wills",
+        "shards",
+    ),
+    "shard-that-fills-the-log-is-not-given-up": Mutation(
+        replaced(AbsentShards, "_give_up_last", _nothing), "log-stays-full", "small_log", "shards"
     ),
     "shards-do-not-ask-for-subscribers": Mutation(
         replaced(Polls, "ask", lambda *_: None), "no-receipt", "receipts", "shards"

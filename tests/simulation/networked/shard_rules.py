@@ -280,7 +280,9 @@ def excuse(shards, finding, evidence):
 
 def _excuse_at_home(shards, finding, client, evidence):
     rule, message = finding.rule, finding.message
-    is_reset = rule == "false-receipt" and "'session_reset'" in finding.text
+    is_reset = rule == "false-receipt" and (
+        "'session_reset'" in finding.text or finding.text.endswith(f"{client} had subscribed")
+    )
     needs_gap = rule in ("no-receipt", "late-receipt") and client != WATCHER
     if (is_reset or rule in _OF_SESSIONS) and not needs_gap:
         for span in (one for one in shards.given_up if _is_at_home(shards, one, client)):
