@@ -43,6 +43,8 @@ class Script:
         )
         if self.has("receipts") and not any(name.startswith("cmd") for name in self.topics):
             self.topics[0] = "cmd/a"
+        if self.maybe(0.7, "rules") and not any(name.startswith("dash") for name in self.topics):
+            self.topics.append("dash/t")
         self.filters = {name: chance.choices(FILTERS[name], k=2) for name in self.topics}
         if has_limit and self.maybe(0.7):  # so that backlogs differ
             self.filters = {name: [name] for name in self.topics}
@@ -103,6 +105,8 @@ class Script:
                 moves[move] = chance.choice([1, 2, 4])
         if self.has("disk_faults") and (self.has("max_age") or self.has("expiry")):
             moves[self.overtake] = 2
+        if self.has("groups") and self.has("clean_sessions"):
+            moves[self.relieve] = 1
         if self.has("max_age"):
             moves[self.outlast] = 3
         if self.has_commander:
@@ -192,6 +196,8 @@ class Script:
             self.publish(SENDER, 0.1, count=chance.choice(self.backlogs))
         if not is_absent and self.maybe(0.5, "no_local"):
             self.publish(self.last, 0.1, count=chance.choice(self.backlogs))
+        if is_absent and self.maybe(0.3):  # so the backlog is certain, and may have expired
+            self.wait(chance.choice([2.5, 6]))
 
     # ------------------------------------------------------------------------------ what is drawn
 
@@ -374,13 +380,26 @@ class Script:
         self.add(SENDER, "publish", self.within_a_commit(), topic=topic)
         self.add(who, "hang_up", self.within_a_commit(), how="reset")
 
+    def relieve(self):
+        """Jobs wait in memory for a slow clean member, and another one joins."""
+        self.topic, self.filter = "cmd/memory", "$share/m/cmd/memory"
+        self.plan.clients["worker"] = {"expiry_s": 0, "window": 1, "pace": "withholding"}
+        self.add("worker", "subscribe", filters=[[self.filter, self.chance.choice([1, 2])]])
+        self.publish(SENDER, 0.1, count=3)
+        self.add(
+            self.device(), "subscribe", filters=[[self.filter, self.subscription_options("$share")]]
+        )
+
     def stumble(self):
         """A device dies, and does so again while it connects."""
         who = self.device()
-        self.add(who, "connect")
+        will = {"topic": f"state/{who}", "qos": 1, "delay_s": 2}
+        self.add(who, "connect", will=self.maybe(0.7) and will)
         self.add(who, "hang_up", 0.1)
         self.add(who, "connect", self.chance.choice([0.1, 1]))
-        self.add(who, "hang_up", self.within_a_commit())
+        self.add(who, "hang_up", self.within_a_commit() + self.within_a_commit())
+        if self.maybe(0.6):
+            self.wait(7)
 
     def sleep(self):
         """All devices leave for longer than their sessions are kept, and then ask for more time."""

@@ -214,6 +214,7 @@ THEMES = (
     ("receipts", "skip", "max_history"),
     ("events", "receipts", "commander", "kills"),
     ("logins", "wills", "slow_clients"),
+    ("rules", "qos0"),
     ("max_age", "webhook"),
     ("max_age", "rules", "receipts"),
     ("max_age", "groups", "receipts", "slow_clients"),

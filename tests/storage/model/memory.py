@@ -625,10 +625,11 @@ class MemoryStore:
                 more = True
                 break
             blocks += 1
-            if self._wanted_by(entry):
+            if names := self._wanted_by(entry):
+                is_of_sink = entry.qos and any(name.startswith(SINK_PREFIX) for name in names)
                 if 0 < entry.expires_ms <= op.now_ms:
                     expired += (entry.offset,)
-                elif entry.flags & LATEST and entry.offset in self._superseded():
+                elif entry.flags & LATEST and entry.offset in self._superseded() and not is_of_sink:
                     superseded += (entry.offset,)
                 else:
                     forced += entry.qos > 0
