@@ -61,6 +61,8 @@ class ShardScript(ServersScript):
 
     def write(self):
         super().write()
+        if self.has("small_log") and self.maybe(0.5):
+            self.pin_log()
         if self.has("split"):
             steps, count = self.plan.steps, self.count
             step = Step(self.pause(), "operator", "split", {"count": count})
@@ -165,12 +167,12 @@ class ShardScript(ServersScript):
 
     def pin_log(self):
         """Messages trickle while a shard is down, until the log is full."""
-        node, seconds = self.home(), self.chance.choice([9, 25])
+        node, seconds = self.home(), self.chance.choice([9, 25, 25])
         if self.maybe(0.3):
             self.add("operator", "disk", node=node, state="NEARLY_FULL", seconds=seconds)
         else:
             self.add("operator", self.chance.choice(["kill", "stop"]), node=node, down_s=seconds)
-        for _ in range(self.chance.choice([10, 25])):
+        for _ in range(self.chance.choice([20, 40])):
             self.add(SENDER, "publish", 0.15, topic=self.topic, qos=self.chance.choice([1, 2]))
         if self.maybe(0.2):
             self.add("operator", "lower_log", node=node + 1)
