@@ -92,7 +92,10 @@ class Fetcher:
             self.begin_fetch(list(subscriptions.wanted))
         is_whole = await self._has_fetched(may_queue=True) and self._may_be_whole
         values.backlog_has_arrived()
-        await values.end_fetch(is_whole=is_whole and not self._may_hide_own)
+        if self._may_hide_own and not subscriptions.refused:
+            values.drop_fetch()
+        else:
+            await values.end_fetch(is_whole=is_whole)
         link.repair()
         await self._unsubscribe()
         await self._retry_refused()
@@ -133,14 +136,14 @@ class Fetcher:
         return is_mirror and options.version == 5 and Todo.FETCH_OWN in self._link.parts.notes
 
     async def _fetch_own(self) -> bool:
-        """Fetch without No Local. Returns False if a message in flight has prevented that."""
+        """Fetch without No Local. Returns False if that is left to the next connection."""
         sender, subscriptions = self._link.sender, self._subscriptions
         sender.holds_mirrored = True
         end_s = self._connection.now_s + STEP_S
         await self._until(
             lambda: not sender.has_mirrored_in_flight or self._connection.now_s >= end_s
         )
-        is_possible = not sender.has_mirrored_in_flight
+        is_possible = not (sender.has_mirrored_in_flight or self._link.receiver.is_stalled)
         if is_possible:
             await self._announce_fetch()
             await self._ping()  # behind the messages with QoS 0

@@ -54,6 +54,7 @@ class Fetch:
     seen: each local topic that has come, and how many of its messages were taken for fetched ones.
     own_seen: how many of these topics had an own value.
     is_answered: the SUBACK has come.
+    is_cut: a message was left with the remote broker, for the next connection.
     has_agreed: a value has come that is here, too.
     """
 
@@ -63,6 +64,7 @@ class Fetch:
     seen: Counter[bytes] = field(default_factory=Counter)
     own_seen: int = 0
     is_answered: bool = False
+    is_cut: bool = False
     has_agreed: bool = False
 
 
@@ -131,6 +133,7 @@ class RemoteValues:
             cut = Fetch(list(covering(options.remote_filters())), {}, has_no_local=True)
         self._cut_fetch = cut if is_resumed else None
         self.fetch = None
+        self._visible = set()
         self._replaced = dict(self._notes.topics)
         self._is_retain_cleared = options.version < 5 and not options.try_private
 
@@ -156,8 +159,14 @@ class RemoteValues:
 
     def drop_fetch(self) -> None:
         """End a fetch without conclusions."""
-        self.fetch = None
-        self._notes.done(Todo.END_FETCH)
+        fetch, self.fetch = self.fetch, None
+        assert fetch is not None
+        is_compared = fetch.has_no_local and Todo.FETCH_OWN in self._notes
+        self._visible = self._visible.union(fetch.seen) if is_compared else set()
+        if fetch.is_cut:
+            self._cut_fetch = fetch
+        else:
+            self._notes.done(Todo.END_FETCH)
 
     def subscribed(self) -> None:
         """Note a SUBACK."""
@@ -286,20 +295,17 @@ class RemoteValues:
         if len(own_gone) <= fetch.own_seen:
             gone += own_gone
         if is_whole and (fetch.seen or len(gone) <= UNWITNESSED_MAX):
-            for value in gone:
-                if self._store.get(value.topic) is value:
-                    self._local.publish(value.topic, b"")
-        self._note_hidden(fetch)
+            self._delete(gone)
+        if not fetch.has_no_local:
+            for topic in fetch.seen.keys() - self._visible:
+                self._local.adopt(topic)  # or the next fetch would delete it
         self.drop_fetch()
         self._notes.done(Todo.COMPARE)
 
-    def _note_hidden(self, fetch: Fetch) -> None:
-        """Own the values that No Local hides, or the next fetch would delete them."""
-        if not fetch.has_no_local:
-            for topic in fetch.seen.keys() - self._visible:
-                self._local.adopt(topic)
-        is_compared = fetch.has_no_local and Todo.FETCH_OWN in self._notes
-        self._visible = set(fetch.seen) if is_compared else set()
+    def _delete(self, values: list[Entry]) -> None:
+        for value in values:
+            if self._store.get(value.topic) is value:
+                self._local.publish(value.topic, b"")
 
     async def _missing(self, fetch: Fetch) -> AsyncIterator[Entry]:
         """Iterate over the values of inbound patterns that a fetch has not brought."""

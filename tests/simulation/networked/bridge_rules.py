@@ -62,14 +62,14 @@ def _is_dead(bridged, message):
 def _is_odd(bridged, message):
     """Whether one of the brokers may refuse a message for what it is."""
     size, habits = message.size + PACKET_OVERHEAD_BYTES, bridged.remote and bridged.remote.habits
+    if message.retain and "max_retained_messages" in bridged.hub_options:
+        return True
     if not _is_outbound(message):
         carried = inf if bridged.uplink.is_steady else LONG_BYTES
         size_max = min(bridged.options.get("max_packet_bytes", inf), carried)
         return size > size_max or "invalid" in message.topic
-    return (
-        size > bridged.bridge.get("max_packet_bytes", inf)
-        or (habits and is_disliked(habits, message.topic, message.size))
-        or (message.retain and "max_retained_messages" in bridged.hub_options)
+    return size > bridged.bridge.get("max_packet_bytes", inf) or (
+        habits and is_disliked(habits, message.topic, message.size)
     )
 
 

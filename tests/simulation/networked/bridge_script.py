@@ -60,6 +60,7 @@ FEATURES = {
     "odd": 0.5,
     "fetches": 0.35,
     "restores": 0.25,
+    "upgrades": 0.15,
     "cuts": 0.7,
     "kills": 0.35,
     "lost_sessions": 0.25,
@@ -78,6 +79,7 @@ class BridgeScript:
             "mirror": self.retain,
             "odd": self.send_odd,
             "fetches": self.cross_a_fetch,
+            "upgrades": self.upgrade,
             "cuts": self.cut,
             "kills": self.kill,
             "lost_sessions": self.lose_session,
@@ -151,6 +153,14 @@ class BridgeScript:
             self.add(who, "publish", chance.choice([0, 0, 0.002]), topic=topic, qos=2, retain=True)
         if chance.random() < 0.3:
             self.add("operator", "cut", 0, at=chance.choice(["PUBLISH", "PUBREC", "SUBACK"]))
+
+    def upgrade(self):
+        """The hub changes a value while the gateway is down, and that returns without notes."""
+        topic, qos = self.chance.choice(STATE["office"]), self.chance.choice([0, 1])
+        self.add("sensor", "publish", topic=STATE["sensor"][0], retain=True)
+        self.add("operator", "settle")
+        self.add("operator", "upgrade")
+        self.add("office", "publish", 0.5, topic=topic, qos=qos, retain=True)
 
     def restore(self):
         """The last round: values change, and then one broker forgets that, or everything."""

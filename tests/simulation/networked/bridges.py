@@ -7,6 +7,8 @@ import errno
 import shutil
 from math import inf
 
+from broker_ext.bridges.notes import NOTES
+from storage.api import DropState
 from storage.encryption.keys import read_keys
 from storage.maintenance.backup import back_up, restore
 from tests.simulation.clients import Client
@@ -59,7 +61,8 @@ class Bridged(Servers):
         "remote: a refused subscription",
         "remote: a repetition without DUP",
         "remote: an invalid packet",
-        *(f"remote: it answers {answer}" for answer in ("hang_up", "disconnect", "a code")),
+        "remote: it hangs up",
+        "remote: it names a reason",
         "remote: a copy for each filter",
         "a download breaks off",
         "a download outlasts ack_timeout",
@@ -191,6 +194,15 @@ class Bridged(Servers):
         """Wait until a SUBSCRIBE of the bridge is on its way to the hub."""
         asked = self.uplink.subscribes
         self.world.loop.run(4, lambda: self.uplink.subscribes > asked)
+
+    def upgrade(self):
+        """Stop the gateway without the notes of its bridge, as an earlier release or an import."""
+        edge = self.edge
+        if edge.is_up:
+            (name,) = edge.options["bridges"]
+            drop = DropState(NOTES + name.encode() + b"/")
+            edge.process.call(lambda: edge.plugin.broker.committer.submit(drop))
+            self.stop(down_s=2)
 
     def back_up(self, node):
         one = self.node_of(node)

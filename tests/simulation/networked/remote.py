@@ -280,7 +280,7 @@ class _Peer(asyncio.Protocol):
 
     def _refuse(self, packet, answer):
         answer = answer if self._is_5 else "hang_up"
-        self._shows(f"it answers {'a code' if type(answer) is int else answer}")
+        self._shows("it hangs up" if answer == "hang_up" else "it names a reason")
         if type(answer) is int:
             self._acknowledge(packet, answer)
             return
