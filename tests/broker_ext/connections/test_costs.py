@@ -1,6 +1,7 @@
 """What connections cost, counted in executed lines of Python."""
 
 import asyncio
+from statistics import median
 
 import pytest
 
@@ -83,11 +84,13 @@ async def test_amqtts_acl_and_sys_plugins_add_little_to_a_message(tmp_path, plug
             await broker.connect(b"device", clean=True)
             device = broker.core.registry.owners[b"device"].peer
             packet = encode(Publish(2, b"f/1", 1, b"x"))
-            with AllSteps() as steps:
-                for _ in range(50):
+            counts = []
+            for _ in range(50):
+                with AllSteps() as steps:
                     device.data_received(packet)
                     await asyncio.sleep(0)
+                counts.append(steps.count)
             assert len(await reader.publishes(50)) == 50
-            return steps.count
+            return median(counts)  # a periodic task may run beside a message
 
     assert await steps_of_messages(plugin) < 1.2 * await steps_of_messages({})

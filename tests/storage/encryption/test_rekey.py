@@ -224,12 +224,12 @@ async def test_a_row_that_does_not_open_is_counted_and_stays_damaged(files: File
     steps = await to_the_end(store)
     assert sum(step.unreadable for step in steps) == 1
     assert await store.store.check() == ["the block of 3 is damaged"]
-    await store.stop()
+    await store.store.close()
     files.keyring = Keyring([NEW])
     store = files.store()
     await store.open()
     assert await store.store.check() == ["the block of 3 is damaged"]
-    await store.stop()
+    await store.store.close()
 
 
 async def test_a_third_key_may_come_before_the_second_one_is_everywhere(files: Files) -> None:
