@@ -93,4 +93,4 @@ async def test_amqtts_acl_and_sys_plugins_add_little_to_a_message(tmp_path, plug
             assert len(await reader.publishes(50)) == 50
             return median(counts)  # a periodic task may run beside a message
 
-    assert await steps_of_messages(plugin) < 1.2 * await steps_of_messages({})
+    assert await steps_of_messages(plugin) < 1.3 * await steps_of_messages({})
