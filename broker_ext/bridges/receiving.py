@@ -87,7 +87,7 @@ class BridgeReceiver:
         if topic is None and not self._parts.topics.receives(packet.topic):
             self._drop(packet)
             return
-        if topic is None or client.router.route(topic) is None:
+        if topic is None or not client.router.allows_name(topic):
             why = "its local topic is empty, reserved, or beyond the limits of this broker"
             self._refuse(RefusedPublish(*packet[:4], Failure.REJECTED, why))
             return

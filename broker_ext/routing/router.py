@@ -92,7 +92,7 @@ class Router:
         self.metrics = metrics
         self.rules = rules
         self.queues_qos0 = queues_qos0
-        self._allows_name = allows_name
+        self.allows_name = allows_name
         self.checks_acl = False
         """Whether topic plugins must be asked about each delivery."""
         self._is_unsaved = False
@@ -209,11 +209,14 @@ class Router:
     # --------------------------------------------------------------------------- routing
 
     def route(self, topic: bytes) -> Route | None:
-        """Return the route of a topic, None = the options do not allow its name."""
+        """Return the route of a topic, None = the options do not allow its name.
+
+        What is in the shared log was allowed when it was acknowledged, perhaps by other options.
+        """
         route = self._routes.get(topic)
         if route is None:
             plain = topic if self.shared_log is None else plain_topic(topic)
-            if not self._allows_name(plain):
+            if self.log_for(topic) is None and not self.allows_name(plain):
                 return None
             route = Route(self.rules.expire_after_ms(plain), self.rules.keeps_latest(plain))
             route.has_receipts = self.has_receipts(topic)

@@ -17,7 +17,7 @@ from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.outgoing import OutgoingRows
 from broker_ext.shards.passed_over import GIVEN_UP, record_losses
 from broker_ext.shards.polls import Polls
-from broker_ext.shards.records import Contents, RecordCodec, RecordHeader
+from broker_ext.shards.records import Contents, RecordCodec, RecordHeader, RetainedLimits
 from broker_ext.shards.seats import SeatTable
 from broker_ext.shards.writer import SharedLogWriter
 from storage.api import RETAINED, Advance, Outcome
@@ -51,7 +51,7 @@ class RecordEffects:
     polls: Polls
     joined: int = 0
     own_through: int = 0
-    retained_limits: dict[int, int] = field(default_factory=dict)
+    retained_limits: dict[int, RetainedLimits] = field(default_factory=dict)
     has_fenced: bool = False
     _own_read: int = 0
     """Like ``own_through``, but it may be a fragment."""
@@ -78,11 +78,18 @@ class RecordEffects:
                 self.on_moved(False)
                 self._take_own(number, header, contents)
 
-    def limit_retained(self, limits: dict[int, int]) -> None:
+    def limit_retained(self, limits: dict[int, RetainedLimits]) -> None:
         """Keep what every shard can keep, so that all have the same retained messages."""
         self.retained_limits = limits
-        own = self.broker.settings.max_retained_bytes
-        self.broker.retained.bytes_max = min(limits.values(), default=own)
+        retained, known = self.broker.retained, limits.values() or [self.own_limits]
+        retained.messages_max = min(one.messages for one in known)
+        retained.bytes_max = min(one.bytes for one in known)
+
+    @property
+    def own_limits(self) -> RetainedLimits:
+        """Those that this shard is configured with."""
+        settings = self.broker.settings
+        return RetainedLimits(settings.max_retained_messages, settings.max_retained_bytes)
 
     @contextmanager
     def _applying(self, number: int) -> Iterator[None]:
@@ -108,7 +115,7 @@ class RecordEffects:
         changed: set[bytes] = set()
         is_own = header.shard == self.codec.shard
         self.joined |= 1 << header.shard
-        if (limit := contents.retained_bytes_max) is not None:
+        if (limit := contents.retained_limits) is not None:
             self.limit_retained(self.retained_limits | {header.shard: limit})
         for shard in contents.given_up if is_own else ():  # a second verdict finds no seats
             record_losses(self.broker, self.table.groups_of(shard), GIVEN_UP)

@@ -119,9 +119,11 @@ class AbsentShards:
         """Have the members of a shard that is down get no more messages of groups (periodic)."""
         table, watch = self._effects.table, self._watch
         self._passed &= watch.given_up
-        for shard in filter(watch.is_down, self._others):
+        for shard in self._others:
+            if not (watch.is_down(shard) or watch.phase(shard) == "lost"):  # it may refuse to start
+                continue
             seats = [table.seat(name, shard) for name in table.groups_of(shard)]
-            if seats and shard in self._passed:
+            if seats and shard in self._passed and watch.is_down(shard):
                 verdicts = self._writer.next().contents.given_up
             elif any(seat != without_connections(seat) for seat in seats):
                 verdicts = self._writer.next().contents.silent

@@ -225,7 +225,7 @@ class LogMembership:
             await self._broker.committer.barrier()
         first = self._writer.start(stream, await self._last_own())
         first.contents.starts = True
-        first.contents.retained_bytes_max = self._broker.settings.max_retained_bytes
+        first.contents.retained_limits = effects.own_limits
         effects.groups.start(first.contents)
         await self._writer.wait_for(first)
         await self._wait_for_shards("to start on the new log", self._not_joined)

@@ -50,8 +50,8 @@ class Seat(NamedTuple):
     """What one shard has of a group.
 
     takers: its online members, or 0 if they have taken no message for a while.
-    has_members: it has members, online or durable.
-    has_durable: some of these are durable.
+    has_members: it has members, online or durable, and is not known to be down.
+    has_durable: it has durable members.
     has_record: its group follows the history.
     """
 
@@ -73,6 +73,13 @@ class PollAnswer(NamedTuple):
     subscribers: dict[int, int] | None
 
 
+class RetainedLimits(NamedTuple):
+    """``max_retained_messages`` and ``max_retained_bytes`` of one shard."""
+
+    messages: int
+    bytes: int
+
+
 class Contents(msgspec.Struct, array_like=True, gc=False):
     """What a shard says in one go. Every shard applies the fields in this order.
 
@@ -87,7 +94,7 @@ class Contents(msgspec.Struct, array_like=True, gc=False):
     polled: the places of the messages that have receipts.
     answers: to the polls of other shards.
     padding: means nothing, and asks the other shards for a record (``scrubbing``).
-    retained_bytes_max: the shard's limit, with ``starts``. The lowest one holds on all shards.
+    retained_limits: the shard's, with ``starts``. The lowest ones hold on all shards.
 
     Only the shard that wrote them applies the other fields:
 
@@ -112,7 +119,7 @@ class Contents(msgspec.Struct, array_like=True, gc=False):
     padding: bytes = b""
     polled: list[int] = []
     answers: list[PollAnswer] = []
-    retained_bytes_max: int | None = None
+    retained_limits: RetainedLimits | None = None
 
 
 class RecordHeader(NamedTuple):

@@ -120,7 +120,7 @@ class StateExchange:
         if first.position is None:
             raise StoreUnavailable(f"shard {shard} has no position")
         retained = self._retained
-        retained.bytes_max = sys.maxsize
+        retained.messages_max = retained.bytes_max = sys.maxsize
         outdated = {topic for topic in retained.messages if not topic.startswith(LOCAL)}
         while answer.retained:
             for topic, payload, flags, origin, date_ms, properties in answer.retained:

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from broker_ext.shards.records import RetainedLimits
 from broker_ext.shards.seats import Seats
 from storage.api import StateKind
 
@@ -34,7 +35,7 @@ class LogPosition(msgspec.Struct, array_like=True, frozen=True):
     is_stopped: the shard has stopped in good order, so it has acknowledged nothing after ``at``.
     own_through: the last of its own records that the shard has applied as their writer. It is above
         ``at`` if the shard has stalled (``ahead``).
-    retained_limits: shard -> the ``max_retained_bytes`` that it has last announced.
+    retained_limits: shard -> the limits that it has last announced.
     """
 
     index: int
@@ -47,7 +48,7 @@ class LogPosition(msgspec.Struct, array_like=True, frozen=True):
     joined: int = 0
     is_stopped: bool = False
     own_through: int = 0
-    retained_limits: dict[int, int] = {}
+    retained_limits: dict[int, RetainedLimits] = {}
 
 
 POSITION: Final = StateKind[LogPosition](b"\x00shard/position", LogPosition)

@@ -4,8 +4,8 @@ Records announce each shard's *seat* in a group. All shards apply them in the or
 all have the same table at each record, and compute the same assignment from nothing local.
 
 Rule 1. Shards get messages in proportion to their members that take messages. If no shard has any,
-        the shards with other members take turns, and keep the messages. If there are none of these
-        either, VACATED seats do: a silent shard may only be paused, with its members connected.
+        the shards with other members take turns, and keep the messages. A shard that is down gets
+        some only if no other has members: it may just be paused, or its members are durable.
 Rule 2. While a group has a durable member anywhere, only shards that store its messages get any.
 Rule 3. A shard that may not have read all that it was assigned keeps a seat, at least VACATED. So
         the table names the groups that lose messages with it (``passed_over``).
@@ -51,7 +51,8 @@ def _slots(seats: Mapping[int, Seat]) -> list[int]:
     # interleaved, so that a few messages in a row go to different shards
     taking = [shard for turn in range(most) for shard, seat in able if turn < seat.takers]
     keeping = [shard for shard, seat in able if seat.has_members]
-    return taking or keeping or [shard for shard, seat in able if seat == VACATED]
+    absent = [shard for shard, seat in able if seat.has_durable or not is_durable]
+    return taking or keeping or absent
 
 
 class SeatTable:
@@ -143,4 +144,4 @@ class SeatTable:
 
 def without_connections(seat: Seat) -> Seat:
     """Return the seat of a shard that is down: only its durable members are left."""
-    return seat._replace(takers=0, has_members=True) if seat.has_durable else VACATED
+    return VACATED._replace(has_durable=seat.has_durable)

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
 from broker_ext.connections.connection import Connection
+from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.shards import ShardState, SharedLogState
 from broker_ext.sessions.client import Client
 from broker_ext.sessions.peer import Peer
@@ -66,6 +67,7 @@ class Shard:
     def attach(self, broker: Broker) -> None:
         keys = set(broker.opened.states)
         committer = self._committer = broker.committer
+        self._router = broker.router
         broker.router.shared_log = broker.wills.shard = self
         by_topic = broker.settings.shared_order == "topic"
         writer = self._writer = SharedLogWriter(
@@ -119,7 +121,11 @@ class Shard:
 
     def _add(self, message: Entry, flags: int = 0) -> Unwritten:
         unwritten = self._writer.newest(message.size)
-        unwritten.contents.messages.append(logged(message, self._committer, flags))
+        if flags & ONLY_RETAINED or self._router.allows_name(message.topic):
+            unwritten.contents.messages.append(logged(message, self._committer, flags))
+        else:
+            self._router.refuse(message.topic)
+            self._router.metrics.drop(DropReason.PUBLISH_DENIED)
         return unwritten
 
     def publish(self, message: Entry) -> Awaitable[None]:

@@ -404,7 +404,7 @@ MUTATIONS = {
         source(Router, "_deadline", "- age_ms", ""), "expired", "rules,kills", "shards"
     ),
     "paused-shard-loses-the-jobs-of-its-members": Mutation(
-        source(seats, "_slots", "if seat == VACATED", "if False"),
+        source(seats, "_slots", "or not is_durable]", "]"),
         "lost no-receipt",
         "groups,pauses,clean_sessions",
         "shards",

@@ -305,6 +305,17 @@ async def test_members_that_come_and_go_over_crashes_get_each_qos2_message_once(
         assert sorted(got) == numbered(160)
 
 
+def test_a_shard_that_is_down_gets_messages_only_if_no_other_has_members():
+    table, offline = SeatTable(), Seat(0, True, True, True)
+    for shard in range(2):
+        table.apply(shard, Contents(seats=[(GROUP, offline)]))
+    table.apply(2, Contents(seats=[(GROUP, Seat(1, True, False, True))]))
+    table.apply(1, Contents(silent=[0, 2]))
+    assert table.assignment(GROUP).slots == [1]
+    table.apply(1, Contents(seats=[(GROUP, Seat())]))
+    assert table.assignment(GROUP).slots == [0]
+
+
 def test_shards_get_turns_by_their_members_and_only_storing_ones_for_a_durable_group():
     table = SeatTable()
     table.apply(0, Contents(seats=[(GROUP, Seat(1, True))]))

@@ -53,6 +53,8 @@ FULL_S = 1.5
 
 
 class ShardScript(ServersScript):
+    restarted_with = (*ServersScript.restarted_with, "retained")
+
     def __init__(self, plan):
         super().__init__(plan)
         self.count = plan.options["shards"]
