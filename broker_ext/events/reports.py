@@ -26,6 +26,7 @@ from broker_ext.history.record import acquire
 from broker_ext.metrics.events import text_of
 from storage.api import (
     INCARNATION_BYTES,
+    Bind,
     Detach,
     Discard,
     DropState,
@@ -136,6 +137,16 @@ class Reports:
             await self._configure(filters)
         except RecordDamaged as error:
             log.error("deletions are not published: %s; see amqtt-durable check", error)  # noqa: TRY400
+
+    async def tell_of_restore(self) -> None:
+        """Publish a ``gap`` once for each new generation: the last commits of the old one may be
+        gone. Raises StoreError."""
+        committer = self._committer
+        with suppress(RecordDamaged):  # ``start`` logs it
+            stored, state = await committer.store.snapshot(REPORTING), await committer.store.log()
+            if stored is not None and stored.consumer.generation != state.generation:
+                self._publisher.gap(b"", "generation-changed")
+                committer.submit(Bind(stored.consumer.id, _INCARNATION, state.head))
 
     async def _configure(self, filters: Sequence[bytes]) -> None:
         committer, is_wanted = self._committer, self._has_events or bool(filters)

@@ -191,7 +191,7 @@ class Cursor:
             elif self._at >= self._committer.last:  # no reader is needed
                 self._reached()
             elif (near := self.reader.near(self._at)) is None:
-                self.reading = spawn(self._read())
+                self.reading = spawn(self._read(consumer))
             else:
                 self._keep(near, self._committer.deletions.through)
 
@@ -202,9 +202,9 @@ class Cursor:
         if not matched.entries:
             self._at = matched.through
 
-    async def _read(self) -> None:
+    async def _read(self, consumer: HistoryConsumer) -> None:
         """Read the next range from the store, offer it, and continue."""
-        consumer, changes = self._consumer, self._changes
+        changes = self._changes
         read_under = self._committer.deletions.through
         try:
             matched = await self.reader.next(self._at)

@@ -22,7 +22,15 @@ from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.events import Events
 from broker_ext.routing.private import PRIVATE
 from broker_ext.wire import ReasonString
-from storage.api import EXTENDED_MAX, LOSSES_MAX, LostBacklog, RecordLoss, Snapshot, Subscription
+from storage.api import (
+    EXTENDED_MAX,
+    LOSSES_MAX,
+    BacklogOwner,
+    LostBacklog,
+    RecordLoss,
+    Snapshot,
+    Subscription,
+)
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 
@@ -147,6 +155,13 @@ class Losses:
         self._remember(lost)
         why = f"{lost.reason} deletes its oldest queued messages"
         self.events.add("skipped", lost.client_id, why=why)
+
+    def will_skip(self, owner: BacklogOwner, lost_through: int, reason: str) -> None:
+        """Record the beginning of a gap that a consumer has not come to. Its size is not known."""
+        about = owner.client_id, self._committer.clock.now_ms(), "skipped", 410, reason
+        lost = LostBacklog(*about, owner.after, lost_through)
+        self._remember(lost)
+        self._committer.submit(RecordLoss(lost))
 
     def _newest(self) -> Iterator[tuple[int, LostBacklog]]:
         """Yield the losses that a later one may continue, with their numbers."""

@@ -218,7 +218,7 @@ class Record(Ledger):
             return
         self.metrics.settled += changes.ended
         self.committed(changes)
-        if self.committer.deletions.through and consumer_id == self.consumer_id:
+        if self.committer.deletions.overtaken_through and consumer_id == self.consumer_id:
             self._drop_deleted(changes)
         if self._owner is not None and consumer_id == self.consumer_id:
             self._owner.saved(changes)
@@ -226,7 +226,7 @@ class Record(Ledger):
     def _drop_deleted(self, changes: Changes) -> None:
         """End the new deliveries whose messages are deleted. On a full disk a limit goes before the
         claims that wait, so the store has reported these messages as queued."""
-        through, now_ms = self.committer.deletions.through, self.committer.clock.now_ms
+        through, now_ms = self.committer.deletions.overtaken_through, self.committer.clock.now_ms
         for row in changes.rows:
             for one in row.inflights:
                 if 0 < one.offset <= through and one.row is row and not one.state & RETAINED_COPY:
@@ -300,10 +300,14 @@ class Record(Ledger):
             lost.__cause__ = error
             # one that expired or was superseded while it was being claimed is no loss
             is_loss = isinstance(error, EntryDamaged) or error.is_loss
+            gone = [inflight for inflight in left if inflight.offset == error.offset]
+            await self.committer.deletions.wait()
+            if error.offset <= self.committer.deletions.through:
+                is_loss &= not all(inflight.command for inflight in gone)  # else it gets a receipt
             if self._owner is None or (is_loss and not owner.lost(lost)):
                 return False
-            for inflight in left:
-                if inflight.offset == error.offset:
+            for inflight in gone:
+                if not inflight.state & PAST:
                     owner.drop(inflight)
             return True
         for inflight in inflights:

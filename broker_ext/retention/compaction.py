@@ -139,10 +139,13 @@ class Compaction:
             if has_receipts and (prune.older_than_ms or prune.bytes_max or prune.messages_max):
                 stack.enter_context(committer.deletions.pending())
                 await committer.barrier()  # the store has to know all claims
+            overtakes = committer.full
             outcome = await committer.delete(prune)
             self._count(outcome)
             state = self.state = await committer.store.log()
             committer.deletions.note(state)
+            if overtakes:
+                committer.deletions.overtaken_through = committer.deletions.through
         return outcome.more, state
 
     def _count(self, outcome: Pruned) -> None:

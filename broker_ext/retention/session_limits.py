@@ -18,7 +18,7 @@ from broker_ext.metrics.counters import Metrics
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.history_limit import drop_qos0, surplus
-from storage.api import BacklogOwner, ConsumerBacklog, CountedBacklog, LogState, is_client
+from storage.api import GROUP, BacklogOwner, ConsumerBacklog, CountedBacklog, LogState, is_client
 from storage.api.errors import RecordDamaged
 
 PAGE: Final = 200
@@ -123,27 +123,43 @@ class SessionLimits:
     # ---------------------------------------------------------------------- deleted messages
 
     async def _reset_losers(self, floor: int, option: str) -> None:
-        """Reset the offline sessions that were owed deleted messages. Other consumers notice when
-        they read."""
+        """Reset the offline sessions that were owed deleted messages, or record that they will skip
+        them, as groups do. Other consumers notice when they read."""
+        skips = self._settings.on_history_pruned == "skip"
         was_skipping, self._is_skipping = self._is_skipping, False
-        async for owner, lost_through in self._losers(floor):
-            if self._settings.on_history_pruned == "skip":
-                self._is_skipping = True
-                break
-            await self._consumers.reset(owner.client_id, owner.after, lost_through, option)
+        recorded = {
+            (one.client_id, one.after) for one in self._losses.recent if one.kind == "skipped"
+        }
+        async for owner in self._behind(floor):
+            is_session = is_client(owner.client_id)
+            if (owner.client_id, owner.after) in recorded and (skips or not is_session):
+                self._is_skipping |= is_session
+            elif not (lost_through := await self._lost_through(owner)):
+                continue
+            elif skips or not is_session:
+                self._is_skipping |= is_session
+                self._losses.will_skip(owner, lost_through, option)
+            else:
+                await self._consumers.reset(owner.client_id, owner.after, lost_through, option)
         if self._is_skipping and not was_skipping:
             why = f"{option} deletes messages that sessions need: they will skip a gap"
             self._losses.events.add("capped", why=why)
 
-    async def _losers(self, floor: int) -> AsyncIterator[tuple[BacklogOwner, int]]:
-        """Yield each of them, and the last offset that it has lost."""
+    async def _behind(self, floor: int) -> AsyncIterator[BacklogOwner]:
+        """Yield the offline sessions and the groups whose position is below the floor."""
         online, after = self._consumers.sessions.owners, (0, -1)
         while page := await self._store.backlog_owners(after, PAGE):
             after = page[-1][:2]
             for owner in page:
-                client_id, snapshot = owner.client_id, None
-                if owner.position < floor and is_client(client_id) and client_id not in online:
-                    with suppress(RecordDamaged):  # its CONNECT reports that
-                        snapshot = await self._store.snapshot(client_id)
-                if snapshot is not None and snapshot.loss is not None:
-                    yield owner, snapshot.loss.pruned_through
+                name = owner.client_id
+                is_wanted = name not in online if is_client(name) else name.startswith(GROUP)
+                if is_wanted and owner.position < floor:
+                    yield owner
+
+    async def _lost_through(self, owner: BacklogOwner) -> int:
+        """Return the last offset that a consumer has lost, 0 = none."""
+        with suppress(RecordDamaged):  # its CONNECT reports that
+            snapshot = await self._store.snapshot(owner.client_id)
+            if snapshot is not None and snapshot.loss is not None:
+                return snapshot.loss.pruned_through
+        return 0

@@ -419,10 +419,11 @@ class Pruned(NamedTuple):
 class DropQos0(Operation[int]):
     """Delete indexed entries with QoS 0, the oldest of a filter first. One call is bounded.
 
-    client_id: the session that they are queued for, b"" = any, the fullest filters first.
+    client_id: the session that they are queued for, b"" = any, the fullest filters first. Its
+        ``qos0_after`` rises, and the entries stay that subscribers of other filters need.
     messages: how many entries to delete.
     bytes: how many bytes to free. The call stops when it has reached both.
-    Outcome: how many entries were deleted.
+    Outcome: how many entries were dropped.
     """
 
     client_id: bytes

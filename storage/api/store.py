@@ -218,7 +218,8 @@ class Store(StateReads, Protocol):
     ) -> list[int]:
         """Return the offset of the newest entry of each topic with QoS >= 1.
 
-        The offset is 0 if there is no such entry, or it is too far from the head.
+        The offset is 0 if there is no such entry, or it is too far from the head. It is one higher
+        if that entry has had its receipts as a stale one, so that it stays superseded.
 
         filters: those of a subscriber that has not read these entries.
         with_qos0: entries with QoS 0 count, too.

@@ -19,13 +19,14 @@ class Deletions:
 
     through: a limit has deleted all messages up to this offset.
     some_through: some messages up to this offset may be deleted that were queued.
+    overtaken_through: the value of ``through`` when a limit last went before waiting batches.
     is_pending: a limit may be deleting more, so readers wait.
     """
 
-    __slots__ = ("_waiting", "is_pending", "some_through", "through")
+    __slots__ = ("_waiting", "is_pending", "overtaken_through", "some_through", "through")
 
     def __init__(self) -> None:
-        self.through = self.some_through = 0
+        self.through = self.some_through = self.overtaken_through = 0
         self.is_pending = False
         self._waiting: list[Callable[[], None]] = []
 

@@ -25,9 +25,10 @@ from storage.engine.block_ranges import BlockRange, UnindexedBlocks, block_range
 from storage.engine.extension import IndexExtension
 from storage.engine.filter_state import FilterState, read_filter_state
 from storage.engine.records import highest_loss, subscriptions_by_name
+from storage.engine.tasks import CompactionTask
 from storage.rows.blocks import PICK_PART, Block, Damage
 from storage.rows.index import IndexDamaged
-from storage.rows.kv import MAX_OFFSET, ReadTxn
+from storage.rows.kv import MAX_OFFSET, ReadTxn, Space
 from storage.rows.meta import Ends, read_ends
 from storage.topics.filters import covers, is_shared
 from storage.topics.prefilter import Prefilter
@@ -318,7 +319,7 @@ def fetch(txn: ReadTxn, offsets: Sequence[int]) -> list[Entry]:
 class NewestSearch:
     """The search of storage.api.Store.newest, from the head down, a slice in each transaction.
 
-    found: topic -> the offset of its newest entry.
+    found: topic -> the offset of its newest entry, or the next offset if that entry has ended.
     """
 
     def __init__(
@@ -340,7 +341,12 @@ class NewestSearch:
             self._read_bytes += len(raw) + ROW_BYTES
             if block is not None and not wanted.isdisjoint(block.topics):
                 last = self._last_of_each(block)
-                self.found.update((topic, last[topic]) for topic in wanted & last.keys())
+                for topic in wanted & last.keys():
+                    # one that has ended stays superseded, although its successor is gone
+                    is_ended = (
+                        txn.get(Space.CHORE, CompactionTask.ENDED.key(last[topic])) is not None
+                    )
+                    self.found[topic] = last[topic] + is_ended
                 wanted.difference_update(last)
             if not wanted or self._read_bytes > NEWEST_BYTES_MAX:
                 break

@@ -11,8 +11,9 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
+from heapq import merge
 from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Final, TypeAlias
@@ -273,8 +274,13 @@ class Removal:
         self._take_out(block_range, min(last - first + 1, BLOCK_ENTRIES_MAX))
         self._leave_gap(block_range, 0)
 
-    def erase(self, offsets: Sequence[int], *, is_loss: bool) -> None:
-        """Delete entries, given in ascending order, unless their block is damaged."""
+    def erase(
+        self, offsets: Sequence[int], *, is_loss: bool, of: Container[FilterState] | None = None
+    ) -> None:
+        """Delete entries, given in ascending order, unless their block is damaged.
+
+        of: those stay that a subscriber of another filter than these has yet to read.
+        """
         ends, unwanted, done = self._ends, set(offsets), 0
         for offset in offsets:
             if not max(done, ends.floor) < offset <= ends.head:
@@ -285,6 +291,11 @@ class Removal:
                 continue
             going = [at for at, one in enumerate(block.offsets) if one in unwanted]
             matches = self._history.filter_states.in_block(block)
+            if of is not None:
+                others = {one: matches[one] for one in matches if one not in of}
+                going = sorted(set(going).difference(*self.ahead(block, others).values()))
+                if not going:
+                    continue
             if is_loss:
                 self.lose(block, going, matches)
             self.keep_only(block_range, block, set(range(block.count)).difference(going), matches)
@@ -341,11 +352,45 @@ def erase(txn: WriteTxn, history: WriterState, op: Erase) -> int:
 
 def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
     """See storage.api.DropQos0."""
+    if op.client_id:
+        return _drop_qos0_of_session(txn, history, op)
     before, removal = history.ends.messages, Removal(txn, history)
+    fullest = [filter_id for _, filter_id in islice(index.ranked(txn, Measure.QOS0), DROP_MAX)]
+    queued = chain.from_iterable(_queued_qos0(txn, filter_id, 0) for filter_id in fullest)
+    removal.erase(_enough(queued, op), is_loss=False)
+    removal.close()
+    return before - history.ends.messages
+
+
+def _drop_qos0_of_session(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
+    if (record := find(txn, op.client_id)) is None:
+        return 0
+    cursor = progress_of(txn, history.journal, record).cursor
+    starts = {
+        filter_state: max(start_of(sub, cursor), record.qos0_after)
+        for filter_state, sub in history.filter_states.of(subscriptions_of(txn, record.id))
+    }
+    offsets = _enough(merge(*(_queued_qos0(txn, one.id, starts[one]) for one in starts)), op)
+    if not offsets:
+        return 0
+    record.qos0_after = offsets[-1]
+    history.acquired.pop(record.id, None)
+    txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
+    before, removal = history.ends.messages, Removal(txn, history)
+    removal.erase(offsets, is_loss=False, of=starts)
+    removal.close()
+    if before - history.ends.messages < len(offsets):
+        for filter_state in starts:
+            CompactionTask.RELEASE.add(txn, filter_state.id)
+    return len(offsets)
+
+
+def _enough(entries: Iterable[IndexEntry], op: DropQos0) -> list[int]:
+    """Return the offsets of the first entries, as many as the operation wants and may take."""
     sizes: dict[int, int] = {}
     blocks: set[int] = set()
     size = 0
-    for entry in _queued_qos0(txn, history, op.client_id):
+    for entry in entries:
         is_enough = len(sizes) >= op.messages and size >= op.bytes
         blocks.add(entry.offset - entry.distance)
         is_spent = len(sizes) >= DROP_MAX or size >= DROP_BYTES_MAX or len(blocks) > DROP_BLOCKS_MAX
@@ -353,24 +398,9 @@ def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
             break
         size += 0 if entry.offset in sizes else entry.bytes
         sizes[entry.offset] = entry.bytes
-    removal.erase(sorted(sizes), is_loss=False)
-    removal.close()
-    return before - history.ends.messages
+    return sorted(sizes)
 
 
-def _queued_qos0(txn: WriteTxn, history: WriterState, client_id: bytes) -> Iterator[IndexEntry]:
-    """Yield the indexed QoS 0 entries of a session, or of all filters, the fullest first."""
-    if not client_id:
-        fullest = islice(index.ranked(txn, Measure.QOS0), DROP_MAX)
-        starts = [(filter_id, 0) for _, filter_id in fullest]
-    elif (record := find(txn, client_id)) is None:
-        return
-    else:
-        after = progress_of(txn, history.journal, record).cursor
-        subs = history.filter_states.of(subscriptions_of(txn, record.id))
-        starts = [(one.id, max(start_of(sub, after), record.qos0_after)) for one, sub in subs]
-    for filter_id, start in starts:
-        try:
-            yield from index.qos0_entries(txn, filter_id, start)
-        except IndexDamaged:
-            continue  # compaction builds it again
+def _queued_qos0(txn: WriteTxn, filter_id: int, after: int) -> Iterator[IndexEntry]:
+    with suppress(IndexDamaged):  # compaction builds it again
+        yield from index.qos0_entries(txn, filter_id, after)

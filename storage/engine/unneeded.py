@@ -49,9 +49,10 @@ class Unneeded:
         if unneeded := self._behind(filter_state):
             offsets = (one for one, _ in index.places(txn, filter_state.id, unneeded.start - 1))
             found += islice(takewhile(unneeded.__contains__, offsets), limit)
-        if filter_state.has_qos0 and not found:
+        if filter_state.has_qos0:
             offsets = (entry.offset for entry in index.qos0_entries(txn, filter_state.id, 0))
-            found += islice(takewhile(lambda one: one <= self._qos0(filter_state), offsets), limit)
+            passed = takewhile(lambda one: one <= self._qos0(filter_state), offsets)
+            found += islice(passed, limit - len(found))
         return found
 
     def _behind(self, filter_state: FilterState) -> range:

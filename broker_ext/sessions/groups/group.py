@@ -26,6 +26,7 @@ from broker_ext.sessions.groups.turns import Turns, Unassigned
 from storage.api import (
     AT_MOST_ONCE,
     GROUP,
+    RECEIVED,
     SENT,
     UNRECORDED,
     Cause,
@@ -552,6 +553,8 @@ class Group:
 
     def drop(self, inflight: InFlightMessage) -> None:
         assert isinstance(inflight, GroupDelivery)
+        if inflight.command and inflight.offset <= self.committer.deletions.through:
+            self.fates.dropped(self.name, inflight, DropReason.RETENTION)
         member = inflight.member
         if member is not None:
             member.release(inflight)
@@ -586,6 +589,16 @@ class Group:
             self.settle(inflight)
         else:
             self._drop(inflight, DropReason.SESSION_ENDED)
+
+    def end_if_deleted(self, inflight: GroupDelivery) -> None:
+        """End a QoS 2 delivery that waits for its member, if a limit has deleted its message.
+
+        The member may have the packet id, so it still gets the PUBREL.
+        """
+        if not inflight.state & PAST and 0 < inflight.offset <= self.committer.deletions.through:
+            self.fates.dropped(self.name, inflight, DropReason.RETENTION)
+            inflight.state |= RECEIVED
+            self.record.change(inflight)
 
     def _drop(self, what: GroupDelivery | Entry, reason: DropReason) -> None:
         """End a delivery, or pass over a message, that no further member gets."""

@@ -371,7 +371,11 @@ class Groups:
     # ------------------------------------------------------------------------- periodic
 
     def checkpoint(self) -> None:
-        """Save the positions (periodic)."""
+        """End what has expired or is deleted, and save the positions (periodic)."""
+        for kept in self._kept.values() if self.committer.deletions.through else ():
+            for inflight in kept:
+                if not inflight.is_unassigned:
+                    inflight.group.end_if_deleted(inflight)
         for group in list(self.groups.values()):
             group.checkpoint()
 

@@ -43,8 +43,10 @@ async def test_what_is_still_to_be_published_survives_a_migration(tmp_path, kind
     other = "lmdb" if kind == "sqlite" else "sqlite"
     await command("migrate", "--data", old, "--from", kind, "--to", other, "--to-data", new)
     async with running(Files(other, new), **OPTIONS) as broker:
-        events = await heard(broker, "reset", "dropped")
-        assert [event.get("id", "reset") for event in events] == ["reset", b"sent", b"queued"]
+        await broker.restart()
+        events = await heard(broker, "reset", "dropped", "gap")
+        ends = [event.get("id", event["event"]) for event in events]
+        assert ends == ["gap", "reset", b"sent", b"queued"]
         await assert_nothing_is_left(broker)
 
 

@@ -12,7 +12,7 @@ from broker_ext.config.filters import FilterRule
 from broker_ext.connections.ends import LOST
 from broker_ext.events import pages
 from broker_ext.wire import Properties, Property, Puback, Publish, Pubrec, Pubrel, Unsubscribe
-from storage.api import NO_LOCAL, Prune
+from storage.api import NO_LOCAL, EndStale, Erase, Prune
 from storage.api.errors import StoreUnavailable
 from storage.engine import stale
 from tests.broker_ext.events.backend import (
@@ -572,6 +572,37 @@ async def test_max_age_resets_no_session_for_a_command_that_was_just_superseded(
     await compact(broker, 2)
     assert await receipts(broker) == [("dev", b"old", "superseded")]
     assert await (await broker.connect(b"dev")).payloads(1) == [b"new"]
+
+
+@with_options(filters=(FilterRule(b"cmd/state", keep_latest=True),))
+async def test_a_superseded_command_is_not_sent_when_its_successor_is_gone(broker):
+    await broker.sleeper(b"dev", b"cmd/state")
+    await send(broker, b"cmd/state", b"old")
+    old = broker.core.router.last_logged([b"cmd/state"])
+    await send(broker, b"cmd/state", b"new")
+    new = broker.core.router.last_logged([b"cmd/state"])
+    await broker.core.committer.apply(EndStale(superseded=[old]))  # as another reader does
+    await broker.core.committer.apply(Erase([new]))
+    await broker.restart()
+    await (await broker.connect(b"dev")).quiet()
+    assert await receipts(broker) == [("dev", b"old", "superseded")]
+
+
+@with_options(max_age_s=100)
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize("is_noticed", [False, True])
+async def test_a_job_that_a_limit_deletes_while_its_member_is_offline(broker, qos, is_noticed):
+    worker = await broker.subscriber(b"worker", (b"$share/g/cmd/jobs", qos))
+    sender = await broker.connect(b"sender", clean=True, version=5)
+    sender.publish(b"cmd/jobs", qos=2, properties=Properties(((Property.CORRELATION_DATA, b"1"),)))
+    await worker.next(Publish)
+    await worker.cut()
+    await outlive_max_age(broker)
+    if is_noticed:
+        broker.core.groups.checkpoint()
+    else:
+        await (await broker.connect(b"worker")).quiet()
+    assert await receipts(broker) == [("$share/g/cmd/jobs", b"1", "retention")]
 
 
 @with_options(filters=(FilterRule(b"+/state", keep_latest=True),))

@@ -195,6 +195,39 @@ async def test_a_group_with_a_stalled_member_skips_only_what_the_limit_needs(bac
         assert await device.payloads(1) == [b"open"]
 
 
+async def test_the_limit_of_a_session_takes_no_qos0_from_other_filters(backend):
+    async with running(backend, max_held_messages=20) as broker:
+        await broker.sleeper(b"abandoned", b"#")
+        await broker.sleeper(b"device", b"dev/1")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"dev/1", *numbers(5), qos=0)
+        await publisher.deliver(b"telemetry", *numbers(40), qos=0)
+        await publisher.quiet()
+        await prune(broker)
+        kept = (await broker.store.backlog(b"abandoned")).messages
+        assert 0 < kept <= 20
+        device = await broker.connect(b"device")
+        assert await device.payloads(5) == numbers(5)
+        await device.disconnect()
+        await device.gone()
+        await prune(broker)
+        assert (await broker.store.log()).messages == kept
+
+
+@pytest.mark.parametrize("name", [b"t", b"$share/g/t"])
+async def test_a_gap_is_recorded_once_before_its_subscriber_returns(backend, name):
+    async with running(backend, max_age_s=100, on_history_pruned="skip") as broker:
+        await broker.sleeper(b"device", name)
+        publisher = await broker.connect(b"publisher", clean=True)
+        for _ in range(3):
+            await publisher.deliver(b"t", b"x")
+            broker.clock.advance(ms=101_000)
+            await prune(broker)
+        assert [(one.kind, one.reason) for one in broker.core.losses.recent] == [
+            ("skipped", "max_age")
+        ]
+
+
 @pytest.mark.parametrize("lagging", ["group", "online", "offline"])
 async def test_a_consumer_that_lags_keeps_no_qos0_that_it_is_not_owed(backend, lagging):
     async with running(backend, max_inflight=1) as broker:

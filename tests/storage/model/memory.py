@@ -705,9 +705,20 @@ class MemoryStore:
                 break
             wanted_by = self._wanted_by(entry)
             if not entry.qos and (op.client_id in wanted_by if op.client_id else wanted_by):
-                self._remove(entry, is_marked=False, is_forced=False)
+                if not (op.client_id and self._passes_qos0_alone(op.client_id, entry)):
+                    self._remove(entry, is_marked=False, is_forced=False)
                 dropped, size = dropped + 1, size + _size(entry)
         return dropped
+
+    def _passes_qos0_alone(self, client_id, entry):
+        """Move a session past an entry. Returns whether another filter keeps it."""
+        found = self._tables.consumers[client_id]
+        self._save(replace(found, consumer=replace(found.consumer, qos0_after=entry.offset)))
+        return any(
+            _matches(sub.filter, entry.topic) and sub.filter not in _durable_filters(found)
+            for name in self._wanted_by(entry)
+            for sub in _needing(self._tables.consumers[name])
+        )
 
     @_apply.register
     def _enqueue(self, op: Enqueue) -> Outcome:
