@@ -22,6 +22,7 @@ FEATURES = {
         {
             "filters": [
                 {"dash/#": {"keep": "latest"}},
+                {"cmd/#": {"keep": "latest"}},
                 {"cmd/b": {"keep": "latest"}, "dash/#": {"keep": "latest"}},
                 {"cmd/b": {"expire_after": 2}, "dash/#": {"expire_after": 3, "keep": "latest"}},
             ]
@@ -215,6 +216,7 @@ THEMES = (
     ("events", "receipts", "commander", "kills"),
     ("logins", "wills", "slow_clients"),
     ("rules", "qos0"),
+    ("rules", "groups", "receipts", "kills", "slow_clients"),
     ("max_age", "webhook"),
     ("max_age", "rules", "receipts"),
     ("max_age", "groups", "receipts", "slow_clients"),
