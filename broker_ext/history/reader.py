@@ -168,6 +168,12 @@ class Reader:
 
     async def next(self, after: int) -> MatchedRange:
         """Read the range that follows ``after``. Raises StoreUnavailable."""
+        matched = await self._read(after)
+        if self.newest is not None and any(map(self.newest.may_be_deleted, matched.entries)):
+            return await self._read(after)
+        return matched
+
+    async def _read(self, after: int) -> MatchedRange:
         store = self._committer.store
         try:
             history_range = await store.read(

@@ -67,6 +67,14 @@ class Newest:
         offsets = self._promised if entry.qos else self._qos0
         return offsets.known.get(entry.topic, 0) > entry.offset
 
+    def may_be_deleted(self, entry: Entry) -> bool:
+        """Whether ``look_up`` has found neither a message that was read, nor a newer one.
+
+        Compaction may have ended it as superseded in between, and deleted an expired successor.
+        """
+        known = self._promised.known.get(entry.topic, entry.offset)
+        return entry.qos > 0 and known < entry.offset
+
     async def look_up(
         self, store: Store, entries: Sequence[Entry], filters: Sequence[bytes] = ()
     ) -> None:
