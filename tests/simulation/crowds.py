@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.simulation import swarm
+from tests.simulation import known, swarm
 from tests.simulation.clients import Client
 from tests.simulation.deployment import Single
+from tests.simulation.judge import Finding
 from tests.simulation.plan import Step
 from tests.simulation.world import World
 
@@ -90,7 +91,9 @@ class Crowd(Single):
             ):
                 text = f"{what} takes {rows} rows instead of {small.work[what]}"
                 rule = "busy-when-idle" if is_idle else "long-turn"
-                world.fail(rule, f"with {GROWTH} times the {grows}, {text}")
+                finding = Finding(rule, f"with {GROWTH} times the {grows}, {text}", 0)
+                name = known.name_of(finding, plan)
+                (world.known if name else world.findings).append(finding._replace(known=name))
         return world
 
     def gather(self, stays, shares):
