@@ -49,6 +49,9 @@ class _Time:
     def monotonic(self):
         return CURRENT.get().machine.uptime_s()
 
+    def sleep(self, _seconds):
+        """No other thread waits for the interpreter."""
+
 
 class _TrueTime:
     """The module ``time`` for clients, whose clocks are right."""

@@ -56,7 +56,8 @@ def _within_rate(evidence, link):
     links = takewhile(lambda one: not one.has_token, links)
     answers = (fact for one in links for fact in one.packets if type(fact) is Got)
     answered = [fact.at for fact in answers if type(fact.packet).__name__ in ("Puback", "Pubrec")]
-    stops = (one.at for one in evidence.of(Trouble) if one.what.endswith("is stopped"))  # a shard
+    of_shards = "is stopped", "is killed"
+    stops = (one.at for one in evidence.of(Trouble) if one.what.endswith(of_shards))
     ends = [time.next_down(link.opened), *(at for at in stops if at > link.opened)]
     lifted = min([*ends, *(one.since for one in evidence.answers)])
     for earlier, at in enumerate(answered):
