@@ -424,10 +424,12 @@ class Script:
             )
 
     def trouble_commander(self):
-        """The commander crashes or loses its connection, soon after it has sent something."""
+        """The commander crashes, or loses its connection or its session, soon after a command."""
         self.publish(SENDER)
         how = self.chance.choice(["closed", "reset", "vanished"])
-        if self.maybe(0.5):
+        if self.maybe(0.25):
+            self.add("operator", "ask", name="forget", client_id=COMMANDER)
+        elif self.maybe(0.5):
             down_s = self.chance.choice([0.1, 0.1, 3])
             self.add(COMMANDER, "crash", 3 * self.within_a_commit(), how=how, down_s=down_s)
         else:
