@@ -123,7 +123,8 @@ class Pages:
                     return False
                 # only a limit ends a delivery in flight, stale or not
                 why = "retention" if in_flight and reason in _COUNTED else reason
-                if why == "retention" and debt.dropped_for:
+                was_fresh = why == "expired" and entry.expires_ms > debt.dropped_ms
+                if debt.dropped_for and (was_fresh or why == "retention"):
                     why = debt.dropped_for
                 if why in _COUNTED:
                     self._fates.passed_over(debt.name, entry.offset, _COUNTED[why])

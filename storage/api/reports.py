@@ -50,13 +50,14 @@ class Debt(NamedTuple):
     subscriptions: each was owed its messages above ``from_offset``, and has had those between
         ``subscribed_at`` and there. One with QoS 0 goes on, so its messages are not lost.
     in_flight: the offsets of the deliveries that were not acknowledged.
-    dropped_for: the reason, if the subscriber has dropped this backlog already.
+    dropped_for, dropped_ms: the reason and the time, if the subscriber has dropped this backlog.
     """
 
     name: bytes
     subscriptions: Sequence[Subscription]
     in_flight: Sequence[int] = ()
     dropped_for: str = ""
+    dropped_ms: int = 0
 
 
 class SessionDeleted(msgspec.Struct, tag=1, array_like=True, frozen=True):

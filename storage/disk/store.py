@@ -50,7 +50,7 @@ from storage.encryption.keys import Keyring
 from storage.encryption.rekey import RekeyStep, reencrypt
 from storage.engine import batch as engine
 from storage.engine import candidates, losses, passes, reading, records, states
-from storage.engine.backlogs import TURN_EFFORT, BacklogCount, Turn, backlog_owners, tally_of
+from storage.engine.backlogs import TURN_EFFORT, BacklogCount, Rests, Turn, backlog_owners, tally_of
 from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.check import findings
 from storage.engine.consumers import take_all_offline
@@ -142,6 +142,7 @@ class DurableStore(ABC):
         self._lock = DirectoryLock(directory)
         self._history: WriterState | None = None
         self._journal, self._unindexed = Journal(), UnindexedBlocks()
+        self._rests = Rests()
         """Caches of the thread that reads."""
         self._inodes: dict[Path, int] = {}
         """Inodes of the open files."""
@@ -214,6 +215,7 @@ class DurableStore(ABC):
             if isinstance(error, OSError):
                 raise StoreUnavailable.of(error) from error
             raise
+        self._rests = Rests()
         self._journal, self._unindexed = (
             Journal(),
             UnindexedBlocks(),
@@ -610,7 +612,7 @@ class DurableStore(ABC):
         through: int | None = None,
     ) -> ConsumerBacklog:
         """See storage.api.Store."""
-        tally = await self._tally_of(client_id, now_ms, only, through)
+        tally = await self._tally_of(client_id, now_ms, only, through, rests=self._rests)
         if tally is None:
             return ConsumerBacklog()
         await self._in_turns(tally.take)
@@ -618,7 +620,7 @@ class DurableStore(ABC):
 
     async def backlogs(self, consumer_ids: Sequence[int], now_ms: int) -> list[CountedBacklog]:
         """See storage.api.Store."""
-        count = BacklogCount(consumer_ids, now_ms)
+        count = BacklogCount(consumer_ids, now_ms, self._rests)
         await self._in_turns(count.take)
         return count.counted
 

@@ -14,7 +14,8 @@ entries. A count still grows with the backlog, so it works in *turns* of bounded
 goes on in its next transaction. The writer has only one, and estimates what it cannot count there.
 
 Of filters that overlap, each counts what no *earlier* one has. Those with the most subscribers come
-first, so what is left of a row is the same for a whole fleet, and is worked out once.
+first, so what is left of a row is the same for a whole fleet, and is worked out once. So are the
+topics of a row under ``keep: latest``.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ from storage.rows.index import (
 )
 from storage.rows.kv import MAX_OFFSET, U64, ReadTxn, Space
 from storage.rows.meta import Ends, read_ends
+from storage.rows.names import NameCache
 from storage.rows.records import ConsumerRow, sound
 from storage.topics.filters import Filters, covers, is_wild, overlap
 from storage.topics.prefilter import Prefilter
@@ -73,11 +75,27 @@ CONSUMER_EFFORT: Final = 64
 """The same, to read a consumer."""
 COMPARED_MAX: Final = 12
 """So many filters with wildcards are compared with the others. With more, all rows are merged."""
-RESTS_MAX: Final = 32_768
-"""Rows of which one count remembers what earlier filters leave: some 10 MB."""
+RESTS_MAX: Final = 16_384
+RESTS_LATEST_MAX: Final = 32_768
+"""Rows whose ``_Rest`` is remembered, and their entries under ``keep: latest``: some 15 MB."""
 
-_Rests: TypeAlias = dict[tuple[tuple[bytes, ...], IndexSums, bool], ConsumerBacklog]
-"""(a filter and its earlier ones, a row of it, whether QoS 0 counts) -> what is left of the row."""
+_Latest: TypeAlias = dict[tuple[bytes, int], tuple[int, IndexEntry | None]]
+"""(topic, QOS0 or 0) -> the offset of its newest entry, and that entry if it is owed."""
+
+
+class _Rest(NamedTuple):
+    """What earlier filters leave of a row. ``owed`` is without the entries in ``latest``."""
+
+    owed: ConsumerBacklog
+    latest: _Latest
+
+
+class Rests(NameCache[tuple[tuple[bytes, ...], IndexSums, bool, bool], _Rest]):
+    """(a filter and its earlier ones, a row of it, whether QoS 0 counts, whether superseded entries
+    do) -> the rest of the row."""
+
+    def __init__(self) -> None:
+        super().__init__(RESTS_MAX, RESTS_LATEST_MAX)
 
 
 def backlog_owners(
@@ -137,11 +155,11 @@ class BacklogCount:
     counted: the result so far. Consumers that are gone or damaged are left out.
     """
 
-    def __init__(self, consumer_ids: Iterable[int], now_ms: int) -> None:
+    def __init__(self, consumer_ids: Iterable[int], now_ms: int, rests: Rests) -> None:
         self._waiting = deque(consumer_ids)
         self._now_ms = now_ms
         self._tally: Tally | None = None
-        self._rests: _Rests = {}
+        self._rests = rests
         self.counted: list[CountedBacklog] = []
 
     def take(self, turn: Turn) -> bool:
@@ -175,6 +193,8 @@ def tally_of(
     now_ms: int,
     only: Collection[bytes],
     through: int | None,
+    *,
+    rests: Rests,
 ) -> Tally | None:
     """Begin the count of storage.api.Store.backlog, None = there is no such consumer. Raises
     RecordDamaged."""
@@ -182,7 +202,7 @@ def tally_of(
     if record is None:
         return None
     progress, subs = progress_of(txn, journal, record), subscriptions_of(txn, record.id)
-    return Tally(record, progress, subs, read_ends(txn).head, now_ms, only, through)
+    return Tally(record, progress, subs, read_ends(txn).head, now_ms, only, through, rests=rests)
 
 
 class _Range(NamedTuple):
@@ -252,10 +272,10 @@ class Tally:
         only: Collection[bytes] = (),
         through: int | None = None,
         *,
-        rests: _Rests | None = None,
+        rests: Rests | None = None,
     ) -> None:
         self.record = record
-        self._rests = {} if rests is None else rests
+        self._rests = Rests() if rests is None else rests
         self._now_ms = now_ms
         self._through = head if through is None else min(through, head)
         self._ranges: Filters[_Range] = Filters()
@@ -289,7 +309,7 @@ class Tally:
             self._served_through = max(served, default=0)
         self._plain_after = max([self._served_through, *self._in_flight])
         self._uses_index = True
-        self._latest: dict[tuple[bytes, int], tuple[int, IndexEntry | None]] = {}
+        self._latest: _Latest = {}
         self._messages = self._bytes = self._qos0_messages = self._qos0_bytes = 0
         self._oldest = MAX_OFFSET
 
@@ -364,8 +384,8 @@ class Tally:
                         entries = [pair for pair in entries if pair[0].offset not in counted]
                         effort += counted.effort
                     effort += sum(self._consider(blocks, *pair) for pair in entries)
-                elif earlier:
-                    effort += self._add_rest(txn, row, one, earlier)
+                elif earlier or row.summary.kinds & REPLACEABLE:
+                    effort += self._add_rest(txn, blocks, row, one)
                 else:
                     effort += self._add_row(row)
                 self._counted_through[one.filter] = min(row.bound, through)
@@ -391,26 +411,44 @@ class Tally:
                 wild.append(one)
         self._counted_through = {name: self._counted_through[name] for name in self._earlier}
 
-    def _add_rest(self, txn: ReadTxn, row: IndexRow, one: _Range, earlier: list[_Range]) -> int:
+    def _add_rest(self, txn: ReadTxn, blocks: BlockFinder, row: IndexRow, one: _Range) -> int:
         """Count what the earlier filters leave of a plain row. Returns the effort."""
-        effort, counts_qos0 = 0, row.summary.first > self._qos0_after
-        key = (one.filter, *(w.filter for w in earlier)), row.summary, counts_qos0
-        if (rest := self._rests.get(key)) is None:
+        earlier, counts_qos0 = (
+            self._earlier.get(one.filter, []),
+            row.summary.first > self._qos0_after,
+        )
+        key = (one.filter, *(w.filter for w in earlier)), row.summary, counts_qos0, self._is_sink
+        effort = 0
+        if (known := self._rests.get(key)) is None:
             counted = _Queued(txn, earlier)
             left = [entry for entry in row.entries() if entry.offset not in counted]
-            left = [entry for entry in left if counts_qos0 or not entry.kind & QOS0]
-            qos0 = [entry.bytes for entry in left if entry.kind & QOS0]
-            size, oldest = sum(entry.bytes for entry in left), left[0].offset if left else OPEN
-            rest = ConsumerBacklog(len(left), size, len(qos0), sum(qos0), oldest)
-            effort = counted.effort + row.summary.messages
-            if len(self._rests) < RESTS_MAX:
-                self._rests[key] = rest
+            known = self._rest_of(blocks, left, counts_qos0=counts_qos0)
+            effort = counted.effort + row.summary.messages + ROW_EFFORT * len(known.latest)
+            self._rests.keep(key, known, len(known.latest))
+        rest = known.owed
+        self._latest.update(known.latest)
         self._messages += rest.messages
         self._bytes += rest.bytes
         self._qos0_messages += rest.qos0_messages
         self._qos0_bytes += rest.qos0_bytes
         self._oldest = min(self._oldest, rest.oldest)
-        return effort
+        return effort + len(known.latest) // ROW_EFFORT
+
+    def _rest_of(
+        self, blocks: BlockFinder, entries: list[IndexEntry], *, counts_qos0: bool
+    ) -> _Rest:
+        latest: _Latest = {}
+        left: list[IndexEntry] = []
+        for entry in entries:
+            owed = entry if counts_qos0 or not entry.kind & QOS0 else None
+            is_replaceable = entry.kind & REPLACEABLE and not self._is_sink
+            if is_replaceable and (found := blocks.entry_at(entry.offset)):
+                _note_latest(latest, found.topic, entry, owed)
+            elif owed:
+                left.append(entry)
+        qos0 = [entry.bytes for entry in left if entry.kind & QOS0]
+        size, oldest = sum(entry.bytes for entry in left), left[0].offset if left else OPEN
+        return _Rest(ConsumerBacklog(len(left), size, len(qos0), sum(qos0), oldest), latest)
 
     def _count_merged(
         self, txn: ReadTxn, blocks: BlockFinder, ranges: list[_Range], through: int
@@ -426,13 +464,13 @@ class Tally:
         self._all_counted_through = through
 
     def _is_plain(self, row: IndexRow, one: _Range, through: int) -> bool:
-        """Return whether the summary of a row says what is owed of it."""
+        """Return whether a row is owed whatever the position and the deliveries of the consumer."""
         summary = row.summary
         return (
             row.bound != OPEN
             and max(self._plain_after, one.start) < summary.first
             and summary.last <= through
-            and not summary.kinds & ~QOS0
+            and not summary.kinds & UNKNOWN
             and all(w.start < summary.first for w in self._earlier.get(one.filter, ()))
             and not (summary.qos0 and summary.first <= self._qos0_after < summary.last)
             and not 0 < summary.expires_ms <= self._now_ms
@@ -523,9 +561,7 @@ class Tally:
                 for one in self._ranges.match(topic)
             )
         if topic is not None and is_replaceable:
-            for key in {(topic, QOS0), (topic, kind & QOS0)}:  # see storage.engine.latest
-                if offset > self._latest.get(key, (0,))[0]:
-                    self._latest[key] = offset, entry if is_owed and key[1] == kind & QOS0 else None
+            _note_latest(self._latest, topic, entry, entry if is_owed else None)
         elif is_owed:
             self._add(entry)
         return effort
@@ -537,6 +573,13 @@ class Tally:
         if entry.kind & QOS0:
             self._qos0_messages += 1
             self._qos0_bytes += entry.bytes
+
+
+def _note_latest(latest: _Latest, topic: bytes, entry: IndexEntry, owed: IndexEntry | None) -> None:
+    """Note an entry under ``keep: latest``, in any order (see storage.engine.latest)."""
+    for kind in {QOS0, entry.kind & QOS0}:
+        if entry.offset > latest.get((topic, kind), (0,))[0]:
+            latest[topic, kind] = entry.offset, owed if kind == entry.kind & QOS0 else None
 
 
 def _rows(txn: ReadTxn, one: _Range) -> Iterator[IndexRow]:

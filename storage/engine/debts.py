@@ -90,5 +90,5 @@ def debt_of(
         # it is owed nothing behind its last offset, as if it had QoS 0 from there on
         owed = [sub._replace(downgraded_at=record.qos0_after) for sub in owed]
         owed += [sub for sub in subs if not sub.qos]
-        return Debt(name, owed, progress.unacknowledged(), record.login.decode())
+        return Debt(name, owed, progress.unacknowledged(), record.login.decode(), record.created_ms)
     return Debt(name, owed, progress.unacknowledged())

@@ -70,7 +70,7 @@ def consumer_deleted(
     if is_client(record.client_id):
         store_report(txn, history, SessionDeleted(name, record.user, why, messages))
     filters = receipt_filters(txn)
-    debt = Debt(name, from_cursor(subs, progress.cursor, filters))
+    debt = Debt(name, from_cursor(subs, progress.cursor, filters), dropped_ms=why.at_ms)
     claims = _unacknowledged(progress) if filters else []
     reason = "session_reset" if why.code else _DELETION_REASONS.get(why.kind, "session_ended")
     if filters and (copies := _copies_of_groups(txn, progress)):
@@ -193,7 +193,7 @@ def _drop_backlog(
         cursor=min(starts, default=ends.head),
         next_claim=claims[-1].number + 1 if claims else 1,
         detached_ms=max(ends.seen_ms, 1),
-        created_ms=ends.seen_ms,
+        created_ms=debt.dropped_ms or ends.seen_ms,
         qos0_after=OPEN_ENDED if through is None else through,
         subscriptions=len(subs),
         login=reason.encode(),

@@ -23,6 +23,7 @@ from storage.api import (
 from storage.disk import store
 from storage.engine import consumers, removal
 from storage.engine.backlogs import Tally, _Queued
+from storage.engine.block_ranges import BlockFinder
 from storage.engine.filter_state import FilterState
 from storage.engine.journal import Journal
 from storage.rows.blocks import Block
@@ -206,29 +207,38 @@ async def test_dropping_qos0_reads_and_rewrites_little_of_a_long_backlog(
     assert await db.do(DropQos0(client_id, 100, 0)) == 2
 
 
-def states(count):
-    """A backlog that the summaries of the index cannot count."""
-    return [message(b"t/%d" % n)._replace(flags=LATEST) for n in range(count)]
+async def test_a_fleet_under_keep_latest_looks_up_each_topic_once(db, calls, monkeypatch):
+    states = [message(b"t/%d" % (n % 500))._replace(flags=LATEST) for n in range(600)]
+    await fleet_with_one_backlog(db, 10, states, b"t/#")
+    count_calls(monkeypatch, calls, BlockFinder, "entry_at")
+    for n in range(1, 11):
+        assert (await db.store.backlog(b"%d" % n)).messages == 500
+    assert calls["entry_at"] < 600 + 10 * 33
+
+
+def half_expired(count):
+    """A backlog that the summaries of the index cannot count, a moment after NOW_MS."""
+    return [message(b"t/1")._replace(expires_ms=(NOW_MS + 1) * (n % 2)) for n in range(count)]
 
 
 async def test_other_reads_take_turns_with_a_long_count(db, calls, monkeypatch):
-    await fleet_with_one_backlog(db, 2, states(2000), b"t/#")
+    await fleet_with_one_backlog(db, 2, half_expired(2000), b"t/#")
     monkeypatch.setattr(store, "TURN_EFFORT", 500)
     count_calls(monkeypatch, calls, Tally, "_consider")
-    counting = asyncio.ensure_future(db.store.backlogs([1, 2], NOW_MS))
+    counting = asyncio.ensure_future(db.store.backlogs([1, 2], NOW_MS + 1))
     await asyncio.sleep(0)
     assert 0 < await db.store._read(lambda _: calls["_consider"]) < 500
-    assert [one.owed.messages for one in await counting] == [2000, 2000]
+    assert [one.owed.messages for one in await counting] == [1000, 1000]
 
 
 async def test_a_batch_that_deletes_many_long_backlogs_counts_only_some(db, calls, monkeypatch):
-    await fleet_with_one_backlog(db, 10, states(2000), b"t/#")
+    await fleet_with_one_backlog(db, 10, half_expired(2000), b"t/#")
     monkeypatch.setattr(consumers, "BATCH_EFFORT", 5000)
     count_calls(monkeypatch, calls, Tally, "_consider")
-    why = Cause("reset", 410, "max_bytes", NOW_MS)
+    why = Cause("reset", 410, "max_bytes", NOW_MS + 1)
     lost = await db.write(*(Discard(n, A, why=why) for n in range(1, 11)))
-    assert [one.messages for one in lost] == [2000] * 10
-    assert calls["_consider"] < 5000
+    assert [one.messages for one in lost] == [1000] * 2 + [2000] * 8  # counted, then estimated
+    assert calls["_consider"] < 8000
 
 
 @pytest.mark.parametrize("order", BacklogOrder)
