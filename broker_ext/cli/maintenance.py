@@ -29,7 +29,6 @@ from broker_ext.shards.backups import back_up_shards, restore_shard, restore_sha
 from broker_ext.shards.directory import (
     LABEL,
     has_log,
-    has_store,
     read_label,
     read_manifest,
     shard_directory,
@@ -97,15 +96,14 @@ def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
 
     with as_one_line():
         shards = shards_in(store.data)
-        empty = [shard for shard in shards if not has_store(shard)]
         if shards:
-            copies = back_up_shards(store.data, target, copy, partial(catch_up, shards))
+            copies, empty = back_up_shards(store.data, target, copy, partial(catch_up, shards))
         else:
             catch_up([store.data] if read_label(store.data) else [])
-            copies = [copy(store.data, target)]
+            copies, empty = [copy(store.data, target)], {}
     for data, (manifest, violations) in zip(shards or [store.data], copies, strict=True):
         if data in empty:
-            typer.echo(f"{data} has no store: the backup has an empty one, without its sessions")
+            typer.echo(f"{empty[data]}; the backup has an empty store for {data.name}")
             continue
         checked = "not checked" if manifest.violations < 0 else "damaged" if violations else "sound"
         if data in behind:

@@ -38,7 +38,7 @@ from broker_ext.shards.directory import (
 from broker_ext.shards.layout import describe, label_of, mark_unfinished, shards_in
 from broker_ext.shards.log_copy import back_up_log, restore_log
 from broker_ext.shards.rows import POSITION, LogPosition
-from storage.api.errors import StoreUnusable
+from storage.api.errors import StoreCorrupt, StoreError, StoreUnusable
 from storage.disk.identity import Sidecar, new_identity
 from storage.disk.ownership import open_own
 from storage.engine import states
@@ -66,35 +66,42 @@ _SHARDS: Final = "shard-*"
 
 def back_up_shards(
     data: Path, target: Path, back_up: Callable[[Path, Path], T], without_log: Callable[[], None]
-) -> list[T]:
+) -> tuple[list[T], dict[Path, str]]:
     """Copy all shards to a new directory, which appears when it is complete.
 
     back_up: copies one shard with its label to a new directory.
     without_log: is called before that, if the backup cannot have the shared log.
-    Returns what ``back_up`` has returned for each shard. Raises as ``back_up``.
+    Returns what ``back_up`` has returned for each shard, and why some have an empty store in the
+    backup. Raises as ``back_up``, if no shard can be copied or the error is not that of one store.
     """
     shards = shards_in(data)
     with backup.building_backup(target) as building:
         if not back_up_log(data, building):
             without_log()
-        results = []
+        results: dict[Path, T] = {}
+        failed: dict[Path, StoreError] = {}
         for shard in shards:
-            with _or_empty(shard, shards, building) as source:
-                results.append(back_up(source, building / shard.name))
+            try:
+                results[shard] = back_up(shard, building / shard.name)
+            except (StoreCorrupt, StoreUnusable) as error:
+                if has_store(shard) and not isinstance(error, StoreCorrupt):
+                    raise
+                failed[shard] = error
+        if not results:
+            raise failed[shards[0]]
+        for shard in failed:
+            with _empty(shard, shards.index(shard), next(iter(results)), building) as source:
+                results[shard] = back_up(source, building / shard.name)
         write_file(building / MANIFEST, (data / MANIFEST).read_bytes())
-    return results
+    return [results[shard] for shard in shards], {one: str(why) for one, why in failed.items()}
 
 
 @contextmanager
-def _or_empty(shard: Path, shards: list[Path], scratch: Path) -> Iterator[Path]:
-    """Give a shard's directory or, if its disk is new, one with an empty store in its place."""
-    model = next(filter(has_store, shards), None)
-    if has_store(shard) or model is None:
-        yield shard
-        return
+def _empty(shard: Path, index: int, model: Path, scratch: Path) -> Iterator[Path]:
+    """Give a directory with an empty store for a shard, of the kind that ``model`` has."""
     manifest, kind = read_manifest(shard.parent), kind_in(model)
     assert manifest is not None, "it has shards"
-    label = label_of(manifest, shards.index(shard))
+    label = label_of(manifest, index)
 
     def first(txn: WriteTxn) -> None:
         new_identity().write(txn)

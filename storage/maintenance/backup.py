@@ -203,6 +203,8 @@ def _copy_lmdb(source: Path, copy: Path) -> None:
     try:
         with lmdb.open(str(source), map_size=map_bytes, subdir=False, readonly=True) as env:
             env.copy(str(copy), compact=True)
+    except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
+        raise StoreCorrupt(str(source), str(error)) from error
     except lmdb.Error as error:
         raise StoreUnavailable(f"{source}: {error}") from error
 
@@ -217,6 +219,8 @@ def _copy_sqlite(source: Path, copy: Path) -> None:
         ):
             reading.backup(writing)
     except sqlite3.Error as error:
+        if error.sqlite_errorcode in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+            raise StoreCorrupt(str(source), str(error)) from error
         raise StoreUnavailable(f"{source}: {error}") from error
 
 

@@ -78,12 +78,15 @@ async def test_a_backup_says_that_it_lacks_what_a_shard_that_is_down_has_not_sto
     )
 
 
-async def test_what_is_left_beside_an_empty_directory_is_backed_up_and_restored(tmp_path, data):
-    shutil.rmtree(data / "shard-0")
-    (data / "shard-0").mkdir()
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_what_is_left_beside_a_dead_store_is_backed_up(tmp_path, data, is_damaged):
+    if is_damaged:
+        (data / "shard-0" / "history.sqlite").write_bytes(b"x" * 20_000)
+    else:
+        shutil.rmtree(data / "shard-0")
+        (data / "shard-0").mkdir()
     said = await command("backup", "--data", data, tmp_path / "backup", code=1)
-    assert "shard-0 has no store" in said
-    assert not list((data / "shard-0").iterdir())
+    assert "an empty store for shard-0" in said
     await command("restore", tmp_path / "backup", "--data", data, "--force")
     async with opened(data / "shard-0") as (store, found):
         position, _ = await read_position(store, set(found.states))
