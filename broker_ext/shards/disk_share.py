@@ -1,4 +1,4 @@
-"""The default of ``max_bytes``, which the shards of a host have together.
+"""The default of ``max_bytes``, which the shards of a host have together, and the log's limit.
 
 Backlogs are seldom even: that of one backend is all on one shard. So a shard may use what the
 others leave. When the histories together are too large, those above their equal share give way.
@@ -6,7 +6,19 @@ others leave. When the histories together are too large, those above their equal
 
 from __future__ import annotations
 
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
 from broker_ext.broker import Broker
+from broker_ext.config.settings import Settings
+from broker_ext.config.shards import LOG_BYTES_MIN
+from broker_ext.shards.directory import LOG, NATS
+
+LOG_PARTS: Final = 4
+"""A log that its disk is too small for gets one part in so many. Half is for the histories, and the
+files of NATS keep deleted records for minutes."""
 
 
 def history_bytes(broker: Broker) -> int:
@@ -22,3 +34,23 @@ def fit_limit(broker: Broker, count: int, others_bytes: int) -> None:
     if broker.settings.max_bytes is None:
         share = broker.bytes_max
         broker.retention.compaction.bytes_max = share and max(share, count * share - others_bytes)
+
+
+def log_limit(settings: Settings) -> int:
+    """Return the size of the shared log: ``log_max_bytes``, if the disk of the log has the room.
+
+    A full log can be trimmed, and a shard given up. NATS on a full disk does neither.
+    """
+    shards = settings.shards
+    assert shards is not None
+    directory = Path(settings.data).expanduser().absolute().parent / NATS
+    try:
+        room = shutil.disk_usage(directory).free
+    except OSError:  # the log is on other servers
+        return shards.log_max_bytes
+    with suppress(OSError):  # NATS has just deleted a file
+        room += sum(file.stat().st_size for file in (directory / LOG).rglob("*.blk"))
+    if room >= shards.log_max_bytes:
+        return shards.log_max_bytes
+    least = max(shards.count * settings.max_packet_bytes, LOG_BYTES_MIN)
+    return min(max(room // LOG_PARTS, least), shards.log_max_bytes)

@@ -35,7 +35,7 @@ from broker_ext.history.resume import Finding, Verdict
 from broker_ext.metrics.shards import SharedLogState
 from broker_ext.shards.ahead import LookAhead
 from broker_ext.shards.bypass import Bypass
-from broker_ext.shards.disk_share import fit_limit, history_bytes
+from broker_ext.shards.disk_share import fit_limit, history_bytes, log_limit
 from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.giving_up import AbsentShards
@@ -65,6 +65,9 @@ TRIM_S: Final = 2.0
 WAIT_TOLD_S: Final = 5.0
 """How long a start waits for other shards before the log says so."""
 FLUSH_S: Final = 3.0
+RENEW_RECORDS: Final = 4
+"""An idle shard writes a new fence when it is so many records for each shard behind. NATS keeps
+emptied files for minutes if an older one still has a record."""
 UNANSWERED_MAX: Final = 2
 """A log that has not answered so many questions in a row counts as unavailable."""
 
@@ -132,6 +135,7 @@ class LogMembership:
         self._freshness = 0, 0
         """See ``ShardHeartbeat``."""
         self._trimmed_below = 0
+        self._log_max_bytes = log_limit(broker.settings)
         self._is_resized = False
         self._looked_s = 0.0
         """When the last question about the log was asked that has got an answer."""
@@ -169,7 +173,7 @@ class LogMembership:
         stream.listen_to_answers(self._writer.answered)
         self._log = await stream.prepare(
             options.count,
-            options.log_max_bytes,
+            self._log_max_bytes,
             must_sync=broker.settings.durability == "fsync",
             may_create=stored is None or self._is_restored,
         )
@@ -299,7 +303,7 @@ class LogMembership:
                 " other shards serve"
             )
         log.warning("the shared log cannot update this shard (%s): it joins at the end", gap)
-        must_reset = is_given_up
+        must_reset = not self._is_restored  # else they resume unchecked, as after any restore
         while True:
             try:
                 position, seats = await self._fetch_state()
@@ -516,7 +520,7 @@ class LogMembership:
     async def _trim(self) -> None:
         """Delete this shard's records that no shard needs. Its last one is the fence, and stays."""
         await self._look_at_log()
-        stream, wanted = self._connected, self._options.log_max_bytes
+        stream = self._connected
         if self._phase == "up":
             await self._absent.free_log(self._log)
         below = min(self.watch.needed_from, self._writer.last or await stream.last_of(self._index))
@@ -524,10 +528,24 @@ class LogMembership:
             await self._absent.note_trim(below)
             await stream.trim(self._index, below)
             self._trimmed_below = below
-        # only once: another host may be configured otherwise
-        self._is_resized |= self._log.bytes_max == wanted
+        is_idle = self._phase == "up" and self._writer.tail is None
+        if (
+            is_idle
+            and self.watch.needed_from > self._writer.last + RENEW_RECORDS * self.watch.count
+        ):
+            self._writer.next()
+        await self._resize()
+
+    async def _resize(self) -> None:
+        """Give the log its limit, once: another host may be configured otherwise."""
+        configured = self._options.log_max_bytes
+        if self._log_max_bytes < configured:  # its disk may have got more room since the start
+            limit = log_limit(self._broker.settings)
+            if limit >= min(2 * self._log_max_bytes, configured):
+                self._log_max_bytes, self._is_resized = limit, False
+        self._is_resized |= self._log.bytes_max == self._log_max_bytes
         if not self._is_resized:
-            await stream.resize(wanted)
+            await self._connected.resize(self._log_max_bytes)
 
     # ------------------------------------------------------------------------------- stop
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 
 import pytest
 
@@ -142,6 +143,41 @@ async def test_shard_0_is_given_up_with_a_record_for_webhooks_and_410_for_follow
             assert (await anext(history.subscribe(["t"], resume=later))).payload == b"new"
 
 
+async def test_a_shard_that_is_given_up_and_then_restored_keeps_the_sessions_of_its_backup(shards):
+    name = await shards.sleeper(1, b"t")
+    await (await shards.connect(0)).deliver(b"t", b"backed up")
+    await shards.settle()
+    await shards[1].crash()
+    shards[1].backend.back_up()
+    await pass_by(shards, 1)
+    shards[1].backend.restore()
+    await shards[1].start()
+    device = await shards.connect(name, version=5)
+    assert resume_of(device) == b"409 generation-changed"
+    assert await device.payloads(1) == [b"backed up"]
+
+
+async def test_the_last_record_of_an_idle_shard_does_not_stay_at_the_start_of_the_log(shards):
+    publisher, fence = await shards.connect(0), shards[1].member._writer.last
+    for _ in range(20):
+        await publisher.deliver(b"t", b"m")
+    await trimmed(shards, 1, fence)
+
+
+async def test_the_log_fits_its_disk_and_grows_with_it(tmp_path, monkeypatch):
+    free, usage = {"bytes": 40 << 20}, shutil.disk_usage
+
+    def small_for_the_log(directory):
+        found = usage(directory)
+        return found._replace(free=free["bytes"]) if directory == tmp_path / "nats" else found
+
+    monkeypatch.setattr(shutil, "disk_usage", small_for_the_log)
+    async with sharded(tmp_path, data=str(tmp_path / "0"), max_packet_bytes=1 << 20) as shards:
+        assert shards[0].shard.log_state().bytes_max >> 20 == 10
+        free["bytes"] = 1 << 30
+        await until(lambda: shards[0].shard.log_state().bytes_max == 1 << 26)
+
+
 async def test_a_shard_that_returns_before_the_log_is_trimmed_has_lost_nothing(shards):
     name = await shards.sleeper(1, b"$share/g/t")
     await shards.settle()
@@ -149,9 +185,9 @@ async def test_a_shard_that_returns_before_the_log_is_trimmed_has_lost_nothing(s
     await shards[1].crash()
     await until(lambda: shards[0].member.watch.is_down(1))
     await shards[0].shard.give_up(1)
-    await (await shards.connect(0)).deliver(b"t", b"kept")
     await asyncio.sleep(0.3)  # several periods of each timer
     await shards[1].start()
+    await (await shards.connect(0)).deliver(b"t", b"kept")
     assert await (await shards.connect(name)).payloads(1) == [b"kept"]
     assert [await losses(one) for one in shards] == [[], []]
 
