@@ -25,7 +25,6 @@ from broker_ext.wire import ReasonString
 from storage.api import (
     EXTENDED_MAX,
     LOSSES_MAX,
-    BacklogOwner,
     LostBacklog,
     RecordLoss,
     Snapshot,
@@ -156,10 +155,10 @@ class Losses:
         why = f"{lost.reason} deletes its oldest queued messages"
         self.events.add("skipped", lost.client_id, why=why)
 
-    def will_skip(self, owner: BacklogOwner, lost_through: int, reason: str) -> None:
+    def will_skip(self, client_id: bytes, position: int, lost_through: int, reason: str) -> None:
         """Record the beginning of a gap that a consumer has not come to. Its size is not known."""
-        about = owner.client_id, self._committer.clock.now_ms(), "skipped", 410, reason
-        lost = LostBacklog(*about, owner.after, lost_through)
+        about = client_id, self._committer.clock.now_ms(), "skipped", 410, reason
+        lost = LostBacklog(*about, position, lost_through)
         self._remember(lost)
         self._committer.submit(RecordLoss(lost))
 

@@ -18,7 +18,15 @@ from broker_ext.metrics.counters import Metrics
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.history_limit import drop_qos0, surplus
-from storage.api import GROUP, BacklogOwner, ConsumerBacklog, CountedBacklog, LogState, is_client
+from storage.api import (
+    GROUP,
+    BacklogOwner,
+    ConsumerBacklog,
+    CountedBacklog,
+    LogState,
+    Snapshot,
+    is_client,
+)
 from storage.api.errors import RecordDamaged
 
 PAGE: Final = 200
@@ -131,16 +139,19 @@ class SessionLimits:
             (one.client_id, one.after) for one in self._losses.recent if one.kind == "skipped"
         }
         async for owner in self._behind(floor):
-            is_session = is_client(owner.client_id)
-            if (owner.client_id, owner.after) in recorded and (skips or not is_session):
-                self._is_skipping |= is_session
-            elif not (lost_through := await self._lost_through(owner)):
+            name, is_session = owner.client_id, is_client(owner.client_id)
+            if is_session and skips and (name, owner.after) in recorded:
+                self._is_skipping = True
+            elif (snapshot := await self._snapshot(name)) is None or snapshot.loss is None:
                 continue
-            elif skips or not is_session:
-                self._is_skipping |= is_session
-                self._losses.will_skip(owner, lost_through, option)
+            elif is_session and not skips:
+                await self._consumers.reset(name, owner.after, snapshot.loss.pruned_through, option)
             else:
-                await self._consumers.reset(owner.client_id, owner.after, lost_through, option)
+                self._is_skipping |= is_session
+                # a group is online, so its deliveries may still be acknowledged
+                after = owner.after if is_session else snapshot.consumer.cursor
+                if after < snapshot.loss.pruned_through and (name, after) not in recorded:
+                    self._losses.will_skip(name, after, snapshot.loss.pruned_through, option)
         if self._is_skipping and not was_skipping:
             why = f"{option} deletes messages that sessions need: they will skip a gap"
             self._losses.events.add("capped", why=why)
@@ -156,10 +167,7 @@ class SessionLimits:
                 if is_wanted and owner.position < floor:
                     yield owner
 
-    async def _lost_through(self, owner: BacklogOwner) -> int:
-        """Return the last offset that a consumer has lost, 0 = none."""
+    async def _snapshot(self, client_id: bytes) -> Snapshot | None:
         with suppress(RecordDamaged):  # its CONNECT reports that
-            snapshot = await self._store.snapshot(owner.client_id)
-            if snapshot is not None and snapshot.loss is not None:
-                return snapshot.loss.pruned_through
-        return 0
+            return await self._store.snapshot(client_id)
+        return None
