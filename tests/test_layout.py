@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache
@@ -193,6 +195,12 @@ def tasks_kept(name: str) -> set[str]:
 def test_a_task_that_outlives_its_caller_is_started_by_spawn() -> None:
     """``storage.system.tasks.spawn`` logs its exception, which nobody else may read."""
     assert offenders(tasks_kept) == {}
+
+
+def test_the_commands_for_a_store_need_no_package_of_the_extra_cluster() -> None:
+    program = "import sys; sys.modules.update(nats=None, lz4=None); "
+    program += "import broker_ext.cli.maintenance, broker_ext.cli.stopped_shards"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_no_module_is_called_utils() -> None:

@@ -40,7 +40,6 @@ from hashlib import sha256
 from struct import Struct
 from typing import Any, Final, NamedTuple, get_args, get_type_hints
 
-import lz4.block
 import msgspec
 from cryptography.exceptions import InvalidTag
 
@@ -239,6 +238,8 @@ def pack(
     keyring: if there is one, its current key encrypts the batch.
     upgrades: mark the records as rule 6 says.
     """
+    import lz4.block  # noqa: PLC0415 - of the extra `cluster`; all commands import this module
+
     ops = [((kind := _OF[type(op)]).number, kind.written(op)) for op in batch.ops]
     body: bytes = lz4.block.compress(_encode((batch.stored_ms, batch.blocks, ops)))
     flags = _UPGRADES if upgrades else 0
@@ -278,6 +279,8 @@ def unpack(fragments: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
         if keyring is None:
             raise _missing(_split(body)[0], "name the keys with seal_key_file or seal_key_env")
         body = cipher_of(keyring).decrypt(body, before)
+    import lz4.block  # noqa: PLC0415 - as in writing
+
     try:
         stored_ms, blocks, ops = _decode(lz4.block.decompress(body))
         return Batch([], [_KINDS[number].read(raw) for number, raw in ops], stored_ms, blocks)
