@@ -150,10 +150,16 @@ class Fetcher:
             self.begin_fetch(list(subscriptions.wanted), no_local=False)
             is_whole = await self._has_fetched(may_queue=False) and self._may_be_whole
             await self._values.end_fetch(is_whole=is_whole)
-            subscriptions.subscribe(list(subscriptions.wanted), fetches=False)
+            if self._values.adopted:
+                self.begin_fetch(list(subscriptions.wanted))
+            else:
+                subscriptions.subscribe(list(subscriptions.wanted), fetches=False)
             await self._answered()
         sender.holds_mirrored = False
         sender.write_due()
+        if self._values.fetch is not None:
+            await self._has_fetched(may_queue=False)
+            self._values.drop_fetch()
         await self._retry_refused()
         return is_possible
 

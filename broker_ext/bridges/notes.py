@@ -50,6 +50,8 @@ class Todo(Enum):
     """A fetch has begun, so the remote session may have its messages."""
     DRAIN = "drain"
     """The backlog is of an earlier release or of an import, so its changes may have no note."""
+    ADOPT = "adopt"
+    """Mosquitto's bridge sends inbound values back, so No Local may hide them after an import."""
     CHECK_OWN = "check-own"
     """This store was restored, so it may have own values that were deleted after the backup."""
 

@@ -42,6 +42,7 @@ class BridgeReceiver:
         self._publisher = session.publisher
         self._parts = parts
         self._doubtful = parts.stale_ids.doubtful
+        self._contents = parts.stale_ids.contents
         self._unrepeated = set(session.publisher.inbound)
         """The packet ids of earlier connections that this one has not seen."""
 
@@ -57,6 +58,16 @@ class BridgeReceiver:
         for packet_id in list(self._doubtful):
             self._release(packet_id)
 
+    def _check_packet_id(self, packet: Publish) -> None:
+        """Delete a stored packet id, if this message with QoS 2 is no repetition."""
+        packet_id, content = packet.packet_id, hash((packet.topic, packet.payload))
+        is_other = self._contents.get(packet_id, content) != content
+        is_doubtful = packet_id in self._doubtful and not packet.dup
+        if (is_other or is_doubtful) and packet_id in self._publisher.inbound:
+            self._release(packet_id)
+        self._note_seen(packet_id)
+        self._contents[packet_id] = content
+
     def _release(self, packet_id: int) -> None:
         assert self._client.record is not None
         self._note_seen(packet_id)
@@ -70,6 +81,7 @@ class BridgeReceiver:
     def pubrel(self, packet_id: int) -> None:
         """Complete a QoS 2 message."""
         self._note_seen(packet_id)
+        self._contents.pop(packet_id, None)
         self._publisher.pubrel(packet_id)
 
     # ------------------------------------------------------------------------------- PUBLISH
@@ -80,9 +92,7 @@ class BridgeReceiver:
         self.messages += 1
         self._parts.downloads.completed(packet_id)
         if qos == 2:
-            if packet_id in self._doubtful and not packet.dup:
-                self._release(packet_id)
-            self._note_seen(packet_id)
+            self._check_packet_id(packet)
         topic = self._parts.topics.to_local(packet.topic)
         if topic is None and not self._parts.topics.receives(packet.topic):
             self._drop(packet)
@@ -150,7 +160,7 @@ class BridgeReceiver:
         if packet.qos and self.is_stalled:
             return
         topic = parts.topics.to_local(packet.topic) or packet.topic
-        is_known = packet.retain and self._is_known(packet, topic)
+        is_known = self._is_known(packet, topic)
         download = packet.download
         is_repeated = download is not None and parts.downloads.refuse(download) and packet.dup
         if not (is_repeated or is_known):
@@ -164,12 +174,12 @@ class BridgeReceiver:
 
     def _is_known(self, packet: RefusedPublish, topic: bytes) -> bool:
         """Return whether a retained message was refused before, and is only fetched again."""
-        refused, fetch = self._parts.refused, self._parts.remote_values.fetch
+        refused, values = self._parts.refused, self._parts.remote_values
         mark = hash((topic, packet.payload, packet.why))
         is_known = mark in refused
-        if len(refused) < REFUSED_MAX:
+        if len(refused) < REFUSED_MAX and (packet.retain or values.is_retain_cleared):
             refused.add(mark)
-        if fetch is None:
+        if not packet.retain or (fetch := values.unfinished_fetch) is None:
             return False
         fetch.seen[topic] += 1
         return is_known

@@ -11,7 +11,7 @@ Rule 3. A message that is skipped for a change may be a new one, so its topic is
 Rule 4. A value that came from the remote broker is deleted if a whole fetch does not bring it. An
         own value is not, because No Local or an ACL may hide it. But after a restore of this store
         it is, if the fetch brings at least as many own values as it lacks. What only a fetch
-        without No Local brings is an own value.
+        without No Local brings is an own value, and so is what may be hidden after an import.
 Rule 5. A remote broker without the session may have lost its retained messages. Unless the fetch
         brings a value that is here, too, own values are sent again, and rule 4 does not apply.
 Rule 6. Before MQTT 5 and without ``try_private``, only fetched messages have RETAIN
@@ -52,7 +52,7 @@ class Fetch:
         values that are known to be older. With UNKNOWN among them, any value may be.
     has_no_local: its subscriptions have that option.
     seen: each local topic that has come, and how many of its messages were taken for fetched ones.
-    own_seen: how many of these topics had an own value.
+    own_seen: those of these topics that had an own value.
     is_answered: the SUBACK has come.
     is_cut: a message was left with the remote broker, for the next connection.
     has_agreed: a value has come that is here, too.
@@ -62,7 +62,7 @@ class Fetch:
     ours: dict[bytes, tuple[int, ...]]
     has_no_local: bool
     seen: Counter[bytes] = field(default_factory=Counter)
-    own_seen: int = 0
+    own_seen: set[bytes] = field(default_factory=set)
     is_answered: bool = False
     is_cut: bool = False
     has_agreed: bool = False
@@ -72,6 +72,8 @@ class RemoteValues:
     """The inbound retained messages of one bridge, over all its connections.
 
     fetch: None = no fetch is running.
+    adopted: the topics that only a fetch without No Local has brought. They may have been new ones,
+        which a further fetch shows.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class RemoteValues:
         local: MirroredRetained,
     ) -> None:
         self.fetch: Fetch | None = None
+        self.adopted: set[bytes] = set()
         self._router = router
         self._store = router.retained
         self._options = options
@@ -99,11 +102,13 @@ class RemoteValues:
         """A fetch with No Local has brought an own value, so that does not hide them."""
         self._visible: set[bytes] = set()
         """The topics that the fetch before one without No Local has brought."""
-        self._is_retain_cleared = False
+        self._own_visible: set[bytes] = set()
+        self.is_retain_cleared = False
         """Whether rule 6 applies."""
         local.on_change = self._has_changed
 
     def _has_changed(self, topic: bytes, replaced: int) -> None:
+        self.adopted.discard(topic)
         if self.fetch is not None:
             self.fetch.ours.setdefault(topic, (replaced,))
 
@@ -118,6 +123,11 @@ class RemoteValues:
             self._without_room[key] = checksum_of(message.payload)
 
     @property
+    def unfinished_fetch(self) -> Fetch | None:
+        """The fetch whose messages may come: a running one, or one that was cut."""
+        return self.fetch or self._cut_fetch
+
+    @property
     def awaits_backlog(self) -> bool:
         """Whether inbound messages may be older than this connection."""
         return self._replaced is not None
@@ -128,14 +138,14 @@ class RemoteValues:
         options: as they are adapted to the remote broker.
         is_resumed: the remote session may be the one of the last connection.
         """
-        cut = self.fetch or self._cut_fetch
+        cut = self.unfinished_fetch
         if cut is None and Todo.END_FETCH in self._notes:  # this broker has ended during it
             cut = Fetch(list(covering(options.remote_filters())), {}, has_no_local=True)
         self._cut_fetch = cut if is_resumed else None
         self.fetch = None
-        self._visible = set()
+        self._visible, self._own_visible = set(), set()
         self._replaced = dict(self._notes.topics)
-        self._is_retain_cleared = options.version < 5 and not options.try_private
+        self.is_retain_cleared = options.version < 5 and not options.try_private
 
     def backlog_has_arrived(self) -> None:
         """Note that inbound messages are new ones from now on."""
@@ -163,6 +173,7 @@ class RemoteValues:
         assert fetch is not None
         is_compared = fetch.has_no_local and Todo.FETCH_OWN in self._notes
         self._visible = self._visible.union(fetch.seen) if is_compared else set()
+        self._own_visible = self._own_visible | fetch.own_seen if is_compared else set()
         if fetch.is_cut:
             self._cut_fetch = fetch
         else:
@@ -180,7 +191,7 @@ class RemoteValues:
         """
         payload, value = packet.payload, self._store.get(topic)
         if not packet.retain:
-            if self._is_retain_cleared and not payload and value is not None:
+            if self.is_retain_cleared and not payload and value is not None:
                 self._doubt(value)
             return False
         fetch = self._fetch_of(packet, topic, value)
@@ -213,7 +224,7 @@ class RemoteValues:
         if self._is_outdated(packet, topic, fetch):
             self._router.metrics.drop(DropReason.SUPERSEDED)
             return True
-        has_come_as_message = self._is_retain_cleared and Todo.DELIVER_FETCH not in self._notes
+        has_come_as_message = self.is_retain_cleared and Todo.DELIVER_FETCH not in self._notes
         if fetch is not None and has_come_as_message and packet.qos == 2:
             self._keep(Entry(0, topic, packet.payload, packet.qos, RETAINED, self._local.origin))
             return True
@@ -233,15 +244,18 @@ class RemoteValues:
 
     def _fetch_of(self, packet: Publish, topic: bytes, value: Entry | None) -> Fetch | None:
         """Count a retained message, and return the fetch that it is taken to belong to."""
-        fetch = self.fetch or self._cut_fetch
+        fetch = self.unfinished_fetch
         if fetch is None:
             return None
         if fetch is self._cut_fetch:
             fetch.is_answered |= packet.dup  # the SUBSCRIBE may have arrived
             if not (packet.qos and fetch.is_answered) or (value and self._is_hidden(value)):
                 return None
+        elif topic in self.adopted and fetch.has_no_local and value is not None:
+            self.adopted.remove(topic)
+            self._local.keep(value, self._local.origin)
         elif topic not in fetch.seen and value is not None and self._local.is_own(value):
-            fetch.own_seen += 1
+            fetch.own_seen.add(topic)
             self._fetches_own |= fetch.has_no_local and packet.payload == value.payload
         fetch.seen[topic] += 1
         copies = sum(matches(name, packet.topic) for name in fetch.filters)
@@ -292,20 +306,33 @@ class RemoteValues:
                     self._local.offer_value(value)
                 elif self._may_be_from_backup(value):
                     own_gone.append(value)
-        if len(own_gone) <= fetch.own_seen:
+        if len(own_gone) <= len(fetch.own_seen | self._own_visible):
             gone += own_gone
         if is_whole and (fetch.seen or len(gone) <= UNWITNESSED_MAX):
             self._delete(gone)
         if not fetch.has_no_local:
-            for topic in fetch.seen.keys() - self._visible:
-                self._local.adopt(topic)  # or the next fetch would delete it
+            self._adopt(fetch.seen.keys() - self._visible)
         self.drop_fetch()
         self._notes.done(Todo.COMPARE)
 
+    def _adopt(self, topics: Iterable[bytes]) -> None:
+        """Own the values that No Local may hide, or the next fetch would delete them."""
+        for topic in topics:
+            value = self._store.get(topic)
+            if value is not None and not self._local.is_own(value):
+                self._local.adopt(topic)
+                self.adopted.add(topic)
+
     def _delete(self, values: list[Entry]) -> None:
+        may_be_hidden = Todo.ADOPT in self._notes and not self._fetches_own
         for value in values:
-            if self._store.get(value.topic) is value:
+            if self._store.get(value.topic) is not value:
+                continue
+            if may_be_hidden and self._topics.is_mirrored(value.topic):
+                self._local.adopt(value.topic)
+            else:
                 self._local.publish(value.topic, b"")
+        self._notes.done(Todo.ADOPT)
 
     async def _missing(self, fetch: Fetch) -> AsyncIterator[Entry]:
         """Iterate over the values of inbound patterns that a fetch has not brought."""

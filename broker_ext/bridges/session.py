@@ -125,6 +125,7 @@ class BridgeSession:
         if notes.is_new:
             if had:
                 notes.add(Todo.DRAIN)
+                notes.add(Todo.ADOPT)
             notes.save()
 
     def _remote_filters(self) -> list[bytes]:

@@ -191,6 +191,18 @@ async def test_a_message_that_is_repeated_without_dup_arrives_once(remote, versi
         assert (await edge.history(), await losses(edge)) == ([b"x"], [])
 
 
+@pytest.mark.promise("P17")
+async def test_a_packet_id_that_a_crashed_broker_uses_again_hides_no_message(remote):
+    async with gateway(remote, IN) as edge:
+        await edge.sleeper(b"device", b"in")
+        for number, payload in enumerate([b"before", b"after", b"after"]):
+            end = await remote.accept(present=number > 0, subscribes=not number)
+            end.send(Publish(4, b"in", 7, payload))
+            await end.next(Pubrec)
+            end.abort()
+        assert await edge.history() == [b"before", b"after"]
+
+
 @pytest.mark.promise("P5")
 async def test_a_repeated_session_present_0_doubles_nothing_and_a_true_one_hides_nothing(remote):
     async with gateway(remote, IN) as edge:
@@ -278,6 +290,18 @@ async def test_an_inbound_message_without_a_local_topic_is_a_dead_letter(remote,
         await end.next(Pubrec)
         (letter,) = await edge.store.outbox.dead_letters(b"$sessions")
         assert (letter.message.topic, letter.message.payload) == (topic, b"x")
+
+
+@pytest.mark.parametrize(("options", "flags"), [({}, 3), ({"version": 4, "try_private": False}, 2)])
+async def test_a_refused_value_has_one_dead_letter_although_a_fetch_is_cut(remote, options, flags):
+    topic = b"in" + 200 * b"/a"
+    async with gateway(remote, IN, **options) as edge:
+        for number, first in enumerate([flags, 11]):
+            end = await remote.accept(present=number > 0, subscribes=not number)
+            end.send(Publish(first, topic, 1 + number, b"x"))
+            await end.next(Puback)
+            end.abort()
+        assert len(await dead_letters(edge)) == 1
 
 
 # -------------------------------------------------------------------------- CONNECT and SUBSCRIBE

@@ -245,6 +245,18 @@ async def test_connections_that_end_before_their_suback_lose_no_change(remote):
         assert (await (await remote.accept(subscribes=True)).next(Publish)).payload == b"x"
 
 
+async def test_a_value_that_is_new_in_a_fetch_without_no_local_is_the_remote_brokers(broker):
+    async with site(broker, 0) as both:
+        values = bridge(both.edge).parts.remote_values
+        await in_time(both.edge, lambda: values.fetch and not values.fetch.has_no_local, broker)
+        await retain(broker, a=b"x")
+        await both.settle()
+        await both.settle()
+        async with both.outage():
+            await retain(broker, a=b"")
+        assert both.values() == [{}, {}]
+
+
 async def test_a_value_that_an_operator_deletes_is_deleted_at_the_hub(broker):
     async with site(broker) as both:
         await retain(broker, a=b"x")
@@ -409,6 +421,20 @@ async def test_a_store_without_notes_replaces_only_what_its_backlog_has(broker, 
             await both.edge.restart()
         await both.settle()
         assert both.values() == 2 * [{b"a": b"theirs", b"b": b"ours"}]
+
+
+async def test_a_value_that_mosquitto_had_sent_back_survives_the_import(broker):
+    async with site(broker, version=4) as both:
+        await retain(broker, a=b"theirs")
+        await both.settle()
+        async with both.outage():
+            broker.core.retained.keep(b"a", b"theirs", 1, b"edge")
+            await both.edge.restart()
+            drop_others(both.edge.core.committer, both.edge.core.opened.states, ())
+            await both.edge.restart()
+        async with both.outage():
+            pass
+        assert both.values() == 2 * [{b"a": b"theirs"}]
 
 
 async def test_a_reissued_dead_letter_is_retained_only_if_it_is_the_present_value(remote, disk):

@@ -59,8 +59,9 @@ FEATURES = {
     "mirror": 0.4,
     "odd": 0.5,
     "fetches": 0.35,
-    "restores": 0.25,
+    "restores": 0.35,
     "upgrades": 0.15,
+    "rollbacks": 0.15,
     "cuts": 0.7,
     "kills": 0.35,
     "lost_sessions": 0.25,
@@ -80,6 +81,7 @@ class BridgeScript:
             "odd": self.send_odd,
             "fetches": self.cross_a_fetch,
             "upgrades": self.upgrade,
+            "rollbacks": self.roll_back,
             "cuts": self.cut,
             "kills": self.kill,
             "lost_sessions": self.lose_session,
@@ -154,6 +156,15 @@ class BridgeScript:
         if chance.random() < 0.3:
             self.add("operator", "cut", 0, at=chance.choice(["PUBLISH", "PUBREC", "SUBACK"]))
 
+    def roll_back(self):
+        """The hub crashes when the gateway has its message, and gives the packet id to another."""
+        self.add("operator", "settle")
+        self.add("operator", "cut", at="PUBREC", down_s=5)
+        self.add("office", "publish", topic=IN[0], qos=2)
+        self.add("operator", "crash_remote", 2)
+        self.add("office", "publish", topic=IN[0], qos=2)
+        self.add("operator", "settle")
+
     def upgrade(self):
         """The hub changes a value while the gateway is down, and that returns without notes."""
         topic, qos = self.chance.choice(STATE["office"]), self.chance.choice([0, 1])
@@ -165,10 +176,10 @@ class BridgeScript:
     def restore(self):
         """The last round: values change, and then one broker forgets that, or everything."""
         chance = self.chance
-        node = 0 if "foreign" in self.plan.features else chance.choice([0, 1])
+        node = 0 if "foreign" in self.plan.features else chance.choice([0, 1, 1])
         self.retain()
         self.add("operator", "settle")
-        if has_backup := chance.random() < 0.6:
+        if has_backup := chance.random() < 0.5:
             self.add("operator", "back_up", node=node)
             self.retain()
             self.add("operator", "settle")

@@ -94,7 +94,7 @@ class Bridged(Servers):
         self.is_blocked = False
         self.forgotten = self._backup = None
         self.losses_before = 0
-        self._sensor = world.clients["sensor"]
+        self._sensor = world.clients.get("sensor") or Client(world, "spare", {"expiry_s": 0})
 
     def start(self):
         options = self.world.plan.options  # the gateway's own limits do not hold at the hub
@@ -194,6 +194,11 @@ class Bridged(Servers):
         """Wait until a SUBSCRIBE of the bridge is on its way to the hub."""
         asked = self.uplink.subscribes
         self.world.loop.run(4, lambda: self.uplink.subscribes > asked)
+
+    def crash_remote(self):
+        if self.remote is not None:
+            self.facts.add(Noted, "the hub crashes")
+            self.remote.crash()
 
     def upgrade(self):
         """Stop the gateway without the notes of its bridge, as an earlier release or an import."""

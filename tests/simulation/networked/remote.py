@@ -89,6 +89,15 @@ class Remote:
         if session is not None and session.peer is not None:
             session.peer.hang_up()
 
+    def crash(self):
+        """Lose what is in flight to the bridge, and use those packet ids again, as Mosquitto."""
+        if (session := self.sessions.get(BRIDGE)) is not None and session.in_flight:
+            if session.peer is not None:
+                session.peer.hang_up()
+            session.packet_ids = itertools.count(min(session.in_flight))
+            session.in_flight.clear()
+            self.world.reached["remote: it uses packet ids again"] += 1
+
     def route(self, message, origin):
         if message.retain:
             self.retained[message.topic] = message
