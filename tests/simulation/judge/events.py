@@ -207,11 +207,9 @@ class _Receipts:
             return (
                 "" if any(a.answered < receipt.at for a in arrivals) else "it was not acknowledged"
             )
-        is_single = (
-            message.copies == 1
-            and len({one.group for one in fates.takers[message] + takers if one.client in clients})
-            == 1
-        )
+        ways = [one for one in fates.takers[message] + takers if one.client in clients]
+        ways += (one for name in clients for one in self._evidence.shared(name, message))
+        is_single = message.copies == 1 and len({one.group for one in ways}) == 1
         if arrivals and is_single and not fields["in_flight"]:
             return f"it is not in_flight, and {arrivals[0].link} got it"
         if reason == "no_subscriber" and fields["in_flight"]:
