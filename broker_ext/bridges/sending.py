@@ -5,7 +5,9 @@ Rule 2. The oldest message in flight must be acknowledged within ``ack_timeout``
         connection ends, because MQTT allows a retransmission only on a new one [MQTT5-4.4.0-1].
         A large message gets twice the time on each further one.
 Rule 3. A message that the remote broker can never take becomes a dead letter. After any other
-        refusal, such as Quota exceeded, or a hang-up, ``Suspects`` decides what is sent.
+        refusal, such as Quota exceeded, or a hang-up, ``Suspects`` decides what is sent. Once
+        a retained message is the culprit of Quota exceeded, the remote broker has no room for
+        values. That is then a rejection, until it refuses a message without RETAIN, too.
 Rule 4. After REJECTIONS_MAX dead letters in a row, a rejection counts like any other refusal. So a
         wrong ACL does not turn a backlog into dead letters before anybody can react, and allowed
         topics still cross. If none does, each connection ends with one more dead letter.
@@ -71,6 +73,7 @@ SLOWEST_BYTES_PER_S: Final = 500
 _EXPIRY: Final = bytes((Property.MESSAGE_EXPIRY_INTERVAL,))
 _DUP: Final = 0x08
 _QOS: Final = 0x06
+_RETAIN: Final = 0x01
 
 
 @dataclass(slots=True, eq=False)
@@ -151,6 +154,7 @@ class BridgeSender:
         self._retained_qos: set[int] = set()
         """The QoS bits of all retained messages that have been in flight."""
         self._has_progress = False
+        self._lacks_room_for_values = False
         self._attempt: Attempt | None = None
         """The message that is alone in flight, or waits for its PINGRESP."""
         self._attempted_s = connection.now_s
@@ -480,7 +484,12 @@ class BridgeSender:
         attempt: None = the message was not alone.
         """
         text = Reason(reason).text
-        is_rejected = failure_of(reason) is Failure.REJECTED
+        is_about_value = reason == Reason.QUOTA_EXCEEDED and bool(message.first & _RETAIN)
+        if reason == Reason.QUOTA_EXCEEDED and not is_about_value:
+            self._lacks_room_for_values = False
+        is_rejected = failure_of(reason) is Failure.REJECTED or (
+            is_about_value and self._lacks_room_for_values
+        )
         self._metrics.rejections_in_a_row += is_rejected
         if is_rejected and (
             self._suspects.rejected(message.candidate)
@@ -495,6 +504,7 @@ class BridgeSender:
             if attempt is None
             else self._is_culprit(attempt, Fault.REFUSED, is_rejected=is_rejected)
         ):
+            self._lacks_room_for_values |= is_about_value
             self._give_up(message, Failure.REJECTED, f"{text}, while others are taken")
         else:
             message.first &= ~_DUP  # the refusal has ended its exchange [MQTT5-4.4.0-2]

@@ -13,12 +13,15 @@ from typing import NamedTuple
 from broker_ext.admin import trace
 from broker_ext.admin.users import UserFiles
 from broker_ext.bridges import bridge, subscribing
+from broker_ext.bridges.downloads import Downloads
 from broker_ext.bridges.fetching import Fetcher
 from broker_ext.bridges.packet_ids import IdRelease
 from broker_ext.bridges.reading import PacketReader
+from broker_ext.bridges.receiving import BridgeReceiver
 from broker_ext.bridges.remote_values import RemoteValues
 from broker_ext.bridges.retained import MirroredRetained
 from broker_ext.bridges.sending import BridgeSender
+from broker_ext.bridges.session import BridgeSession
 from broker_ext.bridges.suspects import Suspects
 from broker_ext.client.journal import CommandJournal
 from broker_ext.connections.connection import Connection
@@ -355,6 +358,41 @@ MUTATIONS = {
         source(BridgeSender, "_search_further", "max(window.limit, wanted)", "window.limit"),
         "blocked",
         "odd,foreign",
+        "bridge",
+    ),
+    "download-that-breaks-off-blocks-the-bridge": Mutation(
+        replaced(Downloads, "connection_ended", lambda *_: None), "blocked", "odd", "bridge"
+    ),
+    "message-that-passes-a-fetch-arrives-twice": Mutation(
+        replaced(RemoteValues, "_is_before_copy", lambda *_: False), "twice", "fetches", "bridge"
+    ),
+    "no-local-hides-values-from-a-new-card": Mutation(
+        replaced(Fetcher, "_may_hide_own", False), "retained-differs", "restores", "bridge"
+    ),
+    "restored-hub-gets-no-deletions": Mutation(
+        replaced(MirroredRetained, "offer_deletions", lambda _: None),
+        "retained-differs retained-outdated",
+        "restores",
+        "bridge",
+    ),
+    "new-store-of-the-hub-goes-unnoticed": Mutation(
+        replaced(bridge, "generation_of", lambda _: b""), "unrecorded-loss", "restores", "bridge"
+    ),
+    "packet-id-of-a-crashed-hub-hides-a-message": Mutation(
+        source(BridgeReceiver, "_check_packet_id", "is_other or is_doubtful", "is_doubtful"),
+        "lost",
+        "rollbacks,foreign",
+        "bridge",
+    ),
+    "upgrade-sends-old-values": Mutation(
+        source(
+            BridgeSession,
+            "_note_what_is_new",
+            "notes.add(Todo.DRAIN)",
+            "await retained.offer(options.local_filters(), mirrored=True)",
+        ),
+        "retained-outdated",
+        "upgrades",
         "bridge",
     ),
     "value-with-qos-2-undoes-its-deletion": Mutation(

@@ -14,6 +14,7 @@ from tests.broker_ext.bridges.steps import (
     in_time,
     publish,
 )
+from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.remote import scripted
 from tests.broker_ext.sinks.steps import until
 
@@ -200,3 +201,16 @@ async def test_an_odd_retained_value_with_qos_0_ends_only_a_few_connections(hub)
         await publish(edge, b"out/state", b"on", qos=0, retain=True)
         await in_time(edge, lambda: bridge(edge).metrics.dead and bridge(edge).trouble == "")
         assert (await dead(edge), set(hub.payloads())) == ([b"odd"], {b"on"})
+
+
+async def test_values_beyond_the_hubs_quota_share_one_trial():
+    async with running(max_retained_messages=1) as hub, gateway(hub) as edge:
+        await hub.sleeper(b"office", b"out/count")
+        await publish(hub, b"other", b"x", retain=True)
+        await connected(edge)
+        for number in range(50):
+            await publish(edge, b"out/%d" % number, b"x", retain=True)
+            await publish(edge, b"out/count", b"%d" % number)
+        begun_s, metrics = edge.clock.monotonic(), bridge(edge).metrics
+        await in_time(edge, lambda: (metrics.dead, metrics.sent) == (50, 50), hub)
+        assert edge.clock.monotonic() - begun_s < 60

@@ -148,7 +148,7 @@ class BridgeScript:
         """Retained messages flow while the bridge fetches, and perhaps the uplink breaks again."""
         chance = self.chance
         self.add("operator", "cut")
-        self.add("operator", "await_fetch")
+        self.add("operator", "await_fetch", is_early=chance.random() < 0.5)
         for _ in range(chance.choice([1, 2, 4])):
             who = chance.choice(["office", "office", "sensor"])
             topic = chance.choice([KEPT[who], KEPT[who], STATE[who][0]])
@@ -186,6 +186,7 @@ class BridgeScript:
         if chance.random() < 0.4:
             self.add("operator", "cut", at="CONNACK")
         self.add("operator", "replace_store", node=node, has_backup=has_backup)
+        self.add("operator", "wait", 3)
 
     def cut(self):
         kinds = ["", "", "", "PUBLISH", "PUBACK", "PUBREC", "PUBREC", "PUBREL", "PUBREL", "PUBCOMP"]

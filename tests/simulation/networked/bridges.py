@@ -190,10 +190,11 @@ class Bridged(Servers):
         else:
             self.uplink.cut(down_s)
 
-    def await_fetch(self):
-        """Wait until a SUBSCRIBE of the bridge is on its way to the hub."""
-        asked = self.uplink.subscribes
-        self.world.loop.run(4, lambda: self.uplink.subscribes > asked)
+    def await_fetch(self, *, is_early=False):
+        """Wait until a SUBSCRIBE of the bridge is on its way, or the ping before it."""
+        line = self.uplink
+        before = line.pings if is_early else line.subscribes
+        self.world.loop.run(4, lambda: (line.pings if is_early else line.subscribes) > before)
 
     def crash_remote(self):
         if self.remote is not None:

@@ -106,7 +106,7 @@ class Uplink:
 
     is_steady: see ``LONG_BYTES``.
     busy_s: when it last carried anything but a ping.
-    subscribes: how many SUBSCRIBE packets it has seen.
+    subscribes, pings: how many such packets it has seen.
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
     connacks: the time and the Session Present of each CONNACK that accepts, and whether it arrived.
     """
@@ -116,7 +116,7 @@ class Uplink:
         self.bytes_per_s = bytes_per_s
         self.is_steady = is_steady
         self.busy_s = 0.0
-        self.subscribes = 0
+        self.subscribes = self.pings = 0
         self.unmarked = []
         self._subscribed_s = -inf
         self._is_fetch_unknown = self._has_gateway_ended = False
@@ -146,6 +146,7 @@ class Uplink:
         """Note a packet, and return whether it gets through."""
         kind, facts = KINDS[packet[0] >> 4], self.world.facts
         if kind.startswith("PING"):
+            self.pings += 1
             return True
         self.busy_s = self.world.loop.time()
         is_lost = self._trap is not None and self._trap[0] == kind
