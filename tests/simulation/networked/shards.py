@@ -415,7 +415,7 @@ class Shards(Servers):
 
     def lose_disk(self, node):
         """A shard gets an empty directory. The operator gives it up while it does not start."""
-        if len(self.nodes) > 1:
+        if any(one.is_up for one in self.nodes if one is not self.node_of(node)):
             self._lose_disk(node)
             self.world.loop.later(4, self._give_up_unless_up, node)
 
