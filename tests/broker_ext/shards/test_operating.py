@@ -57,7 +57,7 @@ async def test_a_new_disk_of_shard_0_joins_by_the_advice_of_its_refusal(shards):
     shutil.rmtree(shards.folder / "0")
     (shards.folder / "0").mkdir()
     for _ in range(2):
-        with pytest.raises(StoreUnusable, match=r"is deleted.*`restore --force` that"):
+        with pytest.raises(StoreUnusable, match=r"missed messages.*`restore --force` that"):
             await first.start()
     first.backend.back_up()
     first.backend.restore()
