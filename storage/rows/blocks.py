@@ -62,6 +62,8 @@ _new: Final = tuple.__new__  # a named tuple's own __new__ is a Python function
 
 PICK_PART: Final = 32
 """Entries are read one by one, without decoding the table, if fewer than one in so many are."""
+LARGE_BYTES: Final = 16 << 10
+"""All readers of a block get the same copy of a larger entry, such as a fleet's firmware."""
 _JUMP_NAMES_MIN: Final = 16
 """A jump over names costs as much as a walk over so many."""
 
@@ -244,6 +246,7 @@ class Block:
         self._parts: _Decoded | None = None
         self._text = b""
         self._deadlines: dict[int, int] | None = None
+        self._large: dict[int, Entry] = {}
 
     def _decoded(self) -> _Decoded:
         if self._parts is None:
@@ -302,6 +305,8 @@ class Block:
         names, table, topics, starts = self._parts or self._decoded()
         offset = self.first + self._distances[position]
         size, crc, bits, _, origin = table[5 * position : 5 * position + 5]
+        if size > LARGE_BYTES and position in self._large:
+            return self._large[position]
         start = starts[position]
         body = self._raw[start : start + size]
         if crc32(body) != crc or len(body) != size:
@@ -310,9 +315,13 @@ class Block:
             client = b"" if origin == _NONE else names[origin]
             fields = offset, topics[position], body, bits & _QOS, bits & _FLAGS, client, 0, b""
             entry: Entry = _new(Entry, fields)
-            return _unpack(body, bits, entry) if bits & _HAS_MORE else entry
+            if bits & _HAS_MORE:
+                entry = _unpack(body, bits, entry)
         except (IndexError, StructError):  # another program wrote it
             raise Damage(offset) from None
+        if size > LARGE_BYTES:
+            self._large[position] = entry
+        return entry
 
     def pick(self, position: int) -> Entry:
         """As ``entry``, but without decoding the others: a device reads one entry of many

@@ -58,6 +58,22 @@ async def test_a_fleet_fetches_an_indexed_block_once_and_a_newer_one_twice(files
     assert files.alter(work) == (ROUNDS + 2 * 2, {ROUNDS + 2})
 
 
+@pytest.mark.parametrize("is_indexed", [False, True])
+async def test_a_fleet_gets_one_copy_of_a_large_message(files: Files, is_indexed) -> None:
+    db = files.database()
+    await db.open()
+    await db.subscriber(b"device", b"firmware")
+    await db.append(message(b"firmware", bytes(200_000)))
+    if is_indexed:
+        await db.prune(topics_max=10**6)
+    await db.stop()
+    queries = [query(0, b"firmware") for _ in DEVICES]
+    answers = files.alter(lambda txn: passes.read(txn, queries, UnindexedBlocks()))
+    payloads = [entry.payload for answer in answers for entry, _ in answer.entries]
+    assert len(payloads) == len(DEVICES)
+    assert len(set(map(id, payloads))) == 1
+
+
 @pytest.mark.parametrize(
     "limit", [None, "passes.MEMORY_BYTES_MAX", "passes.FETCHED_BYTES_MAX", "extension.EFFORT_MAX"]
 )
