@@ -42,7 +42,17 @@ def _lost_connack_hides_a_dead_disk(finding, evidence):
     )
 
 
+def _message_overtakes_a_retained_one(finding, evidence):
+    """A clean session subscribes while its window is full. Its retained messages wait for send
+    quota, and later messages enter its queue before them."""
+    if finding.rule != "out-of-order" or not finding.text.endswith("as a retained message"):
+        return False
+    links = evidence.links_in(finding.client, finding.at, finding.at)
+    return any(not link.expiry_s for link in links)
+
+
 KNOWN = {
+    "message-overtakes-a-retained-one": _message_overtakes_a_retained_one,
     "expiry-looks-at-all-online-subscribers": _expiry_looks_at_all_online_subscribers,
     "given-up-shard-repeats-a-will": _given_up_shard_repeats_a_will,
     "lost-connack-hides-a-dead-disk": _lost_connack_hides_a_dead_disk,
