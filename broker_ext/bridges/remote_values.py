@@ -54,6 +54,7 @@ class Fetch:
     seen: each local topic that has come, and how many of its messages were taken for fetched ones.
     own_seen: those of these topics that had an own value.
     is_answered: the SUBACK has come.
+    has_repetition: a later connection has brought DUP, so the SUBSCRIBE may have arrived.
     is_cut: a message was left with the remote broker, for the next connection.
     has_agreed: a value has come that is here, too.
     """
@@ -64,6 +65,7 @@ class Fetch:
     seen: Counter[bytes] = field(default_factory=Counter)
     own_seen: set[bytes] = field(default_factory=set)
     is_answered: bool = False
+    has_repetition: bool = False
     is_cut: bool = False
     has_agreed: bool = False
 
@@ -248,8 +250,9 @@ class RemoteValues:
         if fetch is None:
             return None
         if fetch is self._cut_fetch:
-            fetch.is_answered |= packet.dup  # the SUBSCRIBE may have arrived
-            if not (packet.qos and fetch.is_answered) or (value and self._is_hidden(value)):
+            fetch.has_repetition |= packet.dup
+            has_arrived = fetch.is_answered or fetch.has_repetition
+            if not (packet.qos and has_arrived) or (value and self._is_hidden(value)):
                 return None
         elif topic in self.adopted and fetch.has_no_local and value is not None:
             self.adopted.remove(topic)

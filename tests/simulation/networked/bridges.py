@@ -197,7 +197,9 @@ class Bridged(Servers):
         self.world.loop.run(4, lambda: (line.pings if is_early else line.subscribes) > before)
 
     def crash_remote(self):
-        if self.remote is not None:
+        """Only if the gateway has what is in flight. Else the hub would lose that itself."""
+        lost, self.uplink.last_lost = self.uplink.last_lost, None
+        if self.remote is not None and lost == ("edge", "PUBREC") and not self.uplink.is_connected:
             self.facts.add(Noted, "the hub crashes")
             self.remote.crash()
 

@@ -108,6 +108,7 @@ class Uplink:
     busy_s: when it last carried anything but a ping.
     subscribes, pings: how many such packets it has seen.
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
+    last_lost: the sender and the kind of the last packet that it has lost.
     connacks: the time and the Session Present of each CONNACK that accepts, and whether it arrived.
     """
 
@@ -118,6 +119,7 @@ class Uplink:
         self.busy_s = 0.0
         self.subscribes = self.pings = 0
         self.unmarked = []
+        self.last_lost = None
         self._subscribed_s = -inf
         self._is_fetch_unknown = self._has_gateway_ended = False
         self.connacks = []
@@ -160,6 +162,7 @@ class Uplink:
         if is_lost or not is_sweep:
             facts.add(Noted, said)
         if is_lost:
+            self.last_lost = sender, kind
             self.world.reached[f"lost {kind}"] += 1
             self.cut(*self._trap[1:])
         return not is_lost
