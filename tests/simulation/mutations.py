@@ -463,8 +463,8 @@ MUTATIONS = {
         source(
             LogMembership,
             "_rejoin",
-            "must_reset = is_given_up",
-            "must_reset = is_given_up and await self._reset_sessions()",
+            "must_reset = not self._is_restored",
+            "must_reset = not self._is_restored and await self._reset_sessions()",
         ),
         "will-over-newer",
         "give_up,retained,wills",
