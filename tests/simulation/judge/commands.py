@@ -39,7 +39,8 @@ def _untrue(evidence, fates, command, outcome):
         return ""
     events = (one for one in evidence.events if one.reader == message.publisher)
     is_possible = {
-        "backend_reset": fates.told(message.publisher, message.sent, outcome.at),
+        "backend_reset": fates.told(message.publisher, message.sent, outcome.at)
+        or any(one.resume for one in evidence.links_in(message.publisher, outcome.at, outcome.at)),
         "gap": any(one.fields["event"] == "gap" and one.at < outcome.at for one in events),
         "crash": time.crashes(0, outcome.at),
         "expired": message.expiry_s != inf and message.link.left < outcome.at,

@@ -53,7 +53,11 @@ def _wrong_row(evidence, fates, answer, row):
         one
         for one in fates.backlogs.least(client, since)
         if not evidence.links_in(client, since, answer.at)
-        and any(fates.is_certain(s, one.what) for s in fates.takers[one.what] if s.client == client)
+        and any(
+            s.qos and fates.is_certain(s, one.what)
+            for s in fates.takers[one.what]
+            if s.client == client
+        )
     ]
     if fates.causes(client, min((one.begin for one in least), default=since), answer.at):
         least = []
