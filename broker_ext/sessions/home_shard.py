@@ -45,6 +45,11 @@ class HomeShard(Protocol):
         connections. Raises StoreUnavailable."""
         ...
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether the log may have retained messages that this shard has not read."""
+        ...
+
     def publish_will(self, will: Will, message: Entry) -> Awaitable[None]:
         """Publish a will. ``Wills.published`` is called when the log has it, even after a crash.
 

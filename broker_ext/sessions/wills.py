@@ -63,6 +63,7 @@ from storage.system.tasks import spawn
 
 log = logging.getLogger("amqtt_durable.wills")
 
+BEHIND_AGAIN_MS: Final = 1000
 PUBLISHING_MAX: Final = 16
 """Wills whose messages are in memory at a time. If a network fails, thousands are due."""
 SETTLE_S: Final = 3.0
@@ -294,6 +295,10 @@ class Wills:
                 log.error("the will of %r is damaged: it is not published", header.client_id)
                 self.metrics.drop(DropReason.DAMAGED)
                 outcome = "damaged"
+            elif outage is not None and will.message.flags & RETAINED and self._is_behind:
+                due_ms = self.committer.clock.now_ms() + BEHIND_AGAIN_MS
+                self._wait(PendingWill(due_ms, header, outage=outage))
+                return
             elif answer := await self._is_permitted(will, session):
                 await self._has_capacity_to_write()
                 outcome = await self._send_unless_outdated(will, outage)
@@ -308,6 +313,11 @@ class Wills:
                 self._delete(header)
             if outage is not None:
                 self._add_event(header, outcome, b"" if will is None else will.message.topic)
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether this is a shard that cannot know yet if a recovered will is superseded."""
+        return self.shard is not None and self.shard.is_behind
 
     def _add_event(self, will: WillHeader, outcome: str, topic: bytes = b"") -> None:
         """Add the event of a recovered will.

@@ -512,6 +512,11 @@ class LogMembership:
             self._end(why)
         raise StoreUnavailable(why)
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether the shard has not read the log as far as it knows of it."""
+        return self._effects.delivery.is_replaying or self._reader.at < self._reader.known
+
     async def confirm(self) -> None:
         """Make sure that the shard was not given up while it hung. Raises StoreUnavailable."""
         if self.watch.woke_s > self._looked_s:

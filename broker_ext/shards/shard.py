@@ -170,6 +170,10 @@ class Shard:
         if unwritten is not None and not await self._writer.wait_for(unwritten):
             raise StoreUnavailable("the shared log does not answer")
 
+    @property
+    def is_behind(self) -> bool:
+        return self._member.is_behind
+
     async def publish_will(self, will: Will, message: Entry) -> None:
         unwritten = self._add(message)
         unwritten.contents.wills.append((will.client_id, will.incarnation))

@@ -459,16 +459,8 @@ MUTATIONS = {
         "give_up,receipts",
         "shards",
     ),
-    "will-of-a-given-up-shard-replaces-a-newer-message": Mutation(
-        source(
-            LogMembership,
-            "_rejoin",
-            "must_reset = not self._is_restored",
-            "must_reset = not self._is_restored and await self._reset_sessions()",
-        ),
-        "will-over-newer",
-        "give_up,retained,wills",
-        "shards",
+    "will-of-a-shard-that-is-behind-replaces-a-newer-message": Mutation(
+        replaced(Shard, "is_behind", value=False), "will-over-newer", "retained,wills", "shards"
     ),
     "shard-that-fills-the-log-is-not-given-up": Mutation(
         replaced(AbsentShards, "_give_up_last", _nothing), "log-stays-full", "small_log", "shards"

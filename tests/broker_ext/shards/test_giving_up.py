@@ -205,6 +205,9 @@ async def test_the_wills_of_a_given_up_shard_replace_no_newer_retained_message(s
     await pass_by(shards, 1)
     await shards[1].start()
     await shards.settle()
+    shards[1].clock.advance(ms=1000)  # they have waited for the shard to catch up
+    shards[1].core.wills.publish_due()
+    await shards.settle()
     expected = {b"changed": b"newer", b"same": b"online", b"untouched": b"offline"}
     assert [retained(one) for one in shards] == [expected] * 2
 

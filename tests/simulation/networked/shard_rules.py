@@ -262,6 +262,11 @@ def excuse(shards, finding, evidence):
     is_again = rule in ("twice", "receipt-twice")
     if is_again and any(message.sent < at < finding.at for at in shards.all_restored):
         return manual.AGAIN_AFTER_RESTORE
+    if rule == "no-receipt" and _has_lost_first_disk(shards):
+        is_told = any(link.resume.startswith("409") for link in evidence.links[WATCHER])
+        is_gone = not finding.client or shards.home(finding.client) is shards.nodes[0]
+        if shards.all_restored and is_told and is_gone:
+            return manual.UNCHECKED
     if "'shard-unknown'" in finding.text and (shards.given_up or shards.restored):
         return UNKNOWN
     if rule == "lost":
