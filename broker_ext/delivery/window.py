@@ -18,6 +18,7 @@ follows an acknowledgement without waiting for the disk (``sessions.claiming``).
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
@@ -60,6 +61,20 @@ def _wrong_type() -> MalformedPacket:
 _SENT: Final = tuple(InFlightMessage(None, 0, None, qos, sent=True) for qos in (0, 1, 2))
 _RECEIVED: Final = InFlightMessage(None, 0, None, 2, RECEIVED, sent=True)
 """They stand for all deliveries of transient sessions that were sent and are in this state."""
+
+
+class Gate(InFlightMessage):
+    """The place of retained messages in the send queue of a transient session. It is never due, so
+    all that is behind it waits.
+
+    on_first: is called whenever sending stops at the gate.
+    """
+
+    __slots__ = ("on_first",)
+
+    def __init__(self, on_first: Callable[[], None]) -> None:
+        super().__init__(None, 0, None, 0, SENT | RETAINED_COPY, is_due=False)
+        self.on_first = on_first
 
 
 class Window:

@@ -4,18 +4,22 @@ They are sent where their subscription was made: after the last entry that the h
 before the next one. So a retained message never follows a newer one of its topic, and a message
 that is published while the SUBSCRIBE is saved comes once, from the history. The store knows how far
 they are claimed, so each comes once, however often the connection breaks.
+
+A transient session reads no history. Its later messages wait in its send queue, behind a ``Gate``.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import takewhile
 from operator import attrgetter
 from typing import Protocol
 from weakref import ref
 
-from broker_ext.delivery.window import Window
+from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, Gate, Window
 from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import SEARCH_PAUSE_S, RetainedQueue, RetainedStore
 from broker_ext.routing.topics import LOOKS_MAX
@@ -32,6 +36,8 @@ class RetainedRecipient(Protocol):
     client_id: bytes
     window: Window
 
+    @property
+    def takes_retained(self) -> bool: ...
     def join(self, *, lazy: bool) -> None: ...
     def send_more(self) -> None: ...
 
@@ -40,9 +46,21 @@ class RetainedBacklog:
     """The retained messages for one session, by subscription.
 
     changed: the queues that have changed since the last ``collect``, by filter.
+    gates: by filter, the gate that stays until its queue and all earlier ones are claimed.
     """
 
-    __slots__ = ("_is_searching", "_looks", "_queues", "_ref", "_store", "_window", "changed")
+    __slots__ = (
+        "__weakref__",
+        "_is_searching",
+        "_is_woken",
+        "_looks",
+        "_queues",
+        "_ref",
+        "_store",
+        "_window",
+        "changed",
+        "gates",
+    )
 
     def __init__(self, session: RetainedRecipient, store: RetainedStore) -> None:
         self._ref = ref(session)  # weak: so a session is freed as soon as it has ended
@@ -50,7 +68,8 @@ class RetainedBacklog:
         self._window = session.window
         self._queues: OrderedDict[bytes, RetainedQueue] = OrderedDict()
         self.changed: dict[bytes, RetainedQueue] = {}
-        self._is_searching = False
+        self.gates: dict[bytes, Gate] | None = None
+        self._is_searching = self._is_woken = False
         self._looks = 0
         """Topics that the searches for all filters have looked at since the last pause."""
 
@@ -111,8 +130,58 @@ class RetainedBacklog:
     def forget(self, filters: Sequence[bytes]) -> None:
         """Send nothing more for these filters [MQTT-3.10.4-2]."""
         for topic_filter in filters:
+            self._pass_gate_on(topic_filter)
             self._queues.pop(topic_filter, None)
             self.changed.pop(topic_filter, None)
+
+    # ------------------------------------------------------------------------------ gates
+
+    def keep_place(self) -> None:
+        """Have what a transient session queues from now on wait. The backlog must not be empty."""
+        last = next(reversed(self._queues))
+        self.gates = self.gates or {}
+        if last not in self.gates:
+            gate = self.gates[last] = Gate(partial(_wake, ref(self)))
+            self._window.ready.append(gate)
+
+    def _pass_gate_on(self, topic_filter: bytes) -> None:
+        """Leave the gate of a queue that ends to the queue before it, or else remove the gate."""
+        if not self.gates or (gate := self.gates.pop(topic_filter, None)) is None:
+            return
+        earlier = list(takewhile(lambda name: name != topic_filter, self._queues))
+        if earlier and earlier[-1] not in self.gates:
+            self.gates[earlier[-1]] = gate
+            return
+        self._window.ready.remove(gate)
+        if (session := self._ref()) is not None:
+            asyncio.get_running_loop().call_soon(session.send_more)
+
+    def wake(self) -> None:
+        """Claim in the next turn of the loop, because sending has stopped at a gate."""
+        if not self._is_woken:
+            self._is_woken = True
+            asyncio.get_running_loop().call_soon(self._claim_at_gate)
+
+    def _claim_at_gate(self) -> None:
+        """Claim a window of messages ahead of the first gate. Those behind it use no quota."""
+        self._is_woken = False
+        session, window, ready = self._ref(), self._window, self._window.ready
+        if session is None or not session.takes_retained or self._is_searching:
+            return
+        if not (ready and isinstance(ready[0], Gate)):
+            return
+        # one at least, or a busy group could keep the window full for ever
+        used_max = min(len(window.inflights) + max(window.size - window.sent, 1), PACKET_IDS)
+        bytes_max = window.unsent_bytes + AHEAD_BYTES_MAX
+        queue, waiting = next(iter(self._queues.values())), len(ready)
+        is_done = self._claim_first(
+            session, lambda: len(window.inflights) < used_max and window.unsent_bytes < bytes_max
+        )
+        ready.rotate(len(ready) - waiting)
+        if is_done and self.gates and (gate := self.gates.pop(queue.filter, None)) is not None:
+            ready.remove(gate)
+        if self.changed:
+            session.join(lazy=False)
 
     # --------------------------------------------------------------------------- claiming
 
@@ -124,28 +193,34 @@ class RetainedBacklog:
         would arrive after the retained messages.
         """
         session = self._ref()
-        if session is None or self._is_searching or self._window.has_unsent:
+        if session is None or self._is_searching or self._window.has_unsent or self.gates:
             return False
+        is_done = self._claim_first(session, lambda: self._window.has_quota)
+        if self.changed:
+            session.join(lazy=False)
+        return is_done
+
+    def _claim_first(self, session: RetainedRecipient, has_quota: Callable[[], bool]) -> bool:
         queue = next(iter(self._queues.values()))
         looks = self._store.looks
-        is_done = self._claim_all(queue, session.client_id)
+        is_done = self._claim_all(queue, session.client_id, has_quota)
         self._looks += self._store.looks - looks
         if is_done:
             del self._queues[queue.filter]
             self.changed[queue.filter] = queue
             if not self._queues:
                 self._looks = 0
-        if self.changed:
-            session.join(lazy=False)
         return is_done
 
-    def _claim_all(self, queue: RetainedQueue, client_id: bytes) -> bool:
+    def _claim_all(
+        self, queue: RetainedQueue, client_id: bytes, has_quota: Callable[[], bool]
+    ) -> bool:
         for message in self._store.match(queue, max(LOOKS_MAX - self._looks, 1)):
             if message is None:
                 self._is_searching = True
                 asyncio.get_running_loop().call_later(SEARCH_PAUSE_S, self._resume_search)
                 return False
-            if not self._window.has_quota:
+            if not has_quota():
                 return False
             if not (queue.options.no_local and message.origin == client_id):
                 self._claim(queue, message)
@@ -174,3 +249,8 @@ class RetainedBacklog:
         """Return the changes to write: each filter with the messages that are left for it."""
         changed, self.changed = self.changed, {}
         return [(name, self.due(name)) for name in changed]
+
+
+def _wake(weak: ref[RetainedBacklog]) -> None:
+    if (backlog := weak()) is not None:
+        backlog.wake()

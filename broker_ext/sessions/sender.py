@@ -28,7 +28,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.ledger import PAST, InFlightMessage
-from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Window, qos0_bytes
+from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Gate, Window, qos0_bytes
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
@@ -163,6 +163,8 @@ class Sender:
                 self._send(ready)
         elif ready:
             self._send(ready)
+        if ready and isinstance(ready[0], Gate):
+            ready[0].on_first()
         if self._checks_each and self._client.record is not None:
             self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
 

@@ -187,6 +187,8 @@ class Subscriber:
         sender = self.sender
         if self.client.state is ENDED:
             return
+        if not self.durable and self.retained:
+            self.retained.keep_place()
         waits = entry.qos == 2 and self.client.router.awaits_commit(entry)
         if qos:
             if self.durable:
@@ -238,7 +240,7 @@ class Subscriber:
         if (
             len(window.inflights) - in_window >= settings.max_queued_messages
             or window.unsent_bytes - window.qos0_bytes >= settings.max_queued_bytes
-            or len(window.inflights) >= PACKET_IDS
+            or len(window.inflights) >= PACKET_IDS - bool(self.retained)  # one is left for those
         ):
             self.client.fates.dropped(self.client_id, entry, DropReason.QUEUE_FULL)
             return
@@ -276,6 +278,11 @@ class Subscriber:
             self.retained.collect()
             self.sender.send()
             asyncio.get_running_loop().call_soon(self.send_more)
+
+    @property
+    def takes_retained(self) -> bool:
+        """Whether the session is online, and its SUBACK is sent."""
+        return self.client.state is ONLINE and not self.cursor.live
 
     def saved(self, changes: Changes) -> None:
         """Send what is committed: deliveries (P2), and PUBREL for those that were received (P5)."""

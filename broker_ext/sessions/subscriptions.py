@@ -340,6 +340,8 @@ class Subscriptions:
         if self._subscriber.retained:
             self._subscriber.cursor.live = False
             self._subscriber.cursor.pump()
+            if self._subscriber.retained.gates:
+                self._subscriber.sender.send()
         for feed in self._feeds:
             feed.start()
 

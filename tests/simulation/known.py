@@ -43,15 +43,6 @@ def _lost_connack_hides_a_dead_disk(finding, evidence):
     )
 
 
-def _message_overtakes_a_retained_one(finding, evidence):
-    """A clean session subscribes while its window is full. Its retained messages wait for send
-    quota, and later messages enter its queue before them."""
-    if finding.rule != "out-of-order" or not finding.text.endswith("as a retained message"):
-        return False
-    links = evidence.links_in(finding.client, finding.at, finding.at)
-    return any(not link.expiry_s for link in links)
-
-
 def _removed_rule_revives_a_superseded_message(finding, evidence):
     """A restart removes ``keep: latest`` while a message is on disk that has ended as superseded.
     Readers without the rule do not ask the store, and deliver it."""
@@ -63,7 +54,6 @@ def _removed_rule_revives_a_superseded_message(finding, evidence):
 
 KNOWN = {
     "removed-rule-revives-a-superseded-message": _removed_rule_revives_a_superseded_message,
-    "message-overtakes-a-retained-one": _message_overtakes_a_retained_one,
     "expiry-looks-at-all-online-subscribers": _expiry_looks_at_all_online_subscribers,
     "given-up-shard-repeats-a-will": _given_up_shard_repeats_a_will,
     "lost-connack-hides-a-dead-disk": _lost_connack_hides_a_dead_disk,

@@ -203,3 +203,59 @@ async def test_a_large_retained_message_that_was_replaced_comes_again_as_it_was(
         (p.payload, p.packet_id, True) for p in before
     ]
     assert [p.payload for p in after[2:]] == [b"new" * 1000, b""]
+
+
+# ------------------------------------------------------------------------- clean sessions
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize("removed", [b"", b"r/+", b"s", b"t"])
+async def test_a_clean_session_with_a_full_window_gets_them_in_their_place(
+    disk: Backend, qos: int, removed: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 3600)
+    async with running(disk, max_inflight=2) as broker:
+        await retain(broker, *numbered(5), (b"s", b"s"), (b"t", b"t"))
+        client, sender = await broker.connect(clean=True), await broker.connect(clean=True)
+
+        async def publish(payload: bytes, qos: int) -> None:
+            sender.publish(b"live", payload, qos)
+            await unacknowledged(broker, sender)
+
+        await client.subscribe((b"live", 2))
+        for _ in range(2):
+            await publish(b"fills the window", 1)
+        first = await client.publishes(2, ack=False)
+        await client.subscribe((b"r/+", 2))
+        await publish(b"after r", qos)
+        await client.subscribe((b"s", 2))
+        await client.subscribe((b"t", 2))
+        await publish(b"after t", qos)
+        if removed:
+            await client.unsubscribe(removed)
+        for packet in first:
+            client.send(Puback(packet.packet_id))
+        parts = [
+            (b"queued before the UNSUBSCRIBE", [b"0"]),
+            (b"r/+", [b"1", b"2", b"3", b"4"]),
+            (b"live", [b"after r"]),
+            (b"s", [b"s"]),
+            (b"t", [b"t"]),
+            (b"live", [b"after t"]),
+        ]
+        expected = [one for name, payloads in parts if name != removed for one in payloads]
+        assert await client.payloads(len(expected)) == expected
+        await client.quiet()
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_a_message_waits_for_a_search_that_pauses(
+    broker: Broker, qos: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 3600)
+    monkeypatch.setattr("broker_ext.history.retained.LOOKS_MAX", 5)
+    await retain(broker, count=COUNT)
+    client = await broker.connect(clean=True)
+    await client.subscribe((b"r/+", qos))
+    client.publish(b"r/live", b"live", 0)
+    assert await client.payloads(COUNT + 1) == [*dict(numbered(COUNT)).values(), b"live"]
