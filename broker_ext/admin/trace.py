@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, get_args
 
 from broker_ext.admin import answers
@@ -272,12 +273,15 @@ async def _fetch(store: Store, offset: int) -> Entry | None:
 
 
 async def _given_up(broker: Broker, message: Entry) -> answers.Outcome | None:
-    newest = broker.router.rules.newest
+    rules = broker.router.rules
     if 0 < message.expires_ms <= broker.clock.now_ms():
         return "expired"
-    if newest is not None:
-        await newest.look_up(broker.store, [message])
-        if newest.supersedes(message):
+    await rules.look_up(broker.store, [message])
+    if rules.newest is not None and rules.newest.supersedes(message):
+        return "superseded"
+    with suppress(EntryDamaged):  # a later one, if this one was deleted meanwhile
+        found = await broker.store.read(message.offset - 1, lambda _: 1, entries_max=1, bytes_max=1)
+        if message.offset in found.ended:  # under a rule that is gone
             return "superseded"
     return None
 

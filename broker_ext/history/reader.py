@@ -15,6 +15,7 @@ from broker_ext.history.stale import StaleMessages
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
+from broker_ext.routing.rules import Newest
 from broker_ext.routing.topics import FOUND_BYTES_MAX, FOUND_MAX, remembered
 from storage.api import Entry, Subscription
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
@@ -89,7 +90,6 @@ class Reader:
         self._client_id = client_id
         self._router = router
         self.stale = stale
-        self.newest = router.rules.newest if router is not None else None
         self.accepts = _highest_qos(wanted)
         """Returns the highest QoS of the filters that match a topic, or 0 if none does."""
         self._filters = [w.filter for w in wanted.values() if w.qos]
@@ -98,6 +98,11 @@ class Reader:
         self._found: NameCache[tuple[bytes, bool], tuple[int, Options]] = NameCache(
             FOUND_MAX, FOUND_BYTES_MAX
         )
+
+    @property
+    def newest(self) -> Newest | None:
+        """See ``Rules.newest``."""
+        return None if self._router is None else self._router.rules.newest
 
     def granted(self, entry: Entry) -> int:
         """Return the QoS for the delivery of an entry (P10), or -1 if it is not delivered."""
@@ -190,8 +195,10 @@ class Reader:
             lost.__cause__ = error
             return MatchedRange([], error.offset, lost)
         entries = [entry for entry, _ in history_range.entries]
-        if self.newest is not None:
-            await self.newest.look_up(store, entries, self._filters)
+        if (router := self._router) is not None:
+            await router.rules.look_up(store, entries, self._filters)
+            if ended := history_range.ended:  # also under a rule that is gone
+                entries = [e for e in entries if e.offset not in ended or router.why_stale(e)]
         loss = history_range.loss
         if loss is None:
             return MatchedRange(entries, history_range.through)

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from broker_ext.config.filters import FilterRule
+from broker_ext.routing.private import plain_topic
 from broker_ext.routing.topics import remembered
-from storage.api import Entry, Store
+from storage.api import LATEST, Entry, Store
 from storage.rows.names import NameCache
 from storage.topics.filters import Filters, matches
 
@@ -65,7 +66,11 @@ class Newest:
         That one is committed before, or together with, the change that passes over this entry.
         """
         offsets = self._promised if entry.qos else self._qos0
-        return offsets.known.get(entry.topic, 0) > entry.offset
+        return offsets.known.get(entry.topic, 0) > entry.offset and self._is_replaceable(entry)
+
+    def _is_replaceable(self, entry: Entry) -> bool:
+        """Whether the rule holds now, or held at the PUBLISH, which is what compaction goes by."""
+        return bool(entry.flags & LATEST) or self.applies(plain_topic(entry.topic))
 
     def may_be_deleted(self, entry: Entry) -> bool:
         """Whether ``look_up`` has found neither a message that was read, nor a newer one.
@@ -73,7 +78,7 @@ class Newest:
         Compaction may have ended it as superseded in between, and deleted an expired successor.
         """
         known = self._promised.known.get(entry.topic, entry.offset)
-        return entry.qos > 0 and known < entry.offset
+        return entry.qos > 0 and known < entry.offset and self._is_replaceable(entry)
 
     async def look_up(
         self, store: Store, entries: Sequence[Entry], filters: Sequence[bytes] = ()
@@ -83,8 +88,14 @@ class Newest:
         filters: the stored subscriptions that match the entries.
         """
         for offsets, is_qos0 in ((self._promised, False), (self._qos0, True)):
-            topics = {entry.topic for entry in entries if (not entry.qos) == is_qos0}
-            wanted = [one for one in topics if one not in offsets.known and self.applies(one)]
+            topics = {
+                entry.topic
+                for entry in entries
+                if (not entry.qos) == is_qos0
+                and entry.topic not in offsets.known
+                and (entry.flags & LATEST or self.applies(entry.topic))
+            }
+            wanted = list(topics)
             if wanted:
                 found = await store.newest(wanted, filters, with_qos0=is_qos0)
                 for topic, offset in zip(wanted, found, strict=True):
@@ -94,7 +105,8 @@ class Newest:
 class Rules:
     """All rules.
 
-    newest: the newest offset of each topic with ``keep: latest``. None = no rule has that.
+    newest: the newest offset of each topic with ``keep: latest``. None = no rule has that, and
+        no message was read that was published under one.
     """
 
     def __init__(self, rules: Sequence[FilterRule] = ()) -> None:
@@ -112,6 +124,15 @@ class Rules:
             if rule.expire_after_ms and matches(rule.filter, topic)
         )
         return min(times, default=0)
+
+    async def look_up(
+        self, store: Store, entries: Sequence[Entry], filters: Sequence[bytes] = ()
+    ) -> None:
+        """See ``Newest.look_up``. Entries may be of a rule that a restart has removed."""
+        if self.newest is None and any(entry.flags & LATEST for entry in entries):
+            self.newest = Newest(())
+        if self.newest is not None:
+            await self.newest.look_up(store, entries, filters)
 
     def keeps_latest(self, topic: bytes) -> bool:
         """Whether only the newest message of this topic is worth delivering later."""

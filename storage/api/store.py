@@ -91,12 +91,14 @@ class HistoryRange(NamedTuple):
     through: every entry up to here was read. It is the head when the read came to the end.
     head: the head as this transaction saw it.
     loss: the last deleted entry of an accepted topic above ``after``, if there is one.
+    ended: the offsets of the entries that have had their receipts as stale ones.
     """
 
     entries: list[tuple[Entry, int]]
     through: int
     head: int
     loss: Loss | None
+    ended: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -128,7 +128,16 @@ class Search:
             if not self._taken:
                 return damage
             through = damage.offset - 1  # the next read reports it
-        return HistoryRange(self._taken, through, ends.head, loss)
+        return HistoryRange(self._taken, through, ends.head, loss, self._ended())
+
+    def _ended(self) -> frozenset[int]:
+        """Return the offsets of the taken entries that have ended (storage.engine.stale)."""
+        txn, taken, mark = self._txn, self._taken, CompactionTask.ENDED
+        first = mark.next(txn, taken[0][0].offset) if taken else None
+        if first is None:
+            return frozenset()
+        offsets = (entry.offset for entry, _ in taken if entry.offset >= first)
+        return frozenset(at for at in offsets if txn.get(Space.CHORE, mark.key(at)) is not None)
 
     @cached_property
     def _filter_states(self) -> list[FilterState] | None:

@@ -6,7 +6,6 @@ Each has a plan of its name in ``plans/open``. A test fails when that plan passe
 from __future__ import annotations
 
 from itertools import pairwise
-from math import inf
 
 from tests.simulation.facts import Noted
 
@@ -43,17 +42,7 @@ def _lost_connack_hides_a_dead_disk(finding, evidence):
     )
 
 
-def _removed_rule_revives_a_superseded_message(finding, evidence):
-    """A restart removes ``keep: latest`` while a message is on disk that has ended as superseded.
-    Readers without the rule do not ask the store, and deliver it."""
-    if finding.rule not in ("false-receipt", "receipt-twice") or "'superseded'" not in finding.text:
-        return False
-    rules = evidence.time.rules(finding.message.topic, finding.message.sent, inf)
-    return any("keep" in earlier and "keep" not in later for earlier, later in pairwise(rules))
-
-
 KNOWN = {
-    "removed-rule-revives-a-superseded-message": _removed_rule_revives_a_superseded_message,
     "expiry-looks-at-all-online-subscribers": _expiry_looks_at_all_online_subscribers,
     "given-up-shard-repeats-a-will": _given_up_shard_repeats_a_will,
     "lost-connack-hides-a-dead-disk": _lost_connack_hides_a_dead_disk,

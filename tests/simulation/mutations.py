@@ -35,7 +35,7 @@ from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.history_limit import HistoryLimit
 from broker_ext.retention.report_pace import ReportPace
 from broker_ext.routing.router import Router
-from broker_ext.routing.rules import Newest
+from broker_ext.routing.rules import Newest, Rules
 from broker_ext.sessions import connack, subscriptions
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Group
@@ -114,7 +114,7 @@ MUTATIONS = {
         source(Newest, "supersedes", "> entry.offset", ">= entry.offset"), "lost", "rules"
     ),
     "every-topic-keeps-the-latest": Mutation(
-        source(Router, "publish", "if route.keeps_latest and", "if"), "lost", "rules"
+        source(Rules, "keeps_latest", " and self.newest.applies(topic)", ""), "lost", "rules"
     ),
     "reset-is-told-once": Mutation(
         source(Registry, "_durable", "reset=True", "reset=False"), "lost"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.api import RETAINED, Entry
+from storage.api import RETAINED, Entry, HistoryRange
 from storage.api.errors import EntryGone
 from tests.storage.harness import Database, everything, matching, message
 
@@ -12,7 +12,7 @@ from tests.storage.harness import Database, everything, matching, message
 async def test_a_new_history_is_empty(db: Database) -> None:
     log = await db.store.log()
     assert (log.head, log.floor, log.boot) == (0, 0, 1)
-    assert await db.read() == ([], 0, 0, None)
+    assert await db.read() == HistoryRange([], 0, 0, None)
 
 
 async def test_offsets_run_on_from_one_batch_to_the_next(db: Database) -> None:
@@ -96,7 +96,7 @@ async def test_read_takes_what_is_accepted_with_the_qos_it_is_accepted_at(db: Da
 
 async def test_read_that_accepts_nothing_has_still_read_to_the_head(db: Database) -> None:
     await db.append(*(message() for _ in range(20)))
-    assert await db.read(3, lambda _: 0) == ([], 20, 20, None)
+    assert await db.read(3, lambda _: 0) == HistoryRange([], 20, 20, None)
 
 
 async def test_read_takes_at_most_the_entries_it_was_asked_for(db: Database) -> None:

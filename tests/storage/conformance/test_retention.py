@@ -12,6 +12,7 @@ from storage.api import (
     Detach,
     Discard,
     Expire,
+    HistoryRange,
     Loss,
     Pruned,
     Subscribe,
@@ -291,7 +292,7 @@ async def test_forcing_goes_no_further_than_the_head(db: Database) -> None:
     assert (await db.prune(through=1000)).floor == 10
     log = await db.store.log()
     assert (log.head, log.floor) == (10, 10)
-    assert await db.read() == ([], 10, 10, Loss(b"t", 10))
+    assert await db.read() == HistoryRange([], 10, 10, Loss(b"t", 10))
     (entry,) = await db.append(message())
     assert entry.offset == 11
     await db.reopen()
