@@ -129,6 +129,7 @@ subscriptions = st.builds(
     st.sampled_from([0, 0, 0, NOW_MS]),
     st.sampled_from([None, 3]),
     st.sampled_from([None, 2]),
+    st.sampled_from([0, 0, 5]),
 )
 packet_ids = st.sampled_from([1, 2, 3, 255, 256, 65_535])
 
