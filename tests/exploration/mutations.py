@@ -29,7 +29,6 @@ from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.denials import Denials
 from broker_ext.sessions.groups import Group, Groups
-from broker_ext.sessions.line import ConnectTurn
 from broker_ext.sessions.sender import Sender
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriber import Subscriber
@@ -218,11 +217,6 @@ def _table() -> Iterator[Mutation]:
         rewritten(_not_clean),
     )
     yield Mutation("registry: no line of CONNECTs", "connects_in_line", _no_line)
-    yield Mutation(
-        "registry: one that gave up lets the next one pass",
-        "the_store_hangs",
-        source(ConnectTurn, "_wait_for", "before.add_done_callback(self._done)", "self._done()"),
-    )
     yield Mutation(
         "registry: the older session is not ended",
         "takeover_while_messages_flow",

@@ -1,0 +1,35 @@
+"""The CONNECTs of one client id take their turns one after the other."""
+
+import asyncio
+
+import pytest
+
+from broker_ext.sessions.line import ConnectTurn
+from storage.api import UNCLAIMED
+
+
+@pytest.mark.promise("P4")
+@pytest.mark.parametrize("is_last", [False, True], ids=["in the middle", "at the end"])
+async def test_one_that_gives_up_lets_nobody_pass_the_one_before_it(is_last):
+    lines, passed = {}, []
+
+    async def take_turn(name):
+        async with ConnectTurn(lines, b"device", UNCLAIMED, 3600, None):
+            passed.append(name)
+
+    async def started(name):
+        task = asyncio.create_task(take_turn(name))
+        await asyncio.sleep(0)
+        return task
+
+    async with ConnectTurn(lines, b"device", UNCLAIMED, 3600, None):
+        second = await started("second")
+        third = None if is_last else await started("third")
+        second.cancel()
+        await asyncio.wait([second])
+        third = third or await started("third")
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert passed == []
+    await third
+    assert (passed, lines) == (["third"], {})
