@@ -30,6 +30,7 @@ from storage.engine.index_check import IndexCheck
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.records import OWN_ROWS, progress_of, rows_of, subscriptions_of
 from storage.engine.retained_copies import lent_faults, whole
+from storage.engine.tasks import CompactionTask
 from storage.outbox.check import check_outbox, missing, surplus
 from storage.rows.blocks import Block, Damage, decode_message
 from storage.rows.kv import U64, ReadTxn, Space
@@ -95,6 +96,8 @@ def _ends(txn: ReadTxn, ends: Ends) -> Iterator[str]:
         yield f"coarse {ends.coarse}, floor {ends.floor} and head {ends.head} are out of order"
     if not ends.cleaned <= ends.indexed <= ends.head:
         yield f"the index goes to {ends.indexed} (cleaned: {ends.cleaned}) of {ends.head}"
+    if (marked := CompactionTask.ENDED.next(txn, ends.ended + 1)) is not None:
+        yield f"entry {marked} is marked as ended, and none above {ends.ended} should be"
     rows = Counter({Space.JOURNAL: ends.journal_next - ends.journal_first})
     yield from surplus(txn, rows, rows, "the ends")
 

@@ -25,10 +25,10 @@ from storage.engine.block_ranges import BlockRange, UnindexedBlocks, block_range
 from storage.engine.extension import IndexExtension
 from storage.engine.filter_state import FilterState, read_filter_state
 from storage.engine.records import highest_loss, subscriptions_by_name
-from storage.engine.tasks import CompactionTask
+from storage.engine.tasks import CompactionTask, is_ended
 from storage.rows.blocks import PICK_PART, Block, Damage
 from storage.rows.index import IndexDamaged
-from storage.rows.kv import MAX_OFFSET, ReadTxn, Space
+from storage.rows.kv import MAX_OFFSET, ReadTxn
 from storage.rows.meta import Ends, read_ends
 from storage.topics.filters import covers, is_shared
 from storage.topics.prefilter import Prefilter
@@ -132,12 +132,14 @@ class Search:
 
     def _ended(self) -> frozenset[int]:
         """Return the offsets of the taken entries that have ended (storage.engine.stale)."""
-        txn, taken, mark = self._txn, self._taken, CompactionTask.ENDED
-        first = mark.next(txn, taken[0][0].offset) if taken else None
+        txn, ends, taken = self._txn, self._ends, self._taken
+        if not taken or taken[0][0].offset > ends.ended:
+            return frozenset()
+        first = CompactionTask.ENDED.next(txn, taken[0][0].offset)
         if first is None:
             return frozenset()
         offsets = (entry.offset for entry, _ in taken if entry.offset >= first)
-        return frozenset(at for at in offsets if txn.get(Space.CHORE, mark.key(at)) is not None)
+        return frozenset(at for at in offsets if is_ended(txn, ends, at))
 
     @cached_property
     def _filter_states(self) -> list[FilterState] | None:
@@ -344,18 +346,15 @@ class NewestSearch:
     def go_on(self, txn: ReadTxn) -> bool:
         """Search a slice. Returns whether the search is over."""
         wanted, slice_ends_at = self._wanted, self._read_bytes + SLICE_BYTES_MAX
-        filter_states = _filter_states(txn, self._filters)
-        for first, _, raw, block in _backwards(txn, read_ends(txn), filter_states, self._through):
+        ends, filter_states = read_ends(txn), _filter_states(txn, self._filters)
+        for first, _, raw, block in _backwards(txn, ends, filter_states, self._through):
             self._through = first - 1
             self._read_bytes += len(raw) + ROW_BYTES
             if block is not None and not wanted.isdisjoint(block.topics):
                 last = self._last_of_each(block)
                 for topic in wanted & last.keys():
                     # one that has ended stays superseded, although its successor is gone
-                    is_ended = (
-                        txn.get(Space.CHORE, CompactionTask.ENDED.key(last[topic])) is not None
-                    )
-                    self.found[topic] = last[topic] + is_ended
+                    self.found[topic] = last[topic] + is_ended(txn, ends, last[topic])
                 wanted.difference_update(last)
             if not wanted or self._read_bytes > NEWEST_BYTES_MAX:
                 break

@@ -33,7 +33,7 @@ from storage.engine.block_ranges import block_range_at
 from storage.engine.debts import debt_of, new_key, receipt_filters, store_report
 from storage.engine.filter_state import BUCKET, FilterState, offsets_in_row
 from storage.engine.history import WriterState
-from storage.engine.tasks import CompactionTask
+from storage.engine.tasks import CompactionTask, is_ended, mark_ended
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import U64, Space, WriteTxn
 from storage.topics.filters import matches
@@ -128,14 +128,14 @@ class DeletionReports:
         messages = [one for one in self._messages(block, reasons) if not self._is_ended(one[0])]
         for entry, _ in messages:
             if block.position_of(entry.offset) in staying:
-                CompactionTask.ENDED.add(self._txn, entry.offset)
+                mark_ended(self._txn, self._history.ends, entry.offset)
         self._add(messages, Scope.QUEUED)
 
     def forced(self, block: Block, reasons: Mapping[int, str]) -> None:
         """End the entries at some positions, which a limit deletes, whoever has them."""
         messages = self._messages(block, reasons) if self._filters else ()
-        for is_ended, same in groupby(messages, lambda one: self._is_ended(one[0])):
-            self._add(list(same), Scope.IN_FLIGHT if is_ended else Scope.ALL)
+        for was_ended, same in groupby(messages, lambda one: self._is_ended(one[0])):
+            self._add(list(same), Scope.IN_FLIGHT if was_ended else Scope.ALL)
 
     def with_receipts(self, block: Block, positions: set[int]) -> set[int]:
         """Return those of some positions whose entries get receipts."""
@@ -147,7 +147,7 @@ class DeletionReports:
         return any(matches(one, block.topics[at]) for one in self._filters)
 
     def _is_ended(self, entry: Entry) -> bool:
-        return self._txn.get(Space.CHORE, CompactionTask.ENDED.key(entry.offset)) is not None
+        return is_ended(self._txn, self._history.ends, entry.offset)
 
     def _messages(self, block: Block, reasons: Mapping[int, str]) -> _Messages:
         """Return those of some entries that get receipts, without their payloads."""

@@ -14,6 +14,7 @@ from enum import IntEnum
 from typing import Final
 
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
+from storage.rows.meta import Ends
 
 BUCKET: Final = 512
 """Offsets that share one REVISIT task."""
@@ -58,6 +59,19 @@ class CompactionTask(IntEnum):
     def next(self, txn: ReadTxn, start: int = 0) -> int | None:
         """Return the lowest first number that is at least ``start``, None = there is none."""
         return next((number for number, _ in self.scan(txn, start)), None)
+
+
+def mark_ended(txn: WriteTxn, ends: Ends, offset: int) -> None:
+    """Give an entry the mark ENDED."""
+    CompactionTask.ENDED.add(txn, offset)
+    ends.ended = max(ends.ended, offset)
+
+
+def is_ended(txn: ReadTxn, ends: Ends, offset: int) -> bool:
+    """Return whether an entry has the mark ENDED."""
+    if offset > ends.ended:
+        return False
+    return txn.get(Space.CHORE, CompactionTask.ENDED.key(offset)) is not None
 
 
 def offsets_to_revisit(txn: ReadTxn, bucket: int) -> list[int]:

@@ -19,6 +19,7 @@ from storage.engine.consumers import restore
 from storage.engine.filter_state import FilterLoss
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
+from storage.engine.tasks import mark_ended
 from storage.outbox.reads import backlog
 from storage.outbox.rows import COUNTS_PREFIX, MessageRow
 from storage.outbox.tables import Tables
@@ -127,6 +128,10 @@ class Builder:
             self.defer(lambda _: None, len(topic))
         else:
             self.ends.coarse = max(self.ends.coarse, offset)
+
+    def ended(self, offset: int) -> None:
+        """Add the mark of a stale entry that has had its receipts."""
+        self.defer(lambda txn: mark_ended(txn, self.ends, offset))
 
     def retained(self, message: Entry) -> None:
         """Add a retained message. Its offset is its number."""

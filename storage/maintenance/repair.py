@@ -295,7 +295,7 @@ class _Rebuild:
         first, last = CompactionTask.ENDED.key(after + 1), CompactionTask.ENDED.key(self.head)
         for key, _ in self.source.all(Space.CHORE):
             if first <= key <= last and len(key) == len(first):
-                self.builder.row(Space.CHORE, key, b"")
+                self.builder.ended(int.from_bytes(key[1:], "big"))
 
     def _filter_states(self) -> Iterator[FilterState]:
         """Yield the sound filter states. The marks answer for the others."""

@@ -40,7 +40,7 @@ _FORMAT: Final = Struct(">I")
 _IDENTITY: Final = Struct(">16s16sQ")
 _APPLIED: Final = Struct(">Q16s")
 _HEADROOM: Final = Struct(">4Q")
-_ENDS: Final = Struct(">26Q")
+_ENDS: Final = Struct(">27Q")
 
 
 class MetaDamaged(Exception):
@@ -109,6 +109,7 @@ class Ends:
     journal_...: see storage.engine.journal.
     lost: no filter has lost a later entry (``FilterState.lost``).
     forced: no later entry was deleted without regard to who needed it.
+    ended: no later entry has the mark ENDED (storage.engine.tasks).
     """
 
     head: int = 0
@@ -137,6 +138,7 @@ class Ends:
     journal_capacity: int = 0
     lost: int = 0
     forced: int = 0
+    ended: int = 0
 
     def primary(self) -> Ends:
         """Return the numbers that a rebuilt database cannot derive: those up to next_audit."""

@@ -62,7 +62,7 @@ async def test_a_return_decodes_none_of_its_neighbours_messages(db, calls, monke
     calls.clear()
     assert await read(db, b"f/77/#") == sent[76::100]
     assert not calls["_decoded"]
-    assert calls.total() <= 40 + 4
+    assert calls.total() <= 40 + 3
 
 
 async def test_returns_one_by_one_do_not_rewrite_their_blocks_each_time(db, calls):

@@ -182,6 +182,7 @@ def ends(**values: int) -> Spoil:
         (flip(Space.RETAINED, -1), "retained message 0 is damaged"),
         (flip(Space.WILL, -9), "will 0 is damaged"),
         (flip(Space.STATE, 0), "state 0 is damaged"),
+        (put(Space.CHORE, b"\x06" + U64.pack(1), b""), "entry 1 is marked as ended"),
         (flip(Space.OUTBOX, 9), "message 1 of the outbox is damaged"),
         (drop(Space.OUTBOX), "the figures of queue 1 are not those of its messages"),
         (row(1, has_body=1), "message 1 of the outbox: it has ended and has a body"),

@@ -225,7 +225,7 @@ async def test_sleepers_pin_nothing_lose_nothing_and_return_cheaply(db, calls, t
         costs.append(calls.total())
         assert (await db.snapshot(b"7")).loss is None
     assert sizes[1] < 1.1 * sizes[0]
-    assert costs == [5, 5]
+    assert costs == [4, 4]
     calls.clear()
     await compact(db)
     assert calls.total() < 10, "waiting costs nothing"
