@@ -229,16 +229,24 @@ class Group:
 
     def join(self, member: Member, qos: int, options: Options) -> None:
         """Add an online member, or change the options of one."""
-        is_first = not self.members
         self.turns.add(member, MemberOptions(qos, options))
         member.groups[self] = None
         for inflight in member.inflights:
             if inflight.group is self:
                 inflight.options = options
-        if is_first:
-            self.router.attach(self, self.subscription)
+        self._attach()
         self._tell_other_shards()
         self.use_quota()
+
+    def _attach(self) -> None:
+        """Have the router offer messages to the group, which has members.
+
+        A group in memory whose members all have QoS 0 is a subscriber with QoS 0. So the router
+        makes a receipt in the commit that acknowledges its message, and a crash cannot lose it.
+        """
+        is_shard = self.groups.other_shards is not None  # its polls leave receipts to the group
+        qos = QOS if self.durable or self.turns.acknowledging or is_shard else 0
+        self.router.attach(self, self.subscription._replace(qos=qos))
 
     def _tell_other_shards(self) -> None:
         if self.groups.other_shards is not None:
@@ -252,7 +260,9 @@ class Group:
             for inflight in [f for f in member.inflights if f.group is self and not f.begun]:
                 member.release(inflight)
                 self.return_delivery(inflight, 0)
-            if not self.members:
+            if self.members:
+                self._attach()
+            else:
                 self.router.detach(self, self.filter)
                 self.cursor.go_back(self.cursor.at)
                 if self.durable:
@@ -368,19 +378,20 @@ class Group:
         if self.awaits_history and entry.offset:
             return  # it will be read
         entry = self.groups.as_published(entry)
-        if qos < entry.qos:
-            entry = entry._replace(qos=qos)
-        if qos and self.unassigned:
-            self._queue(entry)
+        waits = self.router.awaits_commit(entry)
+        if not qos and self.fates.has_receipt(entry):  # see ``_attach``
+            entry = entry._replace(qos=0)
+        if entry.qos and self.unassigned:
+            self._queue(entry, waits=waits)
             self.use_quota()
             return
         member, fits = self.turns.choose(entry)
         if member is not None:
-            self.assign(self._new_delivery(entry), entry, member)
+            self.assign(self._new_delivery(entry, waits=waits), entry, member)
         elif not fits:
             self._too_large(entry)
-        elif qos:
-            self._queue(entry)
+        elif entry.qos:
+            self._queue(entry, waits=waits)
         else:
             self.metrics.drop(DropReason.SLOW_CLIENT)
 
@@ -389,13 +400,13 @@ class Group:
         self._last_from_memory += 1
         return GroupDelivery(self, self._last_from_memory, entry, entry.qos)
 
-    def _new_delivery(self, entry: Entry) -> GroupDelivery:
+    def _new_delivery(self, entry: Entry, *, waits: bool) -> GroupDelivery:
         """Make a delivery of a message from the router.
 
-        The delivery may have to wait for a commit (P5), whichever member has it by then.
+        waits: it is not sent before the open batch is committed (P5), whichever member has it.
         """
         inflight = self._delivery_from_memory(entry)
-        if self.router.awaits_commit(entry):
+        if waits:
             inflight.is_due = False
             self.committer.after(partial(self._committed, inflight))
         return inflight
@@ -405,7 +416,7 @@ class Group:
         if inflight.member is not None:
             inflight.member.sender.send()
 
-    def _queue(self, entry: Entry) -> None:
+    def _queue(self, entry: Entry, *, waits: bool) -> None:
         """Keep a message in memory until a member has send quota.
 
         The limits are those of a transient session.
@@ -419,7 +430,7 @@ class Group:
         ):
             self._drop(entry, DropReason.QUEUE_FULL)
         else:
-            unassigned.put(inflight := self._new_delivery(entry))
+            unassigned.put(inflight := self._new_delivery(entry, waits=waits))
             if self.router.rules.keeps_latest(entry.topic):
                 self._latest.add(entry.topic, inflight)
 
@@ -490,7 +501,7 @@ class Group:
         self.durable = True
         self.router.follow(self.filter, 1)
         if self.members:
-            self.router.attach(self, subscription)  # again, since it is durable now
+            self._attach()  # again, since it is durable now
 
     def _unfollow(self) -> None:
         self.durable = False

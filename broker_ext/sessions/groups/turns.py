@@ -28,6 +28,7 @@ class Turns:
     A member that is found without send quota leaves the line until it calls ``reopen``. So a
     message costs the same however many members there are.
 
+    acknowledging: the members with QoS 1 or 2.
     by_topic: ``shared_order`` is ``topic``.
     topics: the assignee of each topic that has unsettled messages, with ``by_topic``.
     """
@@ -35,6 +36,7 @@ class Turns:
     def __init__(self, *, by_topic: bool) -> None:
         self.members: OrderedDict[Member, MemberOptions] = OrderedDict()
         """All members, in the order of their turns."""
+        self.acknowledging: set[Member] = set()
         self.topics: dict[bytes, TopicAssignee] = {}
         self._line: OrderedDict[Member, MemberOptions] = OrderedDict()
         """The members that may have send quota."""
@@ -43,6 +45,10 @@ class Turns:
     def add(self, member: Member, joined: MemberOptions) -> None:
         """Add a member, whose turn is next, or change the options of one."""
         is_new = member not in self.members
+        if joined.qos:
+            self.acknowledging.add(member)
+        else:
+            self.acknowledging.discard(member)
         for line in (self.members, self._line):
             line[member] = joined
             if is_new:
@@ -51,6 +57,7 @@ class Turns:
     def remove(self, member: Member) -> bool:
         """Remove a member. Returns False if it was not a member."""
         self._line.pop(member, None)
+        self.acknowledging.discard(member)
         return self.members.pop(member, None) is not None
 
     def reopen(self, member: Member) -> None:

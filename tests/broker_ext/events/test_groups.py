@@ -43,7 +43,16 @@ async def test_a_job_for_a_member_with_qos0(broker, is_stored):
     worker = await broker.subscriber(b"worker", (GROUP, 0), clean=True)
     await send(broker, b"cmd/jobs", b"1")
     assert (await worker.next(Publish)).qos == 0
-    assert await drops(broker) == [("worker", b"1", "no_subscriber", True)]
+    assert await drops(broker) == [("worker" if is_stored else None, b"1", "no_subscriber", True)]
+
+
+async def test_a_group_has_qos0_while_all_its_members_have(broker):
+    other = await broker.subscriber(b"other", GROUP, clean=True)
+    await broker.subscriber(b"worker", (GROUP, 0), clean=True)
+    await send(broker, b"cmd/jobs", b"1")
+    await other.disconnect()
+    await send(broker, b"cmd/jobs", b"2")
+    assert [name for name, *_ in await drops(broker)] == ["worker", None]
 
 
 @pytest.mark.parametrize("restarts", [False, True])
