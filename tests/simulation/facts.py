@@ -94,6 +94,18 @@ class Restored(NamedTuple):
     made: float
 
 
+class Abandoned(NamedTuple):
+    """The sessions of some clients may have been reset since a time, with the store that had them.
+
+    reason: as CONNACK says it.
+    """
+
+    at: float
+    since: float
+    clients: tuple
+    reason: str
+
+
 class Stored(NamedTuple):
     """A client's record, read while no broker runs.
 

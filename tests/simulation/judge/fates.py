@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
+from tests.simulation.facts import Abandoned
 from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import OVERHEAD_BYTES, Backlogs
 from tests.simulation.judge.spans import Spans
@@ -58,6 +59,9 @@ class Fates:
         for restored in time.restores:
             back = min((one.accepted for one in links if one.opened > restored.at), default=inf)
             yield restored.at, back, Cause("restored", manual.UNCHECKED)
+        for one in self.evidence.of(Abandoned):
+            if client in one.clients:
+                yield one.since, one.at, Cause(one.reason, manual.SESSION_RESET)
         skips = set(time.values("on_history_pruned")) == {"skip"}
         for option, begin, end in self.backlogs.dangers.get(client, ()):
             if not (skips and option in HISTORY_LIMITS):

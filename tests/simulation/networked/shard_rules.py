@@ -22,8 +22,7 @@ _NEARLY_FULL = f"has a disk that {Disk.NEARLY_FULL.value}"
 FULL_LOG = "NATS has a full log"
 BY_A_SHARD = "given up by another shard"
 DISK_LOST = "has lost its disk"
-_OF_WATCHER = ("no-receipt", "late-receipt", "presence", "no-will")
-_OF_SESSIONS = (*_OF_WATCHER, "needless-reset", "wrong-count")
+RESET = "shard-given-up"
 _OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset")
 _OF_LAG = ("superseded", "of-an-old-session")
 
@@ -39,6 +38,7 @@ def findings(shards, evidence):
     fates = Fates(evidence)
     yield from _served(shards, evidence)
     yield from _present_after_giving_up(shards, evidence)
+    yield from _losses_of_groups(shards, evidence, fates)
     yield from _receipts_beside_gaps(evidence, fates)
     yield from _full_log(shards, evidence)
     yield from _wills_over_newer_messages(shards, evidence)
@@ -99,13 +99,27 @@ def _served(shards, evidence):
 def _present_after_giving_up(shards, evidence):
     """A session that is reset because its shard was given up, has not resumed since."""
     for client, links in evidence.links.items():
-        times = [one.end for one in shards.given_up if _is_at_home(shards, one, client)]
-        for reset in (link for link in links if link.resume.endswith("shard-given-up")):
+        times = [one.begin for one in shards.given_up if _is_at_home(shards, one, client)]
+        for reset in (link for link in links if link.resume.endswith(RESET)):
             since = max((at for at in times if at < reset.accepted), default=inf)
             for link in links:
                 if since < link.opened < reset.opened and link.is_present:
                     text = f"{link} resumes on a shard that has missed messages"
                     yield Finding("present-with-gap", text, link.accepted, client)
+
+
+def _losses_of_groups(shards, evidence, fates):
+    """A group that a give-up has taken a member from is listed among the losses."""
+    for member in (one for one in evidence.subscriptions if one.group):
+        for link in evidence.links[member.client]:
+            if not (link.resume.endswith(RESET) and member.granted < link.opened < member.changed):
+                continue
+            causes = fates.causes(member.client, member.asked, link.accepted)
+            was_member = not fates.causes(member.client, member.asked, member.granted)
+            is_lost = was_member and {cause.reason for cause in causes} == {RESET}
+            if is_lost and not _may_be_listed(shards, member.group):
+                text = f"{member.group} has lost {member.client}, and no loss is listed"
+                yield Finding("unlisted-loss", text, link.accepted, member.group)
 
 
 def _receipts_beside_gaps(evidence, fates):
@@ -170,8 +184,8 @@ def _wills_over_newer_messages(shards, evidence):
 def _lost(shards, fates, message, subscription):
     """The judge's exceptions for a restore and for a full queue are narrower with shards."""
     client, evidence = subscription.client, fates.evidence
-    until, losses = evidence.served(client, message.accepted), (*shards.restored, *shards.given_up)
-    if until == inf or any(_is_at_home(shards, one, client) for one in losses):
+    until = evidence.served(client, message.accepted)
+    if until == inf or any(_is_at_home(shards, one, client) for one in shards.restored):
         return
     ends = fates.ends(message, subscription, until)
     if ends == {manual.UNCHECKED}:
@@ -200,48 +214,50 @@ def _has_had(shards, client, what, begin=0.0, end=inf):
     """Whether the home of a client, or NATS, has had one of some faults between two times."""
     return any(
         one.begin < end and one.end > begin
-        for one in (*shards.spans, *shards.given_up)
+        for one in shards.spans
         if one.where is None or _is_at_home(shards, one, client)
         if any(word in one.what for word in what)
     )
 
 
-def _has_lost_first_disk(shards):
-    return any((one.where, one.what) == (shards.nodes[0], DISK_LOST) for one in shards.given_up)
+def _is_first_disk(shards, span):
+    return (span.where, span.what) == (shards.nodes[0], DISK_LOST)
+
+
+def _may_be_listed(shards, consumer):
+    """Whether a loss with a shard is listed for a group or the webhook, or its record is gone."""
+    names = (row["client_id"] for row in shards.losses if row["reason"].startswith("shard-"))
+    is_listed = any(name == consumer or (consumer == SINK and "hook" in name) for name in names)
+    disks = [one for one in shards.given_up if one.what == DISK_LOST]
+    return is_listed or len(disks + shards.restored) > 1  # the second may have taken the record
+
+
+def _passed_over(shards, evidence, message, until):
+    """Return the spans after which a shard may lack a message, or what it has made of it."""
+    return [
+        one
+        for one in (*shards.given_up, *shards.restored)
+        if one.begin < until and evidence.time.by(one.end, START_S) > message.sent
+    ]
 
 
 def _lost_with_shard(shards, finding, evidence):
     """A message may be lost with a shard that is given up, if somebody is told."""
-    consumer, message = finding.client, finding.message
-    if consumer == SINK and _has_lost_first_disk(shards):
+    consumer = finding.client
+    spans = _passed_over(shards, evidence, finding.message, finding.at)
+    if consumer in evidence.links:  # a restore has taken the place of the reset
+        links = evidence.links[consumer]
+        begins = (one.begin for one in spans if _is_at_home(shards, one, consumer))
+        since = min(begins, default=inf)
+        is_told = any(
+            one.opened > at > since and (one.version < 5 or one.resume.startswith("409"))
+            for at in shards.all_restored
+            for one in links
+        )
+        return manual.UNCHECKED if is_told else None
+    if consumer == SINK and any(_is_first_disk(shards, one) for one in spans):
         return DEAD_DISK
-    subscriptions = [
-        one
-        for one in evidence.subscriptions
-        if consumer in (one.group, one.client) and one.takes(message) and one.granted < message.sent
-    ]
-    ends = [_end_with_shard(shards, one, evidence) for one in subscriptions]
-    if consumer in evidence.links:
-        return None if None in ends else DEAD_DISK if ends[0].what == DISK_LOST else GIVEN_UP
-    names = (row["client_id"] for row in shards.losses if row["reason"].startswith("shard-"))
-    is_listed = any(name == consumer or (consumer == SINK and "hook" in name) for name in names)
-    disks = [one for one in shards.given_up if one.what == DISK_LOST]
-    if is_listed or len(disks + shards.restored) > 1:  # the second may have taken the record
-        return LOSS_OF_GROUP
-    has_no_members = ends and all(one and one.begin < message.sent for one in ends)
-    return GIVEN_UP if has_no_members else None
-
-
-def _end_with_shard(shards, subscription, evidence):
-    """Return the span of a give-up that has ended a subscription, if its client was told."""
-    client = subscription.client
-    told = [
-        link.accepted
-        for link in evidence.links[client]
-        if link.is_accepted and not link.is_present and link.opened > subscription.asked
-    ]
-    spans = (one for one in shards.given_up if _is_at_home(shards, one, client))
-    return next((one for one in spans if any(at > one.begin for at in told)), None)
+    return LOSS_OF_GROUP if spans and _may_be_listed(shards, consumer) else None
 
 
 def _has_late_subscriber(shards, finding, evidence):
@@ -262,12 +278,12 @@ def excuse(shards, finding, evidence):
     is_again = rule in ("twice", "receipt-twice")
     if is_again and any(message.sent < at < finding.at for at in shards.all_restored):
         return manual.AGAIN_AFTER_RESTORE
-    if rule == "no-receipt" and _has_lost_first_disk(shards):
+    if rule == "no-receipt" and any(_is_first_disk(shards, one) for one in shards.given_up):
         is_told = any(link.resume.startswith("409") for link in evidence.links[WATCHER])
         is_gone = not finding.client or shards.home(finding.client) is shards.nodes[0]
         if shards.all_restored and is_told and is_gone:
             return manual.UNCHECKED
-    if "'shard-unknown'" in finding.text and (shards.given_up or shards.restored):
+    if "'shard-unknown'" in finding.text and _passed_over(shards, evidence, message, finding.at):
         return UNKNOWN
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
@@ -277,20 +293,14 @@ def excuse(shards, finding, evidence):
     clients = [finding.client] if finding.client in evidence.links else []
     if message is not None and not clients:
         clients = [one.client for one in evidence.subscriptions if one.takes(message)]
-    if rule in _OF_WATCHER:
-        clients.append(WATCHER)
     reasons = (_excuse_at_home(shards, finding, client, evidence) for client in clients)
     return next(filter(None, reasons), None)
 
 
 def _excuse_at_home(shards, finding, client, evidence):
     rule, message = finding.rule, finding.message
-    is_reset = rule == "false-receipt" and (
-        "'session_reset'" in finding.text or finding.text.endswith(f"{client} had subscribed")
-    )
-    needs_gap = rule in ("no-receipt", "late-receipt") and client != WATCHER
-    if (is_reset or rule in _OF_SESSIONS) and not needs_gap:
-        for span in (one for one in shards.given_up if _is_at_home(shards, one, client)):
+    for span in (one for one in shards.given_up if _is_at_home(shards, one, client)):
+        if _follows_from(span, finding, client, evidence):
             return DEAD_DISK if span.what == DISK_LOST else GIVEN_UP
     if rule == "false-crash" and _has_had(shards, client, ["killed", "disk", "NATS"]):
         return CRASH
@@ -300,3 +310,20 @@ def _excuse_at_home(shards, finding, client, evidence):
     if rule in _OF_LAG and _has_had(shards, client, [""], message.sent, finding.at):
         return LAG
     return None
+
+
+def _follows_from(span, finding, client, evidence):
+    """Whether a finding follows from the end of a client's session with its shard."""
+    rule, message = finding.rule, finding.message
+    if rule == "false-receipt" and finding.text.endswith(f"{client} had subscribed"):
+        return message.sent < span.begin < finding.at  # the shard has read it after the reset
+    if rule == "false-will" and finding.text.endswith("before its delay"):
+        return span.begin < finding.at and span.end > message.sent
+    if span.what != DISK_LOST:
+        return False
+    if rule == "no-will":
+        return message.link.opened < span.begin < message.routed
+    return rule == "presence" and any(  # the disk had its connection, or events of it
+        one.opened < min(span.begin, finding.at) and evidence.time.by(one.gone) > span.begin
+        for one in evidence.links[client]
+    )

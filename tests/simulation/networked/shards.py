@@ -16,7 +16,7 @@ from broker_ext.cli import app
 from broker_ext.shards.directory import prepare_layout
 from tests.simulation import swarm
 from tests.simulation.deployment import Node
-from tests.simulation.facts import Down, Noted, Restored, Up
+from tests.simulation.facts import Abandoned, Down, Noted, Restored, Up
 from tests.simulation.machine import Disk
 from tests.simulation.networked import nats, shard_rules
 from tests.simulation.networked.servers import Servers, ServersScript, Span, restart_process
@@ -221,7 +221,8 @@ class ShardScript(ServersScript):
 class Shards(Servers):
     """refusals: when a client found its home without a listener.
 
-    given_up, restored: when that has happened to a shard, as spans.
+    given_up: the spans for which a shard was given up, and the moments at which its disk died.
+    restored: the spans from the backup of a shard to its restore.
     all_restored: when a backup of the ended broker was restored.
     losses: the recorded ones of all shards, at the end.
     nodes: before a split there may be only one, which is no shard.
@@ -276,7 +277,7 @@ class Shards(Servers):
         self._is_serving = False
         self._counts = []
         self._has_room = None
-        self._marked, self._doomed = set(), set()
+        self._doomed = set()
         self.nats.on_full, self.nats.on_update = self._log_is_full, self._note_marks
         self.data.mkdir()
         self._lay_out(self.options["shards"])
@@ -304,15 +305,27 @@ class Shards(Servers):
         return self.nodes[crc32(client.encode()) % count]
 
     def _note_marks(self, config):
-        """Note the shards that are given up, by the operator or by another shard."""
-        marked = set(map(int, config["metadata"].get("amqtt-durable-given-up", "").split()))
-        for node in (self.nodes[number] for number in sorted(marked - self._marked)):
+        numbers = config["metadata"].get("amqtt-durable-given-up", "").split()
+        self._mark([self.nodes[int(number)] for number in numbers])
+
+    def _mark(self, marked):
+        """Note the shards that are given up now, by the operator or by another shard."""
+        before = {one.where: one for one in self.given_up if one.end == inf}
+        for node in (one for one in marked if one not in before):
             how = "given up" if node in self._doomed else shard_rules.BY_A_SHARD
             self._doomed.discard(node)
             self.world.reached[how] += 1
             self.facts.add(Noted, f"{node.address[0]} is {how}")
-            self.given_up.append(Span(node, how, self.facts[-1].at, self.facts[-1].at))
-        self._marked = marked
+            self.given_up.append(Span(node, how, self.facts[-1].at))
+        for span in (one for one in before.values() if one.where not in marked):
+            self.given_up.remove(span)
+            self._abandon(span, shard_rules.RESET)
+
+    def _abandon(self, span, reason):
+        """End a span in which a shard may have lost its sessions."""
+        clients = tuple(name for name in self.world.clients if self.home(name) is span.where)
+        self.facts.add(Abandoned, span.begin, clients, reason)
+        self.given_up.append(span._replace(end=self.facts[-1].at))
 
     def _log_is_full(self):
         self.world.reached["log filled"] += 1
@@ -391,7 +404,7 @@ class Shards(Servers):
             self.world.reached["split"] += 1
             self.data = target
             self.nats.load("[]")
-            self._marked = set()
+            self._mark(())
             self._backups.clear()
             self._lay_out(count)
             for node in self.nodes:
@@ -429,7 +442,7 @@ class Shards(Servers):
     def _lose_disk(self, node):
         one = self.node_of(node)
         self.facts.add(Noted, f"the disk of {one.address[0]} dies")
-        self.given_up.append(Span(one, shard_rules.DISK_LOST, self.facts[-1].at, self.facts[-1].at))
+        self._abandon(Span(one, shard_rules.DISK_LOST, self.facts[-1].at), "")
         self.kill(node)
         shutil.rmtree(one.data)
         one.data.mkdir()
@@ -492,7 +505,8 @@ class Shards(Servers):
             self.world.reached["all restored"] += 1
             self.all_restored.append(self.facts.tick())
             self.nats.load(log.read_text() if log.exists() else "[]")
-            self._marked = self._marked if has_log else set()
+            if not has_log:
+                self._mark(())
             self._backups.clear()
         shutil.rmtree(self.data / "nats", ignore_errors=True)
         self.start()
