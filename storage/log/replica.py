@@ -15,6 +15,8 @@ Rule 3. A node takes over with one record, behind all others. It has applied the
         has every session, delivery and position of the owner before it.
 Rule 4. A replica that is empty, or only outdated, is replaced by a snapshot of the owner's. One
         that may have something that the cluster lacks is refused, and left as it is.
+Rule 5. An owner that was not heard for a while may have a successor, with sessions that it lacks.
+        Until its next commit it says of no client id that it is free.
 
 Time is counted in heartbeats, and a node hears its own. A node that does not hear them is cut off
 itself, and knows nothing of the silence of others.
@@ -73,6 +75,8 @@ WROTE_HEARTBEATS: Final = 2
 """An owner that is not heard gets so many more heartbeats when one of its records turns up. They
 are few, because after an election in NATS the last records of a dead owner turn up late.
 """
+DOUBT_HEARTBEATS: Final = SILENT_HEARTBEATS - 2
+"""No standby takes over from an owner that has heard itself within the time of so many."""
 FETCH_AGAIN_S_MAX: Final = 60.0
 STARTING: Final = "it is starting"
 AGAIN_S: Final = 0.05
@@ -132,6 +136,9 @@ class ReplicatedStore:
         self._heartbeat_trouble = ""
         self._unheard = 0
         """Heartbeats that this node has sent since it last heard itself."""
+        self._heard_s = self._doubted_s = self._appended_s = 0.0
+        """When it last heard itself, last did so after a gap, and began its last append."""
+        self._confirming: asyncio.Future[list[Outcome] | BaseException] | None = None
         self._serials = count(1)
         self.follower = LogFollower(disk, shared, node, heartbeat_s, self._saw, self._report)
         self._address = address
@@ -336,6 +343,26 @@ class ReplicatedStore:
         """See storage.api.Store."""
         self.disk.submit(batch, done, self._log_it)
 
+    async def owner(self, client_id: bytes) -> bytes | None:
+        """See storage.api.Store, and rule 5: a clean session begins without a commit."""
+        if self.owns and self._may_have_successor:
+            if self._confirming is None or self._confirming.done():
+                self._confirming = self._loop.create_future()
+                self.submit(Batch([], [], self._clock.now_ms()), partial(_settle, self._confirming))
+            if isinstance(result := await asyncio.shield(self._confirming), BaseException):
+                raise result
+        return await self.disk.owner(client_id)
+
+    @property
+    def _may_have_successor(self) -> bool:
+        since_s = self._clock.monotonic() if self._is_unheard else self._doubted_s
+        return self._appended_s < since_s and bool(self.others.near())
+
+    @property
+    def _is_unheard(self) -> bool:
+        """By the clock, because a process that is paused counts no heartbeats."""
+        return self._clock.monotonic() - self._heard_s > DOUBT_HEARTBEATS * self._heartbeat_s
+
     def _log_it(self, batch: Batch, txn: WriteTxn) -> None:
         """Append a batch that was applied and is not committed. In the writer's thread."""
         self._log_behind(read_applied(txn), batch, txn)
@@ -381,7 +408,7 @@ class ReplicatedStore:
             self._trouble = ""
             seconds = self._clock.monotonic() - begun_s
             log.warning("the log takes records again after %.1f s", seconds)
-        self._logged = at.sequence + 1
+        self._logged, self._appended_s = at.sequence + 1, begun_s
         return Applied(self._logged, digest(record))
 
     def _is_ours(self, record: bytes) -> bool:
@@ -438,7 +465,9 @@ class ReplicatedStore:
         if not self.others.is_new(heartbeat):
             return
         if heartbeat.mark == self._mark:
-            self._unheard = 0
+            now_s = self._clock.monotonic()
+            self._doubted_s = now_s if self._is_unheard else self._doubted_s
+            self._unheard, self._heard_s = 0, now_s
             self._silence += 1
             self.others.age()
             self._heard.set()

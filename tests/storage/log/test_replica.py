@@ -13,7 +13,7 @@ import pytest
 from storage.api import Advance, Batch, Claim, Delivery, Entry
 from storage.api.errors import CopyUnfit, Ousted, StoreFull, StoreUnusable
 from storage.log import records
-from storage.log.heartbeats import VERSION, Heartbeat, read_heartbeat
+from storage.log.heartbeats import SILENT_HEARTBEATS, VERSION, Heartbeat, read_heartbeat
 from storage.rows.kv import WriteTxn
 from storage.rows.meta import Applied
 from tests.storage.harness import A, message
@@ -89,6 +89,33 @@ async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites)
     await two.heartbeat()
     assert [str(error) for error in one.ousted] == [str(Ousted("node two has taken over"))]
     assert not two.ousted
+
+
+@pytest.mark.promise("P19")
+@pytest.mark.parametrize("hears_itself", [False, True])
+async def test_an_owner_that_was_not_heard_calls_no_client_id_free(sites, hears_itself):
+    one, two, _ = sites
+    await two.heartbeat()
+    one.member.is_cut = True
+    await two.take_over()
+    await two.database.subscriber(b"dev", b"t")
+    one.clock.advance(ms=int(SILENT_HEARTBEATS * one.heartbeat_s * 1000))
+    one.member.is_cut = False
+    if hears_itself:
+        await one.heartbeat()
+    with pytest.raises(Ousted):
+        await one.replica.owner(b"dev")
+
+
+async def test_an_owner_confirms_once_after_a_silence_and_else_needs_no_log(sites):
+    one, two, _ = sites
+    await two.heartbeat()
+    before = len(one.shared.records)
+    one.clock.advance(ms=int(SILENT_HEARTBEATS * one.heartbeat_s * 1000))
+    await one.heartbeat()
+    assert await asyncio.gather(one.replica.owner(b"a"), one.replica.owner(b"b")) == [None, None]
+    assert await one.replica.owner(b"c") is None
+    assert len(one.shared.records) == before + 1
 
 
 async def test_the_owner_of_an_earlier_log_ousts_nobody(sites):
