@@ -31,6 +31,7 @@ LAG = cite("late on a shard", "shards", "one may get messages from before its SU
 CRASH = cite("crash of a shard", "events", "`crash`")
 LOSS_OF_GROUP = cite("loss of a group", "shards", "`history` lists a loss for each group")
 UNKNOWN = cite("shard unknown", "shards", "a `gap` with the reason `shard-unknown`")
+JOINT_START = cite("joint start", "shards", "after a split or a restore, they wait for each other")
 GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset")
 
 
@@ -57,11 +58,26 @@ def _is_at_home(shards, span, client):
 
 def _is_well(shards, client, begin, end):
     """Whether nothing excuses the home of a client from serving it between two times."""
-    home = shards.home(client, begin)
-    return not any(
-        one.begin < end and one.end + START_S > begin
+    return not _faults(shards, [shards.home(client, begin), None], begin, end)
+
+
+def _faults(shards, places, begin, end):
+    """Return what may keep some shards from serving between two times."""
+    return [
+        one
         for one in (*shards.spans, *shards.given_up, *shards.restored)
-        if one.where in (home, None) and one.what not in (_NEARLY_FULL, "is killed", "is stopped")
+        if one.where in places and one.what not in (_NEARLY_FULL, "is killed", "is stopped")
+        if one.begin < end and one.end + START_S > begin
+    ]
+
+
+def _waits_for_others(shards, client, at):
+    """Whether the home of a client has not served since a joint start, and another one is sick."""
+    since = max((one for one in shards.joint_starts if one < at), default=None)
+    return since is not None and any(
+        one.begin < since + 1e-3 and one.end > at and _faults(shards, shards.nodes, at, at)
+        for one in shards.spans
+        if one.where is shards.home(client, at) and one.what in ("is killed", "is stopped")
     )
 
 
@@ -285,6 +301,8 @@ def excuse(shards, finding, evidence):
             return manual.UNCHECKED
     if "'shard-unknown'" in finding.text and _passed_over(shards, evidence, message, finding.at):
         return UNKNOWN
+    if rule == "not-served" and _waits_for_others(shards, finding.client, finding.at):
+        return JOINT_START
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
     is_surplus = rule in _OF_SURPLUS or finding.text.endswith("that is no subscriber")

@@ -224,6 +224,7 @@ class Shards(Servers):
     given_up: the spans for which a shard was given up, and the moments at which its disk died.
     restored: the spans from the backup of a shard to its restore.
     all_restored: when a backup of the ended broker was restored.
+    joint_starts: when the shards began a start in which they may need each other.
     losses: the recorded ones of all shards, at the end.
     nodes: before a split there may be only one, which is no shard.
     """
@@ -272,7 +273,7 @@ class Shards(Servers):
         super().__init__(world)
         self.data = world.directory / "data"
         self.refusals, self.given_up, self.restored, self.all_restored = [], [], [], []
-        self.losses = []
+        self.losses, self.joint_starts = [], []
         self._backups = {}
         self._is_serving = False
         self._counts = []
@@ -407,6 +408,7 @@ class Shards(Servers):
             self._mark(())
             self._backups.clear()
             self._lay_out(count)
+            self.joint_starts.append(self.facts.tick())
             for node in self.nodes:
                 self.ends(node, "stopped")
         elif is_calm:
@@ -504,6 +506,7 @@ class Shards(Servers):
             self._restore(backup, self.data)
             self.world.reached["all restored"] += 1
             self.all_restored.append(self.facts.tick())
+            self.joint_starts.append(self.facts.tick())
             self.nats.load(log.read_text() if log.exists() else "[]")
             if not has_log:
                 self._mark(())
