@@ -96,6 +96,10 @@ class ReplicatedStore:
         StoreUnavailable. None = an outdated replica is refused.
     """
 
+    _heard_s = _doubted_s = _appended_s = 0.0
+    """When it last heard itself, last did so after a gap, and began its last append."""
+    _confirming: asyncio.Future[list[Outcome] | BaseException] | None = None
+
     def __init__(
         self,
         disk: DurableStore,
@@ -136,9 +140,6 @@ class ReplicatedStore:
         self._heartbeat_trouble = ""
         self._unheard = 0
         """Heartbeats that this node has sent since it last heard itself."""
-        self._heard_s = self._doubted_s = self._appended_s = 0.0
-        """When it last heard itself, last did so after a gap, and began its last append."""
-        self._confirming: asyncio.Future[list[Outcome] | BaseException] | None = None
         self._serials = count(1)
         self.follower = LogFollower(disk, shared, node, heartbeat_s, self._saw, self._report)
         self._address = address

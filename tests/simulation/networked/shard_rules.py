@@ -301,14 +301,12 @@ def excuse(shards, finding, evidence):
             return manual.UNCHECKED
     if "'shard-unknown'" in finding.text and _passed_over(shards, evidence, message, finding.at):
         return UNKNOWN
-    if rule == "not-served" and _waits_for_others(shards, finding.client, finding.at):
-        return JOINT_START
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
     is_surplus = rule in _OF_SURPLUS or finding.text.endswith("that is no subscriber")
     if is_surplus and _has_late_subscriber(shards, finding, evidence):
         return LAG
-    clients = [finding.client] if finding.client in evidence.links else []
+    clients = [finding.client] if finding.client in shards.world.clients else []
     if message is not None and not clients:
         clients = [one.client for one in evidence.subscriptions if one.takes(message)]
     reasons = (_excuse_at_home(shards, finding, client, evidence) for client in clients)
@@ -320,9 +318,11 @@ def _excuse_at_home(shards, finding, client, evidence):
     for span in (one for one in shards.given_up if _is_at_home(shards, one, client)):
         if _follows_from(span, finding, client, evidence):
             return DEAD_DISK if span.what == DISK_LOST else GIVEN_UP
+    if rule == "not-served" and _waits_for_others(shards, client, finding.at):
+        return JOINT_START
     if rule == "false-crash" and _has_had(shards, client, ["killed", "disk", "NATS"]):
         return CRASH
-    is_clean = not all(link.expiry_s for link in evidence.links[client])
+    is_clean = not all(link.expiry_s for link in evidence.links.get(client, ()))
     if rule == "no-receipt" and is_clean and _has_had(shards, client, ["killed"], message.sent):
         return manual.CLEAN_CRASH
     if rule in _OF_LAG and _has_had(shards, client, [""], message.sent, finding.at):
