@@ -37,6 +37,7 @@ class Progress:
     looked_at: The number of rows read.
     written: The number of rows re-encrypted.
     unreadable: The number of rows that no key decrypts.
+    waits_because: What holds it up, if anything does.
     """
 
     state: str = "idle"
@@ -47,20 +48,22 @@ class Progress:
     looked_at: int = 0
     written: int = 0
     unreadable: int = 0
+    waits_because: str = ""
 
 
 class Rekeying:
     """Re-encrypts one store.
 
     keys: Reads the keys from where the configuration has them.
-    scrub_log: Clears the shared log of older records. None = the store is no running shard's.
+    scrub_log: Clears the shared log of older records, and reports what holds that up. None = the
+        store is no running shard's.
     """
 
     def __init__(
         self,
         store: DurableStore,
         keys: Callable[[], Keyring],
-        scrub_log: Callable[[], Awaitable[None]] | None = None,
+        scrub_log: Callable[[Callable[[str], None]], Awaitable[None]] | None = None,
     ) -> None:
         self._scrub_log = scrub_log
         self.progress = Progress()
@@ -95,19 +98,25 @@ class Rekeying:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
+    def _note_wait(self, reason: str) -> None:
+        if reason and reason != self.progress.waits_because:
+            log.warning("re-encryption waits: %s", reason)
+        self.progress.waits_because = reason
+
     async def _run(self, progress: Progress) -> None:
         log.info("re-encrypting the store with key %r", progress.key_id)
         while progress.state == "running":
             try:
                 step = await self._store.reencrypt()
             except StoreUnavailable as error:
-                log.warning("re-encryption waits for the store: %s", error)
+                self._note_wait(str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
             except Exception:
                 progress.state = "failed"
                 log.exception("re-encryption failed; keep all keys, and run rekey again")
                 return
+            progress.waits_because = ""
             progress.looked_at += step.looked_at
             progress.written += step.written
             progress.unreadable += step.unreadable
@@ -116,8 +125,8 @@ class Rekeying:
             if step.is_done:
                 if self._scrub_log is not None:
                     progress.space, progress.through = "shared log", 0.0
-                    await self._scrub_log()
-                    progress.through = 1.0
+                    await self._scrub_log(self._note_wait)
+                    progress.through, progress.waits_because = 1.0, ""
                 progress.state = "done"
         log.info(
             "re-encrypted %d rows; %d cannot be decrypted", progress.written, progress.unreadable

@@ -396,8 +396,7 @@ class Registry:
     async def _durable(self, request: ConnectRequest) -> _PendingSession:
         """Acquire the stored session, and check its position."""
         connection, packet = request.connection, request.packet
-        # a reset that is still to be told may outlive the record that stood for it
-        must_tell = not packet.clean_start and packet.client_id in self.losses.resets_to_tell
+        must_tell = not packet.clean_start and self._may_have_lost_session(packet.client_id)
         outcome = await self._acquire(request, clean=packet.clean_start, reset=must_tell)
         snapshot = outcome.snapshot
         assert snapshot is not None
@@ -443,6 +442,13 @@ class Registry:
             reason_string = _doubt(session, finding, outcome.log.generation)
         return _PendingSession(
             session, denied, present, reason_string, not (outcome.existed or was_reset)
+        )
+
+    def _may_have_lost_session(self, client_id: bytes) -> bool:
+        """Return whether a client has to be told of a reset, even if no record stands for that."""
+        shard = self.parts.shard
+        return client_id in self.losses.resets_to_tell or (
+            shard is not None and shard.may_lack_sessions and is_client(client_id)
         )
 
     def _note(self, client_id: bytes, finding: Finding, *, present: bool) -> None:

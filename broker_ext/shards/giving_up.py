@@ -10,6 +10,8 @@ Rule 2. A shard loses its seats when a record that it needs is deleted, and no s
 Rule 3. Every reader needs the first fragment of a large message until the last one comes. If their
         writer is down, another shard appends empty contents in its name. So the fragments never
         happened, and a process that only hung ends.
+Rule 4. The last records of a shard that is given up stay, so that it learns which of its wills and
+        events the log has had. They go, the oldest first, only if nothing else keeps the log full.
 """
 
 from __future__ import annotations
@@ -81,8 +83,16 @@ class AbsentShards:
         # a record is refused for its size with the subject and the headers
         is_full = state.bytes + 2 * stream.record_bytes_max > state.bytes_max
         is_refused = is_full and self._writer.is_stuck and self._writer.refusal
-        if is_refused and self._after_s and now_s > self._trimmed_s and not self._reader.is_stalled:
-            await self._give_up_last()
+        if not is_refused or now_s <= self._trimmed_s or self._reader.is_stalled:
+            return
+        furthest_behind = min([self._index, *self._others], key=watch.needs)
+        if furthest_behind != self._index:
+            await self._give_up_if_overdue(furthest_behind)
+            return
+        for shard in filter(watch.is_left_behind, watch.given_up - {self._index}):
+            first = max(watch.needs_own[shard], state.first)
+            watch.needs_own[shard] = (first + await stream.last_of(shard) + 1) // 2  # rule 4
+            await self._trim_for(shard)
 
     async def _tidy_for(self, shard: int) -> None:
         """End the fragments of a shard that is down (rule 3), and trim its records as it would."""
@@ -90,16 +100,17 @@ class AbsentShards:
         if fragment := self._reader.last_fragment(shard):
             (end,) = self._effects.codec.pack(Contents(), stream.record_bytes_max, shard=shard)
             stream.append_for(shard, end, fragment)
-        below = min(self._watch.needed_from, await stream.last_of(shard))
-        if below > 1:  # NATS would take a lower number for all records
-            await stream.trim(shard, below)
+        await self._trim_for(shard)
 
-    async def _give_up_last(self) -> None:
-        """Give up the shard that is furthest behind, if it is overdue."""
+    async def _trim_for(self, shard: int) -> None:
+        below = min(self._watch.kept_from(shard), await self._stream.last_of(shard))
+        if below > 1:  # NATS would take a lower number for all records
+            await self._stream.trim(shard, below)
+
+    async def _give_up_if_overdue(self, shard: int) -> None:
         watch = self._watch
-        shard = min([self._index, *self._others], key=watch.needs)
-        is_overdue = watch.is_sick(shard) and watch.pinned_s(shard) > self._after_s
-        if is_overdue and shard != self._index and shard not in watch.given_up:
+        is_overdue = watch.is_sick(shard) and 0 < self._after_s < watch.pinned_s(shard)
+        if is_overdue and shard not in watch.given_up:
             await self.give_up(shard)
             log.error(
                 "shard %d is given up: the shared log is full, and it has stored nothing for"

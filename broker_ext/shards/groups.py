@@ -106,7 +106,8 @@ class ShardGroups:
             return NO_SEAT
         takers = 0 if self.is_stalled or self._is_stuck(group) else len(group.members)
         # a durable member counts when its group stores what it is assigned
-        return Seat(takers, True, bool(group.wanted) and group.durable, group.durable)
+        has_durable = bool(group.wanted) and group.durable
+        return Seat(takers, True, has_durable, group.durable, self.is_stalled)
 
     def _is_stuck(self, group: Group) -> bool:
         blocked = self._blocked_since.get(group.name)
@@ -215,6 +216,8 @@ class ShardGroups:
         assignment = self._table.assignment(group.name)
         if assignment is None or self._index in assignment.slots or group.is_abandoned:
             return False
+        if self.is_stalled:  # its own members may fetch the backlog sooner than offline ones
+            return bool(self._table.seat(group.name, assignment.slots[0]).takers)
         return not self._seat(group).takers
 
     def _has_backlog_for_others(self, group: Group) -> bool:

@@ -33,6 +33,8 @@ class ShardHeartbeat(msgspec.Struct, frozen=True):
     load: see ``ShardState``.
     history_bytes: the size of its history.
     freshness: while it is lost, its stored position and the number of its retained messages.
+    needs_own: the first of its own records that has to stay even if it is given up.
+    has_donor: it is lost, and another shard is giving it a position.
     """
 
     shard: int
@@ -43,6 +45,8 @@ class ShardHeartbeat(msgspec.Struct, frozen=True):
     load: float
     history_bytes: int = 0
     freshness: tuple[int, int] = (0, 0)
+    needs_own: int = 0
+    has_donor: bool = False
 
 
 _decode: Final = msgspec.msgpack.Decoder(ShardHeartbeat).decode
@@ -54,12 +58,14 @@ class ShardWatch:
     count: how many shards there are.
     given_up: the shards that are given up (``giving_up``).
     last: the highest number of a record that any shard is known to have read.
+    needs_own: for each shard the highest ``ShardHeartbeat.needs_own`` so far.
     """
 
     def __init__(self, count: int) -> None:
         self.given_up: frozenset[int] = frozenset()
         self.last = 0
         self.count = count
+        self.needs_own = [0] * count
         self._loop = asyncio.get_running_loop()
         self._heard: dict[int, tuple[ShardHeartbeat, float]] = {}
         self._ends: deque[tuple[int, float]] = deque(maxlen=SAMPLES_MAX)
@@ -82,6 +88,7 @@ class ShardWatch:
         """Take a heartbeat."""
         self._heard[heartbeat.shard] = heartbeat, self._loop.time()
         self.last = max(self.last, heartbeat.at)
+        self.needs_own[heartbeat.shard] = max(self.needs_own[heartbeat.shard], heartbeat.needs_own)
 
     def note_own(self, heartbeat: ShardHeartbeat, known: int, *, hears: bool) -> None:
         """Take this shard's heartbeat.
@@ -149,7 +156,11 @@ class ShardWatch:
 
     def is_left_behind(self, shard: int) -> bool:
         """Return whether nothing waits for a shard: it is given up, and does not read the log."""
-        return shard in self.given_up and (self.is_down(shard) or self.phase(shard) == "stalled")
+        if shard not in self.given_up:
+            return False
+        if self.phase(shard) == "lost":  # it may try for ever, for example without a key
+            return not self._heard[shard][0].has_donor
+        return self.is_down(shard) or self.phase(shard) == "stalled"
 
     def history_bytes(self, shards: Iterable[int]) -> int:
         """Return the size that the histories of some shards had when they were last heard."""
@@ -165,6 +176,10 @@ class ShardWatch:
     def needed_from(self) -> int:
         """The first record that some shard may still need."""
         return min(map(self.needs, range(self.count)))
+
+    def kept_from(self, shard: int) -> int:
+        """Return the first of the records that a shard has written that may still be needed."""
+        return min(self.needed_from, self.needs_own[shard])
 
     def _age_s(self, at: int) -> float:
         """Return for how long the record after this one has been there."""

@@ -13,6 +13,8 @@ If the log does not have the position:
 | belongs to a shard that is given up (``giving_up``) | likewise, and its sessions are reset (410) |
 | any other | the shard refuses to start |
 
+The store of a shard that is given up may be empty or rolled back, so it does not know all clients
+that have lost a session. For a year each client without a record is told of a reset.
 A shard that is given up serves only after a start that has read the log to its end. On a
 nearly full disk it refuses to start, because it would pin the log again.
 On a new log no shard serves before all have written to it: each announces its groups first.
@@ -47,7 +49,7 @@ from broker_ext.shards.reader import LogGap, SharedLogReader
 from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.records import HEADER_BYTES
 from broker_ext.shards.rejoin import StateExchange
-from broker_ext.shards.rows import LogPosition
+from broker_ext.shards.rows import LOST, LogPosition
 from broker_ext.shards.scrubbing import scrub
 from broker_ext.shards.seats import Seats
 from broker_ext.shards.stream import RESTORE_IT, SharedStream, SharedStreamState
@@ -56,7 +58,7 @@ from broker_ext.shards.writer import STUCK_S
 from storage.api import is_client
 from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable, StoreUnusable
 from storage.log.login import Login
-from storage.system.tasks import Tasks
+from storage.system.tasks import Tasks, spawn
 
 TICK_S: Final = 0.25
 WAIT_AGAIN_S: Final = 0.02
@@ -70,6 +72,8 @@ RENEW_RECORDS: Final = 4
 emptied files for minutes if an older one still has a record."""
 UNANSWERED_MAX: Final = 2
 """A log that has not answered so many questions in a row counts as unavailable."""
+LOST_MS: Final = 365 * 86_400_000
+"""As long as the notice of a deleted session stays at most."""
 
 T = TypeVar("T")
 
@@ -101,6 +105,7 @@ class LogMembership:
     keys: those of the states that the store had when it was opened.
     sync: see ``PositionKeeper``.
     give_way: ends the process or restarts the broker, because the shard cannot go on.
+    lost_until_ms: see ``rows.LOST``.
     """
 
     def __init__(
@@ -131,7 +136,8 @@ class LogMembership:
         self._stored: LogPosition | None = None
         self._generation = broker.opened.log.generation
         """The generation that the position is written with."""
-        self._has_stopped = self._was_given_up = False
+        self.lost_until_ms = 0
+        self._has_stopped = self._was_given_up = self._has_donor = False
         self._freshness = 0, 0
         """See ``ShardHeartbeat``."""
         self._trimmed_below = 0
@@ -157,6 +163,8 @@ class LogMembership:
                 f"its store is that of shard {stored.index} of {stored.count}",
             )
         self._stored = stored
+        if LOST.among(self._keys):
+            self.lost_until_ms = await LOST.read(broker.store) or 0
         effects.table.replace(seats)
         stream = self._stream = _connect(broker.settings, self._index)
         pace = CatchUpPace(broker.settings, effects.delivery.receivers)
@@ -288,7 +296,6 @@ class LogMembership:
         """Take the position of another shard, if that is allowed. Raises StoreError."""
         self._phase = "lost"
         self._keeper.forget()
-        self._effects.own_through = 0
         self._reader.may_use_reserve = True
         state = await _patiently(self._connected.state)
         is_given_up = self._was_given_up = self._index in state.given_up
@@ -304,20 +311,36 @@ class LogMembership:
             )
         log.warning("the shared log cannot update this shard (%s): it joins at the end", gap)
         must_reset = not self._is_restored  # else they resume unchecked, as after any restore
+        if must_reset or (self._stored is not None and not self._stored.log_id):
+            self.lost_until_ms = self._broker.clock.now_ms() + LOST_MS
+            self._broker.committer.submit(LOST.put(self.lost_until_ms))
         while True:
             try:
                 position, seats = await self._fetch_state()
                 if must_reset:  # no sooner: their wills must meet the newer retained messages
+                    await self._take_last_own()
                     await self._reset_sessions()
                     must_reset = False
                 await self._take_position(position, seats)
                 await self._read_to_end()
             except (StoreUnavailable, LogGap) as error:
-                self._phase = "lost"
+                self._phase, self._has_donor = "lost", False
                 log.warning("this shard has not joined yet: %s", error)
                 await asyncio.sleep(HEARTBEAT_S)
             else:
                 return
+
+    async def _take_last_own(self) -> None:
+        """Apply the own records that the store lacks, or their wills and events would come again.
+
+        Raises StoreUnavailable.
+        """
+        stored, effects = self._stored, self._effects
+        if stored is not None and stored.log_id == self._log.id:
+            effects.own_through = max(effects.own_through, stored.own_through, stored.read_from - 1)
+            ahead = LookAhead(self._connected, self._reader, effects)
+            while await ahead.take_own():
+                pass
 
     async def _reset_sessions(self) -> None:
         broker = self._broker
@@ -338,11 +361,15 @@ class LogMembership:
             "to get a position from one of them", self._awaited_for_position
         )
         if donors := self._donors():
-            return await self._exchange.take_from(donors[0])
+            return await self._exchange.take_from(donors[0], self._found_donor)
         # all shards were restored, so none has served on this log since
         last = (await self._connected.state()).last
         digest = (last and await self._connected.record(last)) or b""
         return LogPosition(0, 0, "", "", last, digest[:HEADER_BYTES], last + 1), {}
+
+    async def _found_donor(self) -> None:
+        self._has_donor = True
+        await self._beat()
 
     async def _take_position(self, position: LogPosition, seats: Seats) -> None:
         """Raises StoreError."""
@@ -352,6 +379,7 @@ class LogMembership:
             reason = GIVEN_UP if self._was_given_up else RESTORED
             await record_own_losses(self._broker, table.groups_of(self._index), reason)
         self._seek(position)
+        self._effects.own_through = 0
         self._effects.polls.passed_over(position.at)
         self._keeper.has_new_seats = True
         self._phase = "starting"
@@ -400,7 +428,8 @@ class LogMembership:
 
     def _moved(self, has_new_seats: bool) -> None:
         self._keeper.has_new_seats |= has_new_seats
-        self._keeper.moved()
+        if self._phase != "lost":
+            self._keeper.moved()
 
     async def _read(self) -> None:
         try:
@@ -458,6 +487,8 @@ class LogMembership:
             round(load, 2),
             history_bytes(self._broker),
             self._freshness,
+            self._keeper.needs_own,
+            self._has_donor,
         )
         fit_limit(self._broker, self._options.count, watch.history_bytes(self._others()))
         watch.note_own(own, reader.known, hears=stream.is_connected)
@@ -528,7 +559,8 @@ class LogMembership:
         stream = self._connected
         if self._phase == "up":
             await self._absent.free_log(self._log)
-        below = min(self.watch.needed_from, self._writer.last or await stream.last_of(self._index))
+        last = self._writer.last or await stream.last_of(self._index)
+        below = min(self.watch.kept_from(self._index), last)
         if below > max(self._trimmed_below, 1):
             await self._absent.note_trim(below)
             await stream.trim(self._index, below)
@@ -624,11 +656,15 @@ class LogMembership:
             catches_up = reader.at < reader.known and not reader.is_stalled
             is_silent = self._unanswered >= UNANSWERED_MAX or (writer.is_stuck and not catches_up)
             return "the shared log does not answer" if is_silent else ""
+        because = f"; it {kept}" if (kept := self._kept_for()) else ""
+        return f"the shared log refuses records ({self._writer.refusal}){because}"
+
+    def _kept_for(self) -> str:
+        """Return the end of a sentence about the shards that pin the log, "" = none does."""
         states = (self.watch.state(shard) for shard in range(self._options.count))
         pinning = ", ".join(str(state.number) for state in states if state.pins_log)
         advice = "which has to catch up, or to be given up with `shards --give-up`"
-        because = f"; it is kept for shard {pinning}, {advice}" if pinning else ""
-        return f"the shared log refuses records ({self._writer.refusal}){because}"
+        return pinning and f"is kept for shard {pinning}, {advice}"
 
     def log_state(self) -> SharedLogState:
         """Return the state of the log, as of the last look."""
@@ -642,10 +678,19 @@ class LogMembership:
             await asyncio.sleep(WAIT_AGAIN_S)
         await self._broker.committer.barrier()
 
-    async def scrub_log(self) -> None:
-        """See ``scrubbing``."""
-        if self._phase == "up":
-            await scrub(self._writer, lambda: self._log, self._options.count)
+    async def scrub_log(self, note_wait: Callable[[str], None]) -> None:
+        """See ``Shard.scrub_log``."""
+        if self._phase != "up":
+            return
+        scrubbing = spawn(scrub(self._writer, lambda: self._log, self._options.count))
+        try:
+            while not scrubbing.done():
+                kept = self._kept_for()
+                note_wait(self._trouble or (kept and f"the shared log {kept}"))
+                await asyncio.wait([scrubbing], timeout=TICK_S)
+            scrubbing.result()
+        finally:
+            scrubbing.cancel()
 
     def _unheard(self, shard: int) -> list[int]:
         return [] if self.watch.phase(shard) or self.watch.is_down(shard) else [shard]

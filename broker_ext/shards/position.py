@@ -45,6 +45,7 @@ class PositionKeeper:
     current: returns the position now.
     sync: puts all commits on the disk. None = each commit does.
     needs: the first record that has to stay for this shard, 0 = all.
+    needs_own: likewise among its own records, for what only their writer does (``effects``).
     has_new_seats: the table has changed since it was last written.
     """
 
@@ -55,14 +56,14 @@ class PositionKeeper:
         current: Callable[[], LogPosition],
         sync: Callable[[], Awaitable[None]] | None,
     ) -> None:
-        self.needs = 0
+        self.needs = self.needs_own = 0
         self.has_new_seats = False
         self._committer = committer
         self._table = table
         self._current = current
         self._sync = sync
         self._has_moved = False
-        self._committed_needs = 0
+        self._committed_needs = 0, 0
 
     def moved(self) -> None:
         """Have the position written with the next commit."""
@@ -71,7 +72,7 @@ class PositionKeeper:
 
     def forget(self) -> None:
         """Keep the whole log, because the shard will take another position."""
-        self.needs = self._committed_needs = 0
+        self.needs, self.needs_own = self._committed_needs = 0, 0
 
     def collect(self) -> None:
         """Add the position to the batch that is being closed (the committer calls this)."""
@@ -85,7 +86,8 @@ class PositionKeeper:
     def _saved(self, position: LogPosition, outcome: Outcome) -> None:
         if not isinstance(outcome, BaseException):
             # the record at the position stays, so that a start can compare it
-            self._committed_needs = min(position.at, position.read_from)
+            needs = min(position.at, position.read_from)
+            self._committed_needs = needs, max(needs, position.own_through)
 
     def save(self) -> None:
         """Commit the position, if it has moved."""
@@ -95,6 +97,6 @@ class PositionKeeper:
     async def update_needs(self) -> None:
         """Release the records whose effects are on the disk. Raises StoreUnavailable."""
         committed = self._committed_needs
-        if committed != self.needs and self._sync is not None:
+        if committed != (self.needs, self.needs_own) and self._sync is not None:
             await self._sync()
-        self.needs = committed
+        self.needs, self.needs_own = committed

@@ -53,12 +53,14 @@ class Seat(NamedTuple):
     has_members: it has members, online or durable, and is not known to be down.
     has_durable: it has durable members.
     has_record: its group follows the history.
+    is_stalled: it does not read the log.
     """
 
     takers: int = 0
     has_members: bool = False
     has_durable: bool = False
     has_record: bool = False
+    is_stalled: bool = False
 
 
 class PollAnswer(NamedTuple):

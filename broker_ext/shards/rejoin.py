@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -110,15 +110,20 @@ class StateExchange:
         if self._answers is not None:
             self._answers.put_nowait(message.data)
 
-    async def take_from(self, shard: int) -> tuple[LogPosition, Seats]:
+    async def take_from(
+        self, shard: int, on_position: Callable[[], Awaitable[None]]
+    ) -> tuple[LogPosition, Seats]:
         """Replace the retained messages with those of a shard. Returns its position and seats.
 
         The limit of the retained messages is lifted. That of the position holds from then on.
+
+        on_position: is called when the shard has answered. The log has to be kept from then on.
         Raises StoreUnavailable.
         """
         first = answer = await self._ask(shard, None)
         if first.position is None:
             raise StoreUnavailable(f"shard {shard} has no position")
+        await on_position()
         retained = self._retained
         retained.messages_max = retained.bytes_max = sys.maxsize
         outdated = {topic for topic in retained.messages if not topic.startswith(LOCAL)}

@@ -4,8 +4,9 @@ Records announce each shard's *seat* in a group. All shards apply them in the or
 all have the same table at each record, and compute the same assignment from nothing local.
 
 Rule 1. Shards get messages in proportion to their members that take messages. If no shard has any,
-        the shards with other members take turns, and keep the messages. A shard that is down gets
-        some only if no other has members: it may just be paused, or its members are durable.
+        the shards with other members take turns, and keep the messages. A shard that is stalled
+        gets some only if no other has members. One that is down comes last: it may just be paused,
+        or its members are durable.
 Rule 2. While a group has a durable member anywhere, only shards that store its messages get any.
 Rule 3. A shard that may not have read all that it was assigned keeps a seat, at least VACATED. So
         the table names the groups that lose messages with it (``passed_over``).
@@ -50,9 +51,10 @@ def _slots(seats: Mapping[int, Seat]) -> list[int]:
     most = min(max((seat.takers for _, seat in able), default=0), SLOTS_MAX)
     # interleaved, so that a few messages in a row go to different shards
     taking = [shard for turn in range(most) for shard, seat in able if turn < seat.takers]
-    keeping = [shard for shard, seat in able if seat.has_members]
+    keeping = [shard for shard, seat in able if seat.has_members and not seat.is_stalled]
+    stalled = [shard for shard, seat in able if seat.has_members]
     absent = [shard for shard, seat in able if seat.has_durable or not is_durable]
-    return taking or keeping or absent
+    return taking or keeping or stalled or absent
 
 
 class SeatTable:

@@ -147,6 +147,10 @@ class Shard:
         # another id may be at home on shard 0 too, but only by chance, and not after a split
         return client_id.startswith(FOLLOWER)
 
+    @property
+    def may_lack_sessions(self) -> bool:
+        return self._committer.clock.now_ms() < self._member.lost_until_ms
+
     def publisher(self, client: Client, inbound: Iterable[int]) -> Publisher:
         return ShardPublisher(client, inbound, self._writer, self._bypass.takes)
 
@@ -191,10 +195,13 @@ class Shard:
     async def store_all(self) -> None:
         await self._member.store_all()
 
-    async def scrub_log(self) -> None:
-        """Clear the log's files of all earlier records. A standby leaves that to the owner."""
+    async def scrub_log(self, note_wait: Callable[[str], None]) -> None:
+        """Clear the log's files of all earlier records. A standby leaves that to the owner.
+
+        note_wait: is called now and then with what holds it up, "" = nothing does.
+        """
         if self._membership is not None:
-            await self._membership.scrub_log()
+            await self._membership.scrub_log(note_wait)
 
     async def give_up(self, number: int) -> None:
         await self._member.give_up(number)

@@ -117,4 +117,5 @@ def rekey_total(progress: Sequence[Result]) -> Result:
             key: sum(one[key] for one in progress) for key in ("looked_at", "written", "unreadable")
         },
         "key_ids": list(dict.fromkeys(key_id for one in progress for key_id in one["key_ids"])),
+        "waits_because": next(filter(None, (one["waits_because"] for one in progress)), ""),
     }

@@ -7,10 +7,11 @@ import shutil
 import pytest
 
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.shards import disk_watch, giving_up, writer
+from broker_ext.shards import disk_watch, giving_up, membership, rejoin, writer
 from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.wire import Puback
 from storage.api.errors import ResumeHistoryUnavailable
+from storage.encryption.keys import Key, Keyring
 from tests.broker_ext.mqtt import will
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, shards  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until
@@ -210,6 +211,77 @@ async def test_the_wills_of_a_given_up_shard_replace_no_newer_retained_message(s
     await shards.settle()
     expected = {b"changed": b"newer", b"same": b"online", b"untouched": b"offline"}
     assert [retained(one) for one in shards] == [expected] * 2
+
+
+async def write_will_and_crash(shards, payload_bytes=0):
+    """The log gets a will of shard 1 and further records, and its store none of them."""
+    watcher = await shards.subscriber(0, b"state")
+    device, chatty = await shards.connect(1, will=will(b"state")), await shards.connect(1)
+    await shards.settle()
+    shards[1].stop_committing()
+    for _ in range(payload_bytes // 100_000):
+        await chatty.deliver(b"other", bytes(100_000))
+    await device.cut()
+    assert await watcher.payloads(1) == [b"gone"]
+    for _ in range(2):
+        await chatty.deliver(b"other", b"m")
+    await shards[1].crash()
+    return watcher
+
+
+@pytest.mark.promise("P9")
+async def test_a_given_up_shard_does_not_repeat_the_will_of_its_last_moment(shards):
+    watcher = await write_will_and_crash(shards)
+    await pass_by(shards, 1)
+    await asyncio.sleep(0.2)  # several trims
+    await shards[1].start()
+    shards[1].recover_wills()
+    await shards.settle()
+    await watcher.quiet()
+
+
+@pytest.mark.promise("P9")
+async def test_the_last_records_of_a_given_up_shard_do_not_keep_the_log_full(tmp_path):
+    async with sharded(tmp_path, **SMALL_LOG) as shards:
+        watcher = await write_will_and_crash(shards, payload_bytes=1_000_000)
+        await flood(await shards.connect(0))
+        await shards[1].start()
+        shards[1].recover_wills()
+        await shards.settle()
+        await watcher.quiet()
+
+
+async def test_a_given_up_shard_that_lacks_the_key_does_not_pin_the_log(tmp_path, monkeypatch):
+    monkeypatch.setattr(rejoin, "ANSWER_S", 0.5)
+    async with sharded(tmp_path, **SMALL_LOG) as shards:
+        await shards[1].crash()
+        shards[0].keys = keys = Keyring([Key("new", bytes(32))])
+        await pass_by(shards, 1)
+        starting = asyncio.ensure_future(shards[1].start())
+        await until(lambda: shards[0].member.watch.phase(1) == "lost")
+        await flood(await shards.connect(0))
+        assert not starting.done()
+        shards[1].keys = keys
+        await starting
+
+
+async def test_after_a_dead_disk_a_session_is_absent_until_its_client_has_read_that(shards):
+    name = await shards.sleeper(1, b"t")
+    await shards[1].crash()
+    await pass_by(shards, 1)
+    shutil.rmtree(shards.folder / "1")
+    (shards.folder / "1").mkdir()
+    await shards[1].start()
+    await shards[1].restart()
+    for _ in range(2):
+        device = await shards.subscriber(name, b"t", version=5)
+        assert (device.connack.session_present, resume_of(device)) == (False, b"410 unknown")
+    await (await shards.connect(0)).deliver(b"t", b"m")
+    assert await device.payloads(1) == [b"m"]
+    await device.disconnect()
+    assert (await shards.connect(name)).connack.session_present
+    shards[1].clock.advance(ms=membership.LOST_MS)
+    assert resume_of(await shards.connect(1, version=5)) is None
 
 
 async def test_a_shard_whose_disk_hangs_slows_nobody_and_ends(shards, monkeypatch):

@@ -10,7 +10,7 @@ from broker_ext.admin import shards as operations
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.shards.stream import SharedStream
 from storage.api.errors import StoreUnusable
-from tests.broker_ext.shards.quick import _quick_timers, shards  # noqa: F401
+from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, shards  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until
 from tests.broker_ext.shards.stores import files_of
 from tests.broker_ext.shards.test_membership import retain, retained, trimmed
@@ -43,10 +43,21 @@ async def test_no_file_of_the_log_keeps_a_record_from_before_a_scrub(tmp_path, l
         for index in range(2):
             await (await shards.connect(index)).deliver(b"t", b"open sesame")
         await until(has_secret)
-        await shards[0].shard.scrub_log()
+        await shards[0].shard.scrub_log(lambda _: None)
         shards.nats.freeze()
         assert not has_secret()
         shards.nats.thaw()
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_scrub_names_the_stalled_shard_that_it_waits_for(disk, shards):
+    await disk.fill(shards[1])
+    reasons = []
+    scrubbing = asyncio.ensure_future(shards[0].shard.scrub_log(reasons.append))
+    await until(lambda: any("the shared log is kept for shard 1, w" in one for one in reasons))
+    assert not scrubbing.done()
+    await disk.free(shards[1])
+    await scrubbing
 
 
 async def test_a_new_disk_of_shard_0_joins_by_the_advice_of_its_refusal(shards):

@@ -128,6 +128,24 @@ async def test_a_full_shard_leaves_the_messages_of_a_group_to_the_others(disk, s
     assert await member.payloads(10) == payloads
 
 
+@pytest.mark.promise("P15")
+async def test_a_full_shard_takes_no_turns_among_offline_members_and_keeps_its_backlog(
+    disk, shards
+):
+    name, publisher = await shards.sleeper(1, GROUP), await shards.connect(0)
+    await publisher.deliver(b"t", b"stored")
+    await shards.settle()
+    await disk.fill(shards[1])
+    await until(lambda: shards[0].member._effects.table.seat(GROUP, 1).is_stalled)
+    healthy = await shards.sleeper(0, GROUP)
+    own = await shards.connect(name)
+    assert await own.payloads(1) == [b"stored"]
+    await own.disconnect()
+    payloads = [b"%d" % number for number in range(10)]
+    await publisher.deliver(b"t", *payloads)
+    assert await (await shards.connect(healthy)).payloads(10) == payloads
+
+
 @pytest.mark.usefixtures("_soon_stuck")
 async def test_a_full_shard_starts_on_the_log_that_it_has_filled(disk, tmp_path, monkeypatch):
     monkeypatch.setattr(SharedStream, "trim", AsyncMock())  # a late one would make room

@@ -256,13 +256,15 @@ async def test_a_trace_has_the_subscribers_of_every_shard_that_stored_the_topic(
 
 
 def test_re_encryption_is_done_when_every_shard_is():
-    def progress(state, *key_ids):
-        rows = {"looked_at": 2, "written": 1, "unreadable": 0}
+    def progress(state, *key_ids, waits_because=""):
+        rows = {"looked_at": 2, "written": 1, "unreadable": 0, "waits_because": waits_because}
         return {"state": state, "through": 0.5, "key_ids": key_ids, **rows}
 
     total = rekey_total([progress("done", "new"), progress("running", "new", "old")])
     assert (total["state"], total["key_ids"], total["written"]) == ("running", ["new", "old"], 2)
     assert rekey_total([progress("done", "new"), progress("idle")])["state"] == "idle"
+    waiting = [progress("running"), progress("running", waits_because="shard 2")]
+    assert rekey_total(waiting)["waits_because"] == "shard 2"
 
 
 async def test_every_response_has_exactly_the_keys_of_its_schema(fleet):
