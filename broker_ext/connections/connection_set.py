@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_ext.access.rate_limits import FailedLogins, PublishBudget
 from broker_ext.config.rate_limit import UNLIMITED, PublishRate
+from broker_ext.connections.admission import ConnectQueue
 from broker_ext.connections.timers import Wheel
 from broker_ext.connections.unauthenticated import UnauthenticatedConnections
 from broker_ext.metrics.events import Events
@@ -60,6 +61,7 @@ class ConnectionSet:
 
     connections: all open connections, also those before their CONNECT.
     unauthenticated: limits the memory of connections before their CONNACK.
+    connects: limits the CONNECTs that are handled at a time.
     failures: the failed logins of each address.
     counted: ``publishers``, without what the open connections have not added yet.
     names: interns topic names, so that there is one object for each topic.
@@ -76,6 +78,7 @@ class ConnectionSet:
         self.loop = asyncio.get_running_loop()
         self.connections: set[Connection] = set()
         self.unauthenticated = UnauthenticatedConnections()
+        self.connects = ConnectQueue()
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
         self.counted = Publishers(clock.now_ms())
         self.names = TopicNames()

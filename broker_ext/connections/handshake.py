@@ -6,6 +6,7 @@ is accepted (``connections.unauthenticated``), except those of an enhanced authe
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -32,27 +33,34 @@ class Handshake:
     """Handles one CONNECT in a task.
 
     on_accepted: is called when the session has started.
+    task: None = the CONNECT waits for its turn (``connections.admission``).
     """
 
-    __slots__ = ("_connection", "task")
+    __slots__ = ("_connect", "_connection", "_on_accepted", "task")
 
     def __init__(
         self, connection: Connection, connect: Connect, on_accepted: Callable[[Connect], None]
     ) -> None:
         self._connection = connection
-        self.task = spawn(self._run(connect, on_accepted))
+        self._connect = connect
+        self._on_accepted = on_accepted
+        self.task: asyncio.Task[None] | None = None
+        connection.connection_set.connects.add(self)
 
-    async def _run(self, connect: Connect, on_accepted: Callable[[Connect], None]) -> None:
-        connection = self._connection
-        if connection.ended is not None:
-            return
+    def begin(self) -> None:
+        self.task = spawn(self._run())
+
+    async def _run(self) -> None:
+        connection, connect = self._connection, self._connect
         try:
+            if connection.ended is not None:
+                return
             connection.hooks.packet_received(connect)
             await connection.connection_set.registry.connect(connection, connect)
             if connection.session is None:
                 connection.finish(LOST)
             elif connection.ended is None:
-                on_accepted(connect)
+                self._on_accepted(connect)
         except Exception:
             # an error in one CONNECT must not stop the broker; the client may try again
             log.exception("CONNECT of %r failed", connect.client_id)
@@ -60,6 +68,8 @@ class Handshake:
                 connection.refuse(Reason.SERVER_UNAVAILABLE)
             else:
                 connection.finish(FAILED)
+        finally:
+            connection.connection_set.connects.ended(self)
 
     def data_buffered(self) -> None:
         """Look at the bytes behind the CONNECT, which the decoder has buffered."""

@@ -6,6 +6,8 @@ return at once, the more of them share each block.
 Rule 1. Reads are served in the order in which they came.
 Rule 2. The thread that reads has one pass at a time, so its other jobs wait for one at most.
 Rule 3. An error fails only the reads that meet it alone.
+Rule 4. Answers are handed out a few for each commit. Sessions claim, send and settle what they have
+        read, and live messages share the loop and the commits with that work.
 """
 
 from __future__ import annotations
@@ -24,8 +26,10 @@ READS_MAX: Final = 256
 FILTERS_MAX: Final = 2048
 """Reads in one pass, and their filters: each filter keeps a cursor of the database open. Twice as
 many reads share blocks better, and lose that again in the processor's caches."""
-TURN_ENTRIES_MAX: Final = 1024
-"""Entries that are handed out in one turn of the loop. Live traffic has its turn in between."""
+TURN_ENTRIES_MAX: Final = 100
+TURN_S_MAX: Final = 0.002
+"""Entries that are handed out at a time, and how long the next ones wait for a commit at most.
+Their work takes about a millisecond. So a slow disk gets larger commits, not a slow return."""
 
 
 class _WaitingRead(NamedTuple):
@@ -43,6 +47,7 @@ class WaitingReaders:
         self._one_pass = one_pass
         self._waiting: deque[_WaitingRead] = deque()
         self._serving: asyncio.Task[None] | None = None
+        self._turn: asyncio.Future[None] | None = None
 
     def read(self, query: Query) -> asyncio.Future[HistoryRange]:
         """Return the future answer to a query. Cancel it to withdraw the query."""
@@ -56,6 +61,21 @@ class WaitingReaders:
         """Wait until no read waits. Those of a closed store fail at once."""
         if self._serving is not None and not self._serving.done():
             await asyncio.wait([self._serving])
+
+    def committed(self) -> None:
+        """Note a commit, after which the next answers are due (rule 4)."""
+        if self._turn is not None:
+            settle(self._turn, None)
+
+    async def _next_turn(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._turn = loop.create_future()
+        timer = loop.call_later(TURN_S_MAX, self.committed)
+        try:
+            await self._turn
+        finally:
+            timer.cancel()
+            self._turn = None
 
     async def _serve(self) -> None:
         while readers := self._next_readers():
@@ -85,6 +105,6 @@ class WaitingReaders:
         for reader, answer in zip(readers, answers, strict=True):
             if entries >= TURN_ENTRIES_MAX:
                 entries = 0
-                await asyncio.sleep(0)
+                await self._next_turn()
             settle(reader.answer, answer)
             entries += len(answer.entries) if isinstance(answer, HistoryRange) else 0

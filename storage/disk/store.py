@@ -423,8 +423,13 @@ class DurableStore(ABC):
             error = StoreUnavailable("the store is not open")
             asyncio.get_running_loop().call_soon(done, error)
             return
+
+        def answered(result: list[Outcome] | BaseException) -> None:
+            done(result)
+            self._readers.committed()
+
         is_large = len(batch.ops) >= LARGE_BATCH_OPS
-        self._writer.post(partial(self._commit, batch, confirm), done, is_large=is_large)
+        self._writer.post(partial(self._commit, batch, confirm), answered, is_large=is_large)
 
     def go_on(self) -> None:
         """End the rest of the event loop, for a ``confirm`` that begins to wait."""

@@ -34,8 +34,8 @@ MEMORY_BYTES_MAX: Final = 8 << 20
 """What the entries of one pass take. Beyond that, each read gets one entry of any size."""
 FETCHED_BYTES_MAX: Final = 128 << 20
 """Blocks that one pass fetches. Those that want a block share its cost."""
-PAUSE_STEPS: Final = 128
-"""Blocks that are given to searches between two pauses: for a fleet, about a millisecond."""
+PAUSE_STEPS: Final = 64
+"""Blocks that are given to searches between two pauses: for a fleet, half a millisecond."""
 SHARED_MIN: Final = 16
 """A block of which so many entries are wanted stays decoded for the next passes."""
 EXTEND_MIN: Final = 32

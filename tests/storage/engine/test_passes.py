@@ -129,12 +129,18 @@ async def test_a_pass_has_a_limit_of_reads_and_of_filters(files, monkeypatch, pa
     await db.stop()
 
 
-async def test_the_loop_has_turns_between_the_answers_of_a_pass(files, monkeypatch) -> None:
+async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) -> None:
     db = await after_an_outage(files)
-    monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 4 * ROUNDS)
+    monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 4 * (ROUNDS + 2))
+    monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
     reads = [asyncio.ensure_future(as_subscriber(db, 0, topic)) for topic in DEVICES]
-    await reads[0]
-    assert sum(read.done() for read in reads) < len(reads) / 2
+    for answered in (4, 8):
+        await reads[answered - 1]
+        await db.store.log()
+        assert sum(read.done() for read in reads) == answered
+        if answered == 8:  # without commits, the others follow by the clock
+            monkeypatch.setattr(readers, "TURN_S_MAX", 0.001)
+        await db.append(message(b"live"))
     await asyncio.gather(*reads)
     await db.stop()
 

@@ -1,0 +1,60 @@
+"""Spreads the CONNECTs of a returning fleet over many commits.
+
+Live messages share each turn of the loop and each commit with the CONNECTs that are under way. So
+their number is limited, and the others wait before any work is done for them.
+
+Rule 1. CONNECTs begin in the order of their arrival.
+Rule 2. Slow ones hold nobody up: while others wait, a CONNECT counts for COUNTED_S at most. So a
+        slow plugin, takeover or disk limits the rate to no less than UNDER_WAY_MAX in that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Final, Protocol
+
+UNDER_WAY_MAX: Final = 64
+"""Some 15 ms of work. Fewer would share their commit too little."""
+COUNTED_S: Final = 0.025
+
+
+class Applicant(Protocol):
+    """A CONNECT."""
+
+    def begin(self) -> None:
+        """Begin the work, and call ``ConnectQueue.ended`` after it."""
+        ...
+
+
+class ConnectQueue:
+    """The CONNECTs of a broker that are under way, or wait to begin."""
+
+    def __init__(self) -> None:
+        self._under_way: set[Applicant] = set()
+        self._waiting: deque[Applicant] = deque()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, applicant: Applicant) -> None:
+        """Let a CONNECT begin, now or in its turn."""
+        self._waiting.append(applicant)
+        self._admit()
+
+    def ended(self, applicant: Applicant) -> None:
+        """Give the place of a CONNECT to the next one."""
+        self._under_way.discard(applicant)
+        if self._waiting:
+            self._admit()
+
+    def _admit(self) -> None:
+        while self._waiting and len(self._under_way) < UNDER_WAY_MAX:
+            applicant = self._waiting.popleft()
+            self._under_way.add(applicant)
+            applicant.begin()
+        if self._waiting and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(COUNTED_S, self._pass_slow_ones)
+
+    def _pass_slow_ones(self) -> None:
+        self._timer = None
+        self._under_way.clear()
+        self._admit()

@@ -1,0 +1,64 @@
+"""A fleet that connects at once is handled a few CONNECTs at a time."""
+
+import asyncio
+
+import pytest
+
+from broker_ext.connections import admission
+from broker_ext.wire import Connack
+
+UNDER_WAY_MAX = 3
+IDS = [b"device-%d" % n for n in range(10)]
+
+
+@pytest.fixture(autouse=True)
+def few_places(monkeypatch):
+    monkeypatch.setattr(admission, "UNDER_WAY_MAX", UNDER_WAY_MAX)
+    monkeypatch.setattr(admission, "COUNTED_S", 3600)
+
+
+async def arrive(broker, client_ids):
+    """Send CONNECTs that hang in their authentication, one after the other."""
+    broker.authenticating = asyncio.Event()
+    clients = []
+    for client_id in client_ids:
+        clients.append(client := await broker.dial())
+        client.send(client.connect_packet(client_id))
+        await broker.turns(lambda: len(handshakes(broker)) == len(clients))
+    return clients
+
+
+def handshakes(broker):
+    return [one.handshake for one in broker.core.connection_set.connections if one.handshake]
+
+
+def begun(broker):
+    return sum(one.task is not None for one in handshakes(broker))
+
+
+async def test_a_commit_has_only_a_few_connects_and_they_keep_their_order(broker):
+    clients = await arrive(broker, IDS)
+    assert begun(broker) == UNDER_WAY_MAX
+    batches = broker.core.committer.batches
+    broker.authenticating.set()
+    for client in clients:
+        await client.next(Connack)
+    assert list(broker.core.registry.owners) == IDS
+    assert broker.core.committer.batches - batches >= len(IDS) / UNDER_WAY_MAX
+
+
+async def test_connects_that_hang_hold_nobody_up(broker, monkeypatch):
+    monkeypatch.setattr(admission, "COUNTED_S", 0.001)
+    await arrive(broker, IDS)
+    hanging, broker.authenticating = broker.authenticating, None
+    await broker.connect(b"bystander")
+    hanging.set()
+
+
+async def test_a_client_that_leaves_while_it_waits_passes_on_its_place(broker):
+    *gone, last = await arrive(broker, IDS)
+    for client in gone:
+        await client.cut()
+    broker.authenticating.set()
+    await last.next(Connack)
+    assert list(broker.core.registry.owners) == IDS[-1:]
