@@ -18,13 +18,15 @@ from tests.simulation.world import World
 GROWTH = 5
 SESSIONS, MESSAGES = 10, 20
 ROWS_SLACK, IDLE_ROWS_SLACK = 60, 30
-SETTLE_S, IDLE_S = 12, 4
+SETTLE_S, IDLE_S = 20, 4
+"""The messages expire, and their receipts are made one by one. Then the broker is idle."""
 
 PAGES = {
     "broker_ext.admin.session_scan.READ_MAX": 4,
     "broker_ext.retention.history_limit.CANDIDATES_MIN": 2,
     "broker_ext.retention.urgency.URGENT_MAX": 2,
     "broker_ext.retention.compaction.PRUNE_TOPICS_MIN": 4,
+    "storage.engine.candidates.LOOKS_MAX": 4,
     "storage.engine.compaction.TASKS_MAX": 4,
     "storage.engine.compaction.RELEASE_ENTRIES_MIN": 4,
     "storage.engine.compaction.YOUNG_BLOCKS_MAX": 4,
