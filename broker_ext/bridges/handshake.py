@@ -10,6 +10,7 @@ from broker_ext.bridges.errors import BridgeError
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.connections.mqtt5 import ASKS_FOR_GENERATION, FOR_EVER
 from broker_ext.delivery.window import PACKET_IDS
+from broker_ext.sessions.connack import IS_BRIDGE
 from broker_ext.wire import (
     CONNACK_CODES,
     Connack,
@@ -88,6 +89,7 @@ def connect_packet(
             (Property.SESSION_EXPIRY_INTERVAL, expiry_s),
             (Property.RECEIVE_MAXIMUM, receive_maximum),
             (Property.USER_PROPERTY, ASKS_FOR_GENERATION),
+            (Property.USER_PROPERTY, IS_BRIDGE),
         )
     )
     return Connect(

@@ -338,7 +338,7 @@ class Connection(asyncio.Protocol):
             self.connection_set.traffic.received(0, packets)
         self.connack_watch = self.session.connack_watch
         if self.connack_watch is not None:
-            self.connack_watch.observe(packets, are_early=True)
+            self.connack_watch.begin(connect, packets)
         inbound.handle(packets)
         if self.channel.paused:
             self.channel.resume(Pause.CONNECT)

@@ -12,6 +12,8 @@ Rule 3. So is a client without subscriptions after PUBLISHER_CONNACKS connection
 Rule 4. A client may discard its state at each Session Present 0 [MQTT5-3.2.2-5], while the record
         keeps the QoS 2 packet ids of earlier connections. Such an id stands for a repetition only
         in a PUBLISH with DUP, and only until the client is known to have read the CONNACK.
+Rule 5. A bridge waits for its CONNACK, so its PUBLISH or SUBSCRIBE shows that it has read it. Thus
+        rule 4 never applies to its packet ids: it does not discard its messages in flight.
 """
 
 from __future__ import annotations
@@ -22,9 +24,11 @@ from broker_ext.delivery.window import Window
 from broker_ext.sessions.client import Client
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.wire import (
+    Connect,
     Disconnect,
     LongRequest,
     Packet,
+    Property,
     Puback,
     Pubcomp,
     Publish,
@@ -34,6 +38,8 @@ from broker_ext.wire import (
 )
 from storage.api import Notice
 
+IS_BRIDGE: Final = b"client", b"bridge"
+"""A User Property of CONNECT. Before MQTT 5, the protocol level says this."""
 PUBLISHER_CONNACKS: Final = 3
 PATIENCE_MIN_S: Final = 30
 """Clients with a short Keep Alive may have a longer timeout for their CONNACK."""
@@ -59,8 +65,15 @@ class ConnackWatch:
         self._earlier_ids = set(publisher.inbound) if is_reset else set()
         self._has_published = False
         self._has_subscribed = False
+        self._is_bridge = False
         patience_s = max(2 * keep_alive_s or PATIENCE_WITHOUT_KEEP_ALIVE_S, PATIENCE_MIN_S)
         self._presumed_at_s = client.committer.clock.monotonic() + patience_s
+
+    def begin(self, connect: Connect, packets: list[Packet]) -> None:
+        """Look at the CONNECT, and at the packets that came before the CONNACK."""
+        pairs = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
+        self._is_bridge = connect.is_bridge or IS_BRIDGE in pairs
+        self.observe(packets, are_early=True)
 
     def observe(self, packets: list[Packet], *, are_early: bool = False) -> None:
         """Look at packets before they are handled.
@@ -99,6 +112,8 @@ class ConnackWatch:
                 return False  # repetitions of its other messages may follow
             case Pubrel():
                 return packet.packet_id in self._inbound
+            case Publish() | Subscribe() if self._is_bridge:
+                return True
             case Disconnect():
                 return False
         return self._client.committer.clock.monotonic() >= self._presumed_at_s
