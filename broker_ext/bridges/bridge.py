@@ -295,7 +295,7 @@ class Bridge:
         """
         notes, generation = self.parts.notes, generation_of(connack)
         is_other = bool(generation) and notes.remote.generation not in (b"", generation)
-        notes.note_generation(generation)
+        notes.note_broker(str(self.address), generation)
         is_same_broker = len(self.options.addresses) == 1 or self._connected_at == self.address
         is_reported = loss_of(connack, expects_session=False) is not None
         return is_other and is_same_broker and not (has_read_all or is_reported)

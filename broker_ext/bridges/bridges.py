@@ -1,7 +1,8 @@
 """All bridges of a broker.
 
 If a bridge is taken out of the configuration, the broker keeps its session for a week: it may be
-a mistake in the YAML.
+a mistake in the YAML. If another one appears at the same start and dials the same address, it is
+taken to be *renamed*. It takes the notes over, and so knows which retained values are the newer.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 
 from broker_ext.bridges.bridge import Bridge
 from broker_ext.bridges.dialler import BridgeDialler, Dialler
-from broker_ext.bridges.notes import drop_others
+from broker_ext.bridges.notes import BridgeNotes, drop_others
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.connections.connection_set import ConnectionSet
@@ -48,17 +49,26 @@ class Bridges:
         self._topics = [TopicMap(options) for options in configured]
         if self._registry.settings.is_further_shard:
             return
-        await expire_unconfigured(router, BRIDGE_PREFIX, {options.name for options in configured})
-        stored = records_of(router.committer.store, BRIDGE_PREFIX)
-        names = {one.client_id.removeprefix(BRIDGE_PREFIX) async for one in stored}
-        drop_others(router.committer, states, names | {one.name.encode() for one in configured})
+        names = {options.name for options in configured}
+        records = records_of(router.committer.store, BRIDGE_PREFIX)
+        stored = {one.client_id.removeprefix(BRIDGE_PREFIX).decode(): one async for one in records}
+        drop_others(router.committer, states, {name.encode() for name in names | stored.keys()})
+        last_run = {name for name, record in stored.items() if record.expiry_s is None}
+        removed = [BridgeNotes(router.committer, name) for name in sorted(last_run - names)]
+        for notes in removed:
+            await notes.load(states)
         for options in configured:
             dialler = self.prepared.get(options.name) or BridgeDialler(options)
             bridge = Bridge(self._connection_set, options, dialler, self._db_id)
             self.bridges.append(bridge)
             await bridge.parts.notes.load(states)
+            if options.name not in last_run:
+                _take_over_notes(bridge, removed)
+            bridge.parts.notes.give_up_names(names)
             router.before_retain.append(bridge.parts.retained.will_retain)
             router.before_retain.append(bridge.parts.remote_values.will_retain)
+        # last, so that a start which ends before this finds the same removed bridges again
+        await expire_unconfigured(router, BRIDGE_PREFIX, names)
 
     async def start(self) -> None:
         """Start the bridges."""
@@ -106,3 +116,12 @@ class Bridges:
         """Stop all bridges at once."""
         await asyncio.gather(*(bridge.stop() for bridge in self.bridges))
         self.bridges.clear()
+
+
+def _take_over_notes(bridge: Bridge, removed: list[BridgeNotes]) -> None:
+    """Give a new bridge the notes of a removed one, if it is that one under another name."""
+    addresses = set(map(str, bridge.options.addresses))
+    former = next((notes for notes in removed if notes.remote.address in addresses), None)
+    if former is not None:
+        removed.remove(former)
+        bridge.parts.notes.take_over(former)

@@ -5,6 +5,7 @@ The notes are states (``storage.api.states``), and change with the open batch:
     NOTES + name + "/"            what the bridge has yet to do
     NOTES + name + "/" + number   a changed topic and a checksum, or a deleted topic
     NOTES + name + "/remote"      what is known of the remote session
+    NOTES + name + "/id" + id     the checksum of the inbound QoS 2 message with this packet id
 
 The store does not encrypt a key, so a topic is not part of one.
 """
@@ -54,6 +55,8 @@ class Todo(Enum):
     """Mosquitto's bridge sends inbound values back, so No Local may hide them after an import."""
     CHECK_OWN = "check-own"
     """This store was restored, so it may have own values that were deleted after the backup."""
+    RENAME = "rename"
+    """The notes are those of the bridge's former name, and its record is yet to follow."""
 
 
 class RemoteNote(NamedTuple):
@@ -61,15 +64,20 @@ class RemoteNote(NamedTuple):
 
     is_split: see ``RemoteSubscriptions``.
     generation: that of the remote store, b"" = the remote broker is not of this kind.
+    address: that of the last connection, "" = there has been none.
+    former_names: those under which the bridge has dialled there, oldest first.
     """
 
     is_split: dict[bytes, bool]
-    generation: bytes
+    generation: bytes = b""
+    address: str = ""
+    former_names: tuple[str, ...] = ()
 
 
 _TODO: Final = StateKind[set[Todo]](NOTES, set[Todo])
 _TOPIC: Final = StateKind[tuple[bytes, int]](NOTES, tuple[bytes, int])
 _REMOTE: Final = StateKind[RemoteNote](NOTES, RemoteNote)
+_CONTENT: Final = StateKind[int](NOTES, int)
 
 
 def checksum_of(payload: bytes) -> int:
@@ -107,7 +115,8 @@ class BridgeNotes:
     topics: see ``MirroredRetained``. Change them with ``put`` and ``remove``.
     topic_bytes: their size.
     deleted: the topics whose deletion has crossed, oldest first. None is among ``topics``.
-    remote: change it with ``note_filters`` and ``note_generation``.
+    remote: change it with ``note_filters`` and ``note_broker``.
+    contents: see ``packet_ids``, rule 5. Change them with ``put_content`` and ``remove_content``.
     is_new: no earlier run has left notes.
     """
 
@@ -115,12 +124,15 @@ class BridgeNotes:
         self.topics: dict[bytes, int] = {}
         self.topic_bytes = 0
         self.deleted: dict[bytes, None] = {}
-        self.remote = RemoteNote({}, b"")
+        self.remote = RemoteNote({})
+        self.contents: dict[int, int] = {}
         self.is_new = True
+        self._name = name
         self._deleted_bytes = 0
         self._committer = committer
         self._prefix = _prefix(name)
         self._remote_key = self._prefix + b"remote"
+        self._content_prefix = self._prefix + b"id"
         self._todo: set[Todo] = set()
         self._numbers: dict[bytes, int] = {}
         self._last_number = 0
@@ -137,13 +149,34 @@ class BridgeNotes:
         own = sorted({key for key in keys if key.startswith(prefix)} - {prefix, self._remote_key})
         for begin in range(0, len(own), READS_MAX):
             some = own[begin : begin + READS_MAX]
-            notes = await asyncio.gather(*(_TOPIC.read(store, key) for key in some))
-            for key, note in zip(some, notes, strict=True):
-                self._last_number = int.from_bytes(key.removeprefix(prefix), "big")
-                if note is None:
+            states = await asyncio.gather(*map(store.state, some))
+            for key, packed in zip(some, states, strict=True):
+                if not self._load_one(key, packed):
                     self._committer.submit(DropState(key), lazy=True)
-                else:
-                    self._remember(*note)
+
+    def _load_one(self, key: bytes, packed: bytes | None) -> bool:
+        """Take the note of a topic or of a packet id. Returns False if it is damaged."""
+        if key.startswith(self._content_prefix):
+            if (content := _CONTENT.decode(packed)) is not None:
+                self.contents[int.from_bytes(key.removeprefix(self._content_prefix))] = content
+            return content is not None
+        self._last_number = int.from_bytes(key.removeprefix(self._prefix), "big")
+        if (note := _TOPIC.decode(packed)) is not None:
+            self._remember(*note)
+        return note is not None
+
+    def take_over(self, former: BridgeNotes) -> None:
+        """Replace these notes with those of the bridge's former name."""
+        for topic in [*self.topics, *self.deleted]:
+            self.remove(topic)
+        for topic in former.deleted:
+            self.put_deleted(topic)
+        for topic, checksum in former.topics.items():
+            self.put(topic, checksum)
+        names = (*former.remote.former_names, former._name)
+        self._note_remote(former.remote._replace(former_names=names))
+        self.is_new, self._todo = former.is_new, {*former, Todo.RENAME, Todo.RELEASE_IDS}
+        self.save()
 
     def __iter__(self) -> Iterator[Todo]:
         return iter(self._todo)
@@ -174,14 +207,32 @@ class BridgeNotes:
         """Replace ``remote.is_split``."""
         self._note_remote(self.remote._replace(is_split=is_split))
 
-    def note_generation(self, generation: bytes) -> None:
-        """Replace ``remote.generation``."""
-        self._note_remote(self.remote._replace(generation=generation))
+    def note_broker(self, address: str, generation: bytes) -> None:
+        """Replace ``remote.address`` and ``remote.generation``."""
+        self._note_remote(self.remote._replace(address=address, generation=generation))
+
+    def give_up_names(self, names: Container[str]) -> None:
+        """Forget those of the former names that configured bridges have."""
+        others = tuple(name for name in self.remote.former_names if name not in names)
+        self._note_remote(self.remote._replace(former_names=others))
 
     def _note_remote(self, remote: RemoteNote) -> None:
         if remote != self.remote:
             self.remote = remote
             self._committer.submit(_REMOTE.put(remote, self._remote_key))
+
+    def put_content(self, packet_id: int, checksum: int) -> None:
+        """Note the message of an inbound packet id."""
+        if self.contents.get(packet_id) != checksum:
+            self.contents[packet_id] = checksum
+            key = self._content_prefix + packet_id.to_bytes(2)
+            self._committer.submit(_CONTENT.put(checksum, key), lazy=True)
+
+    def remove_content(self, packet_id: int) -> None:
+        """Forget the message of an inbound packet id, if it is noted."""
+        if self.contents.pop(packet_id, None) is not None:
+            key = self._content_prefix + packet_id.to_bytes(2)
+            self._committer.submit(DropState(key), lazy=True)
 
     def put(self, topic: bytes, checksum: int) -> None:
         """Note a changed topic, unless it is noted."""

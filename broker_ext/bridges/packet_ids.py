@@ -12,7 +12,7 @@ Rule 3. A new session has nothing to send before the first SUBACK. So if a CONNA
 Rule 4. Session Present 0 makes them doubtful at once, and the first SUBACK deletes them. Not the
         CONNACK: a broker of this kind repeats Session Present 0 until it knows that one was read.
 Rule 5. A remote broker that has crashed may give an id to a second message. So an id counts only
-        for the topic and payload that it came with, as far as this run of the broker knows them.
+        for the topic and payload that it came with. The bridge's notes store their checksum.
 """
 
 from __future__ import annotations
@@ -37,14 +37,12 @@ class StaleIds:
     unreleased: outbound ids that need a PUBREL (rules 1 and 2).
     doubtful: inbound ids (rule 3).
     are_void: the doubtful ids are of a session that is gone (rule 4).
-    contents: a hash of the message of each inbound id (rule 5).
     failures: connections in a row that ended without an answer to these PUBRELs.
     """
 
     unreleased: set[int] = field(default_factory=set)
     doubtful: set[int] = field(default_factory=set)
     are_void: bool = False
-    contents: dict[int, int] = field(default_factory=dict)
     failures: int = 0
 
 

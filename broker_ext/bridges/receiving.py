@@ -14,6 +14,7 @@ Rule 4. While the disk is nearly full, a message that has to be stored is ignore
 from __future__ import annotations
 
 from typing import Final
+from zlib import crc32
 
 from broker_ext.bridges.dead_letters import add_dead_letter
 from broker_ext.bridges.parts import BridgeParts
@@ -42,7 +43,7 @@ class BridgeReceiver:
         self._publisher = session.publisher
         self._parts = parts
         self._doubtful = parts.stale_ids.doubtful
-        self._contents = parts.stale_ids.contents
+        self._notes = parts.notes
         self._unrepeated = set(session.publisher.inbound)
         """The packet ids of earlier connections that this one has not seen."""
 
@@ -60,17 +61,18 @@ class BridgeReceiver:
 
     def _check_packet_id(self, packet: Publish) -> None:
         """Delete a stored packet id, if this message with QoS 2 is no repetition."""
-        packet_id, content = packet.packet_id, hash((packet.topic, packet.payload))
-        is_other = self._contents.get(packet_id, content) != content
+        packet_id, content = packet.packet_id, crc32(packet.payload, crc32(packet.topic))
+        is_other = self._notes.contents.get(packet_id, content) != content
         is_doubtful = packet_id in self._doubtful and not packet.dup
         if (is_other or is_doubtful) and packet_id in self._publisher.inbound:
             self._release(packet_id)
         self._note_seen(packet_id)
-        self._contents[packet_id] = content
+        self._notes.put_content(packet_id, content)
 
     def _release(self, packet_id: int) -> None:
         assert self._client.record is not None
         self._note_seen(packet_id)
+        self._notes.remove_content(packet_id)
         self._publisher.inbound.discard(packet_id)
         self._client.record.release_inbound(packet_id)
 
@@ -81,7 +83,7 @@ class BridgeReceiver:
     def pubrel(self, packet_id: int) -> None:
         """Complete a QoS 2 message."""
         self._note_seen(packet_id)
-        self._contents.pop(packet_id, None)
+        self._notes.remove_content(packet_id)
         self._publisher.pubrel(packet_id)
 
     # ------------------------------------------------------------------------------- PUBLISH
@@ -114,6 +116,8 @@ class BridgeReceiver:
                 return
             client.metrics.published += 1
             self._parts.metrics.received += 1
+        elif packet.dup:
+            self._parts.remote_values.repeated()
         self._route(packet, topic)
 
     def _skip(self, packet: Publish) -> None:

@@ -186,6 +186,11 @@ class RemoteValues:
         if self.fetch is not None:
             self.fetch.is_answered = True
 
+    def repeated(self) -> None:
+        """Note a QoS 2 message with DUP that has been taken before."""
+        if self._cut_fetch is not None:
+            self._cut_fetch.has_repetition = True
+
     def skips(self, packet: Publish, topic: bytes) -> bool:
         """Note an inbound message, and return whether it must not be routed.
 
@@ -299,7 +304,7 @@ class RemoteValues:
         gone, own_gone = [], []
         async for value in self._missing(fetch):
             topic = value.topic
-            if value.origin == self._local.origin:
+            if self._local.is_remote(value):
                 if not is_intact:
                     self._local.keep(value, self._local.orphan)
                 elif topic not in fetch.ours:

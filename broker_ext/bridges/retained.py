@@ -12,6 +12,7 @@ Rule 2. An inbound value may have passed one that has just been sent. Its topic 
 Rule 3. Only its repair confirms a *contested* topic: the remote broker may have got another value
         behind the ones that are on their way.
 Rule 4. A value is an *own* one, unless it has come from the remote broker and was not sent back.
+        It may have come under a former name of the bridge.
 
 ``remote_values`` decides about inbound values.
 """
@@ -25,7 +26,7 @@ from typing import Final
 
 from broker_ext.bridges.notes import BridgeNotes, checksum_of
 from broker_ext.bridges.topics import TopicMap
-from broker_ext.config.bridges import BridgeOptions
+from broker_ext.config.bridges import BRIDGE_PREFIX, BridgeOptions
 from broker_ext.routing.options import Options
 from broker_ext.routing.retained import SEARCH_PAUSE_S, RetainedQueue
 from broker_ext.routing.router import Router
@@ -35,6 +36,7 @@ from storage.api import RETAINED, Entry, RetainedDue, Subscription
 log = logging.getLogger("amqtt_durable.bridges")
 
 _AS_PUBLISHED: Final = Options(retain=True)
+_ORPHAN: Final = b"/orphan"
 UNKNOWN: Final = 0
 """In place of the checksum of a replaced value."""
 
@@ -53,7 +55,7 @@ class MirroredRetained:
     ) -> None:
         self.on_change: Callable[[bytes, int], None] = lambda *_: None
         self.origin = options.session_id
-        self.orphan = options.session_id + b"/orphan"
+        self.orphan = options.session_id + _ORPHAN
         self._router = router
         self._store = router.retained
         self._options = options
@@ -189,7 +191,15 @@ class MirroredRetained:
 
     def is_own(self, value: Entry) -> bool:
         """Apply rule 4."""
-        return value.origin not in (self.origin, self.orphan)
+        return not self._is_bridge(value.origin.removesuffix(_ORPHAN))
+
+    def is_remote(self, value: Entry) -> bool:
+        """Return whether a value has come from the remote broker, and is no orphan."""
+        return self._is_bridge(value.origin)
+
+    def _is_bridge(self, origin: bytes) -> bool:
+        names = self._notes.remote.former_names
+        return origin == self.origin or any(origin == BRIDGE_PREFIX + one.encode() for one in names)
 
     def keep(self, value: Entry, origin: bytes) -> None:
         """Retain a value with this origin, without delivering it."""

@@ -25,7 +25,7 @@ from broker_ext.bridges.notes import Todo
 from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.peer import BridgePeer
 from broker_ext.bridges.topics import covering
-from broker_ext.config.bridges import BridgeOptions
+from broker_ext.config.bridges import BRIDGE_PREFIX, BridgeOptions
 from broker_ext.history.record import Record
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED
 from broker_ext.sessions.connect import Registry
@@ -90,15 +90,20 @@ class BridgeSession:
         client_id: the bridge's client id at the remote broker.
         Raises BridgeError.
         """
+        notes, session_id = self._parts.notes, self._options.session_id
+        if Todo.RENAME in notes and notes.remote.former_names:
+            session_id = BRIDGE_PREFIX + notes.remote.former_names[-1].encode()
         try:
-            stored = await self.registry.committer.store.snapshot(self._options.session_id)
+            stored = await self.registry.committer.store.snapshot(session_id)
         except RecordDamaged:
+            notes.done(Todo.RENAME)  # the next attempt reads its own
             raise BridgeError("its stored session is damaged; see amqtt-durable check") from None
         except StoreError as error:
             raise BridgeError(f"its session cannot be read: {error}") from None
         await self._note_what_is_new(stored, client_id)
         peer = await self._open(None, stored.consumer.login if stored else b"", window=1)
         peer.finish(DISCONNECTED)
+        notes.done(Todo.RENAME)
         self.is_prepared = True
 
     async def _note_what_is_new(self, stored: Snapshot | None, client_id: bytes) -> None:
@@ -119,8 +124,8 @@ class BridgeSession:
             if self.is_restored:
                 for todo in (Todo.DELIVER_FETCH, Todo.FETCH_OWN, Todo.CHECK_OWN):
                     notes.add(todo)
-            if consumer.expiry_s is not None:  # it was not configured, so changes were not noted
-                had = set()
+            if consumer.expiry_s is not None and Todo.RENAME not in notes:
+                had = set()  # it was not configured, so changes were not noted
         await retained.offer(options.local_filters().keys() - had)
         if notes.is_new:
             if had:

@@ -192,15 +192,26 @@ async def test_a_message_that_is_repeated_without_dup_arrives_once(remote, versi
 
 
 @pytest.mark.promise("P17")
-async def test_a_packet_id_that_a_crashed_broker_uses_again_hides_no_message(remote):
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_packet_id_that_a_crashed_broker_uses_again_hides_no_message(remote, restarts):
     async with gateway(remote, IN) as edge:
         await edge.sleeper(b"device", b"in")
         for number, payload in enumerate([b"before", b"after", b"after"]):
             end = await remote.accept(present=number > 0, subscribes=not number)
             end.send(Publish(4, b"in", 7, payload))
-            await end.next(Pubrec)
-            end.abort()
+            while type(await end.any()) is not Pubrec:
+                pass
+            if restarts:
+                await edge.restart()
+            else:
+                end.abort()
         assert await edge.history() == [b"before", b"after"]
+        end = await remote.accept(present=True)
+        end.send(Pubrel(7))
+        while type(await end.any()) is not Pubcomp:
+            pass
+        await edge.restart()
+        assert not bridge(edge).parts.notes.contents
 
 
 @pytest.mark.promise("P5")

@@ -1,6 +1,7 @@
 """Both brokers end with the newer retained value, whatever happened in an outage."""
 
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -87,6 +88,8 @@ async def retain(broker, qos=1, **values):
         ("crash", {"version": 3}),
         ("crash", {"clean_start": True}),
         ("lost session", {}),
+        ("rename", {}),
+        ("rename", {"version": 4}),
     ],
     ids=str,
 )
@@ -103,6 +106,10 @@ async def test_changes_and_deletions_of_an_outage_reach_the_other_end(broker, qo
                 await both.edge.crash_and_restart()
             elif mishap == "lost session":
                 await broker.core.forget(b"edge")
+            elif mishap == "rename":
+                for name in ("other", "up", "last"):
+                    renamed = replace(bridge(both.edge).options, name=name)
+                    await both.edge.restart(bridges=(renamed,))
         wanted = dict.fromkeys([b"a", b"c", b"d", b"e", b"g", b"h"], b"new") | {b"same": b"same"}
         assert both.values() == [wanted, wanted]
 

@@ -40,6 +40,7 @@ HIDDEN = cite("hidden before MQTT 5", "bridges", "hides them from a fetch before
 LEFT_OVER = cite(
     "left over", "bridges", "It counts as a new one, so a value may be delivered twice."
 )
+NEXT_FETCH = cite("next fetch", "bridges", "which delivers them again after a lost session")
 SENT_AGAIN = cite("values sent again", "bridges", "own values are sent again")
 STAYS_HERE = cite("own value stays", "bridges", "was deleted remotely without a queued message")
 NO_SESSION_PRESENT = cite("MQTT 3.1", "bridges", "Nor is any lost session with MQTT 3.1")
@@ -169,7 +170,8 @@ def _may_lack_its_session(bridged):
 def _forgotten(bridged, writes, edge, hub):
     """Return why a value may be missing or old, because a broker has lost its store."""
     span, last = bridged.forgotten, writes[-1]
-    if span is None or last.sent < span.begin:
+    taken = max(one.accepted if one.accepted < inf else one.sent for one in writes)
+    if span is None or taken < span.begin:
         return None
     is_ours = all(_is_outbound(one) for one in writes if one.sent > bridged.round_of(last.sent)[0])
     if span.where is bridged.edge:
@@ -242,6 +244,8 @@ def _why_value_twice(bridged, message):
     if _is_outbound(message):
         return SENT_AGAIN if _may_lack_its_session(bridged) or bridged.forgotten else None
     last = message.arrivals[-1].at
+    if bridged.clears_retain and any(message.sent < one.begin < last for one in bridged.upsets):
+        return NEXT_FETCH
     return LEFT_OVER if any(message.sent < at < last for at in bridged.uplink.unmarked) else None
 
 

@@ -162,6 +162,8 @@ class BridgeScript:
         self.add("operator", "cut", at="PUBREC", down_s=5)
         self.add("office", "publish", topic=IN[0], qos=2)
         self.add("operator", "crash_remote", 2)
+        if self.chance.random() < 0.5:
+            self.add("operator", "kill", node=0)
         self.add("office", "publish", topic=IN[0], qos=2)
         self.add("operator", "settle")
 
