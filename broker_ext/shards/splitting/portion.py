@@ -4,7 +4,7 @@
 |---|---|
 | a client's session, wills, losses, dead letters, unpublished events | the client's home |
 | retained messages, marks, the timeline, the filters of receipts | each |
-| a message of the history | each that has a consumer who needs it, under the same offset |
+| a message of the history, and its mark ENDED | each that needs it, under the same offset |
 | groups | see ``groups`` |
 | the position in the shared log, the members on other shards | none: the log will be new |
 | all else, such as sinks, bridges, their outbox and ``history_filters`` | the first |
@@ -30,6 +30,7 @@ from storage.engine import losses, marks, states
 from storage.engine.filter_state import FilterLoss, FilterState, needs, start_of
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.records import progress_of, rows_of, subscriptions_of
+from storage.engine.tasks import is_ended
 from storage.maintenance.builder import Builder
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow
 from storage.outbox.tables import Tables
@@ -251,6 +252,9 @@ class Portion:
                 kept.update(at for at in positions if offsets[at] > start)
         if kept:
             self._builder.encoded_block(block.first, block.keeping(sorted(kept)))
+        for at in sorted(kept):
+            if is_ended(self._source, self._ends, offsets[at]):
+                self._builder.ended(offsets[at])
         going = [at for at in range(block.count) if at not in kept]
         for topic, offset in block.last_promised(going).items():
             self._builder.lose(topic, offset)
@@ -260,6 +264,7 @@ class Portion:
         wanted = group.uncopied
         if wanted is None:
             return
+        unresolved = self._unresolved_for(group.record.id)
         for block in self._blocks():
             if block.last <= wanted.from_offset:
                 continue
@@ -269,6 +274,8 @@ class Portion:
                 if matches(wanted.filter, topic)
                 for at in positions
                 if block.offsets[at] > wanted.from_offset and block.is_promised(at)
+                if block.offsets[at] in unresolved
+                or not is_ended(self._source, self._ends, block.offsets[at])
             ]
             numbered = enumerate(block.entries(sorted(owed)), self.head + 1)
             copies = [group.private_copy(entry, offset) for offset, entry in numbered]
@@ -276,3 +283,9 @@ class Portion:
                 raw, taken = encode_block(copies, 0, block.stored_ms)
                 self._builder.append_block(raw)
                 del copies[:taken]
+
+    def _unresolved_for(self, consumer_id: int) -> set[int]:
+        """Return the offsets of the messages that have ended, and lack a consumer's receipt yet."""
+        reports = (report for _, report in states.of_kind(self._source, UNRESOLVED))
+        own = (report for report in reports if consumer_id in report.consumer_ids)
+        return {entry.offset for report in own for entry, _ in report.messages}

@@ -289,8 +289,9 @@ class Backlogs:
     def _rest(self, option, most, least, consumer):
         """Return the most that the history has, once all larger backlogs have given way."""
         own = _amount(most[consumer], option)
+        has_copies = any(self._time.values("shards"))  # of a group
         kept = {
-            one.what: one
+            (one.what, other) if has_copies and other.startswith("$share") else one.what: one
             for other, holdings in most.items()
             if other == consumer or (other != SINK and least.get(other, 0) <= own)
             for one in holdings

@@ -12,22 +12,21 @@ from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.fates import Fates
 from tests.simulation.judge.manual import cite
 from tests.simulation.machine import Disk
+from tests.simulation.networked import shard_lag
 from tests.simulation.script import WATCHER
 
 START_S = 5.0
 """A shard that can start serves within this."""
 ANSWER_S = 5.0
-_NEARLY_FULL = f"has a disk that {Disk.NEARLY_FULL.value}"
+_SERVING = (f"has a disk that {Disk.NEARLY_FULL.value}", shard_lag.CATCHES_UP)
+"""Troubles in which a shard serves its clients."""
 
 FULL_LOG = "NATS has a full log"
 BY_A_SHARD = "given up by another shard"
 DISK_LOST = "has lost its disk"
 RESET = "shard-given-up"
-_OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset")
-_OF_LAG = ("superseded", "of-an-old-session")
 
 DEAD_DISK = cite("dead disk of a shard", "shards", "Devices whose sessions were on a dead disk")
-LAG = cite("late on a shard", "shards", "one may get messages from before its SUBSCRIBE")
 CRASH = cite("crash of a shard", "events", "`crash`")
 LOSS_OF_GROUP = cite("loss of a group", "shards", "`history` lists a loss for each group")
 UNKNOWN = cite("shard unknown", "shards", "a `gap` with the reason `shard-unknown`")
@@ -66,7 +65,7 @@ def _faults(shards, places, begin, end):
     return [
         one
         for one in (*shards.spans, *shards.given_up, *shards.restored)
-        if one.where in places and one.what not in (_NEARLY_FULL, "is killed", "is stopped")
+        if one.where in places and one.what not in (*_SERVING, "is killed", "is stopped")
         if one.begin < end and one.end + START_S > begin
     ]
 
@@ -95,7 +94,7 @@ def _served(shards, evidence):
         ends = [
             one for one in shards.spans if one.where is shards.home(client, at) and one.begin < at
         ]
-        is_ending = any(one.what != _NEARLY_FULL and one.begin + START_S > at for one in ends)
+        is_ending = any(one.what not in _SERVING and one.begin + START_S > at for one in ends)
         if _is_well(shards, client, at, at) and not (is_ending or shards.restored):
             yield Finding("not-served", f"the shard of {client} does not start", at, client)
     for client, links in evidence.links.items():
@@ -103,7 +102,7 @@ def _served(shards, evidence):
             end = min(link.left, link.opened + ANSWER_S)
             is_ignored = link.opened + ANSWER_S < min(link.accepted, link.left, evidence.time.last)
             is_ending = any(
-                _is_at_home(shards, one, client) and one.what != _NEARLY_FULL
+                _is_at_home(shards, one, client) and one.what not in _SERVING
                 for one in shards.spans
                 if one.begin < end and one.end > link.opened
             )
@@ -276,19 +275,6 @@ def _lost_with_shard(shards, finding, evidence):
     return LOSS_OF_GROUP if spans and _may_be_listed(shards, consumer) else None
 
 
-def _has_late_subscriber(shards, finding, evidence):
-    """Whether the client has subscribed while its shard may not have read a message yet."""
-    messages = [finding.message] if finding.message else evidence.messages.values()
-    return any(
-        one.takes(message)
-        and message.routed < one.asked < finding.at
-        and _has_had(shards, one.client, ["disk", "NATS", "paused"], message.sent, one.asked)
-        for one in evidence.subscriptions
-        if finding.rule == "receipt-twice" or finding.client in (one.client, one.group)
-        for message in messages
-    )
-
-
 def excuse(shards, finding, evidence):
     rule, message = finding.rule, finding.message
     is_again = rule in ("twice", "receipt-twice")
@@ -303,14 +289,11 @@ def excuse(shards, finding, evidence):
         return UNKNOWN
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
-    is_surplus = rule in _OF_SURPLUS or finding.text.endswith("that is no subscriber")
-    if is_surplus and _has_late_subscriber(shards, finding, evidence):
-        return LAG
     clients = [finding.client] if finding.client in shards.world.clients else []
     if message is not None and not clients:
         clients = [one.client for one in evidence.subscriptions if one.takes(message)]
     reasons = (_excuse_at_home(shards, finding, client, evidence) for client in clients)
-    return next(filter(None, reasons), None)
+    return next(filter(None, reasons), None) or shard_lag.excuse(shards, finding, evidence)
 
 
 def _excuse_at_home(shards, finding, client, evidence):
@@ -325,8 +308,6 @@ def _excuse_at_home(shards, finding, client, evidence):
     is_clean = not all(link.expiry_s for link in evidence.links.get(client, ()))
     if rule == "no-receipt" and is_clean and _has_had(shards, client, ["killed"], message.sent):
         return manual.CLEAN_CRASH
-    if rule in _OF_LAG and _has_had(shards, client, [""], message.sent, finding.at):
-        return LAG
     return None
 
 

@@ -18,7 +18,7 @@ from tests.simulation import swarm
 from tests.simulation.deployment import Node
 from tests.simulation.facts import Abandoned, Down, Noted, Restored, Up
 from tests.simulation.machine import Disk
-from tests.simulation.networked import nats, shard_rules
+from tests.simulation.networked import nats, shard_lag, shard_rules
 from tests.simulation.networked.servers import Servers, ServersScript, Span, restart_process
 from tests.simulation.plan import Step
 from tests.simulation.script import SENDER
@@ -48,6 +48,8 @@ THEMES = (
 """Features that shards have to hold together."""
 LOG_BYTES = 1 << 20
 """Of a small log, after it was lowered."""
+NOTICE_S = 1.0
+"""After a fault, a shard knows within this how far it is behind."""
 FULL_S = 1.5
 """A log that has refused nothing for so long has room again."""
 
@@ -327,6 +329,24 @@ class Shards(Servers):
         clients = tuple(name for name in self.world.clients if self.home(name) is span.where)
         self.facts.add(Abandoned, span.begin, clients, reason)
         self.given_up.append(span._replace(end=self.facts[-1].at))
+
+    def end(self, where, what):
+        span, loop = self._open_span(where, what), self.world.loop
+        super().end(where, what)
+        if span is not None and what != shard_lag.CATCHES_UP and len(self.nodes) > 1:
+            # it reads at least a third faster than messages came
+            due_s = loop.time() + NOTICE_S + 3 * (loop.time() - span.begin)
+            for node in [where] if where else self.nodes:
+                loop.later(NOTICE_S, self._watch_catching_up, node, due_s)
+
+    def _watch_catching_up(self, node, due_s):
+        """A shard that is still behind after a fault is in trouble, as long as its pace allows."""
+        shard = node.plugin.broker.shard if node.is_up else None
+        if shard and shard.is_behind and self.world.loop.time() < due_s:
+            self.begin(node, shard_lag.CATCHES_UP)
+            self.world.loop.later(0.25, self._watch_catching_up, node, due_s)
+        else:
+            self.end(node, shard_lag.CATCHES_UP)
 
     def _log_is_full(self):
         self.world.reached["log filled"] += 1

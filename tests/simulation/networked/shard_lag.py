@@ -1,0 +1,73 @@
+"""What follows when a client acts while its shard has not read an acknowledged message yet."""
+
+from __future__ import annotations
+
+from tests.simulation.judge.fates import Fates
+from tests.simulation.judge.manual import cite
+from tests.simulation.judge.timeline import GRACE_S, first_free
+
+CATCHES_UP = "catches up"
+_CAUSES = ("has a disk", "NATS", "is paused", CATCHES_UP)
+_OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset")
+_OF_RETAINED = ("wrong-retained", "lost-retained")
+
+LAG = cite("late on a shard", "shards", "counts as older than the messages that it has not read")
+
+
+def excuse(shards, finding, evidence):
+    return LAG if _Lag(shards, evidence).explains(finding) else None
+
+
+class _Lag:
+    def __init__(self, shards, evidence):
+        self._shards = shards
+        self._evidence = evidence
+
+    def explains(self, finding):
+        rule, text, message, client = finding.rule, finding.text, finding.message, finding.client
+        if rule == "wrong-count" and self._read_by(client, finding.at - 3) > finding.at - 3:
+            return True  # a list may have been counted a moment ago
+        if rule in _OF_SURPLUS or text.endswith(("that is no subscriber", "which is retained")):
+            messages = [message] if message else self._evidence.messages.values()
+            consumer = None if rule == "receipt-twice" else client
+            return any(self._has_subscribed(consumer, one, finding.at) for one in messages)
+        if rule in _OF_RETAINED and message:
+            same = (one for one in self._evidence.messages.values() if one.topic == message.topic)
+            return any(self._has_subscribed(client, one, finding.at) for one in same if one.retain)
+        if rule in ("superseded", "of-an-old-session"):
+            links = self._evidence.links[client]
+            return any(message.routed < one.opened < self._read_by(client, message.routed)
+                       for one in links)  # fmt: skip
+        if rule in ("no-receipt", "false-receipt"):
+            return any(
+                text.endswith((f"receipt for {one}", f"but {one} had subscribed", "for a group"))
+                for one in self._have_left(message)
+            )
+        return False
+
+    def _read_by(self, client, at):
+        """Return when the home of a client has certainly read what was acknowledged at a time."""
+        shards = self._shards
+        busy = sorted(
+            (one.begin, one.end)
+            for one in shards.spans
+            if one.where in (None, shards.home(client, one.begin))
+            if any(cause in one.what for cause in _CAUSES)
+        )
+        return first_free(busy, at - GRACE_S, GRACE_S + 1e-9) - 2e-9
+
+    def _has_subscribed(self, consumer, message, until):
+        """Whether a SUBSCRIBE may have come before a message for its shard. None = anybody's."""
+        return any(
+            message.routed < one.asked < min(until, self._read_by(one.client, message.routed))
+            for one in self._evidence.subscriptions
+            if consumer in (None, one.client, one.group) and one.takes(message)
+        )
+
+    def _have_left(self, message):
+        """Yield the subscribers of a message that may have left before their shards read it."""
+        fates = Fates(self._evidence)
+        for one in fates.owed(message):
+            read = self._read_by(one.client, message.accepted)
+            if min(one.removed, one.lowered) < read or fates.causes(one.client, one.asked, read):
+                yield one.client
