@@ -198,8 +198,7 @@ class Ledger:
 
     joined: ``join`` was called since the last write.
     claiming: the deliveries that the next write stores.
-    qos0: the QoS 0 deliveries that are sent after the next write, which moves the cursor behind
-        them.
+    qos0: the QoS 0 deliveries that are sent after the next write, which stores them as sent.
     unsettled: how many deliveries are stored.
     ended: see ``Changes.ended``.
     next_claim: the number of the next claim.

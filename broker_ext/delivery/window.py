@@ -32,6 +32,8 @@ AHEAD_BYTES_MAX: Final = 1 << 20
 """Payloads and properties in memory of deliveries that are not sent yet."""
 MESSAGE_BYTES: Final = 256
 """Memory of a message with QoS 0, beside its payload and topic."""
+QOS0_AHEAD_MAX: Final = 512
+"""Entries with QoS 0 that are taken and not sent yet. A crash loses them."""
 
 
 class PubrelDue(Enum):
@@ -272,6 +274,25 @@ class Window:
         if inflight.offset > 0:
             self._unsent_qos0[inflight] = None
 
+    def claim_qos0(self, entry: Entry, options: Options) -> bool:
+        """Queue an entry of the history with QoS 0. It is due once it is stored as sent, so only
+        what is about to be sent is taken. Returns False without send quota."""
+        ledger = self.ledger
+        assert ledger is not None
+        allowed = QOS0_AHEAD_MAX if self.claimed <= self.size else min(self.ahead, QOS0_AHEAD_MAX)
+        if len(self._unsent_qos0) >= allowed or not self.has_quota:
+            return False
+        inflight = InFlightMessage(None, entry.offset, entry, 0, SENT, options, 0, is_due=False)
+        self.add_qos0(inflight, self.ready)
+        ledger.qos0.append(inflight)
+        return True
+
+    def disown_qos0(self) -> None:
+        """Treat the queued entries with QoS 0 as live messages: no connection reads them again."""
+        for inflight in self._unsent_qos0:
+            inflight.offset = 0
+        self._unsent_qos0.clear()
+
     def add_retained_qos0(self, message: Entry) -> None:
         """Queue a retained message with QoS 0. It is due once it is recorded as sent."""
         inflight = InFlightMessage(
@@ -419,6 +440,11 @@ class Window:
     def has_unsent(self) -> bool:
         """Whether claimed entries of the history are not sent yet."""
         return self._last_claimed is not None and not self._last_claimed.sent
+
+    @property
+    def has_ready_qos0(self) -> bool:
+        """Whether the send queue has entries of the history with QoS 0."""
+        return bool(self._unsent_qos0) and not self._unsent_qos0.keys().isdisjoint(self.ready)
 
     @property
     def unsent_after(self) -> int | None:

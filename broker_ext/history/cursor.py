@@ -7,7 +7,8 @@
 Messages with QoS 0 that were published while a session was offline (``queue_qos0``) are read, too,
 until the cursor is live for the first time. From then on the session gets such messages as they are
 published. ``Detach`` stores where this changed, so that each arrives at most once [MQTT-4.3.1-1].
-If the broker dies instead, none of them is delivered again.
+If the broker dies instead, the store knows how far they may have been sent
+(``Record.announce_qos0``).
 """
 
 from __future__ import annotations

@@ -192,10 +192,12 @@ class RetainedBacklog:
         until the entries before them are sent. If the connection broke before that, those entries
         would arrive after the retained messages.
         """
-        session = self._ref()
-        if session is None or self._is_searching or self._window.has_unsent or self.gates:
+        session, window = self._ref(), self._window
+        if session is None or self._is_searching or self.gates:
             return False
-        is_done = self._claim_first(session, lambda: self._window.has_quota)
+        if window.has_unsent or window.has_ready_qos0:
+            return False
+        is_done = self._claim_first(session, lambda: window.has_quota)
         if self.changed:
             session.join(lazy=False)
         return is_done

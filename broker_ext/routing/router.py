@@ -92,6 +92,8 @@ class Router:
         self.metrics = metrics
         self.rules = rules
         self.queues_qos0 = queues_qos0
+        self.last_qos0 = 0
+        """Offset of the last message with QoS 0 that was logged."""
         self.allows_name = allows_name
         self.checks_acl = False
         """Whether topic plugins must be asked about each delivery."""
@@ -436,7 +438,7 @@ class Router:
             kept = message
             if route.keeps_latest:
                 kept = kept._replace(flags=kept.flags | LATEST)
-            offset = self.committer.append(*kept[1:]).offset
+            offset = self.last_qos0 = self.committer.append(*kept[1:]).offset
             if route.keeps_latest and self.rules.newest is not None:
                 self.rules.newest.note(kept.topic, offset, 0)
             for of_filter in route.matching:

@@ -15,6 +15,8 @@ Rule 5. A message that was published with QoS 2 waits in its place for the commi
         before that.
 Rule 6. A delivery with AT_MOST_ONCE is claimed and queued like one with QoS 1. It is sent with QoS
         0, which settles it, and never again (P18).
+Rule 7. An entry of the history with QoS 0 waits in its place for the commit that announces it
+        (``Record.announce_qos0``). So a crash neither repeats it nor loses the later ones.
 """
 
 from __future__ import annotations
@@ -221,6 +223,7 @@ class Sender:
                 if inflight.offset >= 0:  # else it is in memory only, and may go to another member
                     inflight.entry = None
             else:
+                metrics.queued_qos0 += inflight.offset > 0
                 window.discard(inflight)
             metrics.delivered += 1
             options = inflight.options
@@ -356,21 +359,26 @@ class Sender:
         for queue in (self.shared, self._window.ready):
             if queue:
                 self._move_ahead(queue, {f for f in queue if f.is_due and not f.qos})
+        if self._overtaking and self._window.has_ready_qos0:
+            self._window.disown_qos0()  # to read them again would repeat what has overtaken them
         self.send()
 
-    def expedite(self, retained: Iterable[InFlightMessage]) -> None:
-        """Let retained QoS 0 messages pass those of other topics.
+    def expedite(self, inflights: Iterable[InFlightMessage]) -> None:
+        """Let the retained ones of some QoS 0 messages pass those of other topics.
 
         The store has them as sent, so they would be lost if the connection ended while they waited
         for the window.
         """
+        retained = {f for f in inflights if f.state & RETAINED_COPY}
+        if not retained:
+            return
         first: dict[bytes, InFlightMessage] = {}
         for inflight in self._window.ready:
             if inflight.entry is not None:
                 first.setdefault(inflight.entry.topic, inflight)
             elif not inflight.state & PAST:
                 break  # its topic is not read yet
-        self._move_ahead(self._window.ready, set(retained).intersection(first.values()))
+        self._move_ahead(self._window.ready, retained.intersection(first.values()))
 
     def _move_ahead(self, queue: deque[InFlightMessage], inflights: set[InFlightMessage]) -> None:
         if self._overtaking is None:

@@ -36,6 +36,7 @@ from storage.api import (
     Subscription,
 )
 from storage.api.errors import ResumeHistoryUnavailable, StoreError
+from storage.rows.kv import MAX_OFFSET
 from storage.topics.filters import Filters, is_shared
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ class Subscriber:
 
     __slots__ = (
         "__weakref__",
+        "_has_announced_all",
         "_has_passed_qos0",
         "_is_verified",
         "_last_missed",
@@ -104,7 +106,7 @@ class Subscriber:
                 downgraded.append(subscription.filter)
         self.downgraded = tuple(downgraded)
         self._needs_bind = needs_bind
-        self._is_verified = self._has_passed_qos0 = False
+        self._is_verified = self._has_announced_all = self._has_passed_qos0 = False
         self._last_missed = 0
         self._latest: LatestQueued[InFlightMessage] | None = None
         size = min(client.parts.settings.max_inflight, client.peer.receive_maximum)
@@ -198,10 +200,21 @@ class Subscriber:
             return
         if self.saving and entry.offset and entry.qos and self.saving.match(entry.topic):
             return  # the subscription that is being saved will read it
+        if self.durable and not self._has_announced_all:
+            self._announce_live_qos0()
         is_lagging = self.durable and not self.cursor.live
         if waits or is_lagging or not sender.send_at_once(entry, 0, options):
             inflight = InFlightMessage(None, 0, entry, 0, SENT, options, is_due=not waits)
             sender.add_live_qos0(inflight, None if is_lagging else self.window.ready)
+
+    def _announce_live_qos0(self) -> None:
+        """Keep the next connection from reading what this one gets as it is published. A crash
+        undoes this only together with the entry, which is in the open batch, too."""
+        cursor, client = self.cursor, self.client
+        is_logged = client.router.last_qos0 > cursor.qos0_after
+        if is_logged and not cursor.catches_up and client.record is not None:
+            self._has_announced_all = True
+            client.record.announce_qos0(MAX_OFFSET)
 
     def take_over(
         self, of_group: InFlightMessage, entry: Entry, qos: int, options: Options
@@ -336,17 +349,12 @@ class Subscriber:
             sender.send()
         if qos:
             return self._claim(entry, qos, options)
-        waits = self.client.router.awaits_commit(entry)
-        if waits or not sender.send_at_once(entry, 0, options):
-            if not (window.has_quota and sender.takes_qos0):
-                return False
-            inflight = InFlightMessage(None, entry.offset, entry, 0, SENT, options)
-            window.add_qos0(inflight, window.ready)
-            if waits:
-                sender.send_after_commit(inflight)
-            sender.send()
+        record = self.client.record
+        assert record is not None, "only a persistent session reads the history"
+        if not (sender.takes_qos0 and window.claim_qos0(entry, options)):
+            return False
         self.cursor.qos0_after = entry.offset
-        self.client.metrics.queued_qos0 += 1
+        record.announce_qos0(entry.offset)
         return True
 
     def reader(self) -> Reader:

@@ -33,6 +33,7 @@ from storage.api import (
     Unsubscribe,
 )
 from storage.api.errors import Fenced, StoreError
+from storage.rows.kv import MAX_OFFSET
 from storage.topics.filters import Filters, is_shared, unshared
 
 log = logging.getLogger("amqtt_durable.session")
@@ -213,6 +214,8 @@ class Subscriptions:
         gained = [*own, *joined]
         overlaps_qos0 = has_qos0 and bool(gained)
         with subscriber.paused(gained):
+            if overlaps_qos0:
+                record.announce_qos0(MAX_OFFSET)
             record.collect()  # what was claimed of retained messages that are replaced
             subscriber.saving = _filters(map(unshared, gained)) if overlaps_qos0 else None
             try:
@@ -222,7 +225,7 @@ class Subscriptions:
                     self._logged_in_vain(own, due.behind)
                     return False
                 self._uncount([f for f, s in asked.items() if not s.qos])
-                if overlaps_qos0:
+                if overlaps_qos0 and self._client.router.last_logged(own) > due.behind:
                     # an older subscription with QoS 0 may have got some of these messages, and it
                     # is not known which: so none of them is read for the new one
                     subscriber.cursor.qos0_after = committer.last
@@ -231,6 +234,8 @@ class Subscriptions:
                 return True
             finally:
                 subscriber.saving = None
+                if overlaps_qos0 and subscriber.cursor.catches_up:
+                    record.announce_qos0(subscriber.cursor.qos0_after)
 
     def _logged_in_vain(self, filters: list[bytes], after: int) -> None:
         """See to the receipts of what was logged for filters that could not be saved."""

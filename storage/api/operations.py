@@ -48,6 +48,8 @@ class Acquire(Operation["Acquired"]):
     create: make a record if there is none.
     why: the cause of a deletion by ``clean``, see Discard. A deletion by expiry has the kind
         "expired" instead.
+    announces_qos0: the owner sends no entry with QoS 0 that ``Advance.qos0_through`` has not
+        announced. Otherwise it may send any.
 
     Outcome: Acquired; or NotOwner unless ``may_own``, and then nothing changes.
     """
@@ -63,6 +65,7 @@ class Acquire(Operation["Acquired"]):
     version: int = 4
     login: bytes = b""
     why: Cause | None = None
+    announces_qos0: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +141,8 @@ class Advance(Operation[None]):
     dead: deliveries that become dead letters.
     unsent_after: the offset before the first delivery that was never sent, or None if there is
         none. The cursor may go back to there, so the store keeps the matching entries above it.
+    qos0_through: the owner may send entries with QoS 0 up to this offset; None keeps it. If it ends
+        without Detach, the next owner gets those above it.
 
     Outcome: None, Fenced or ClaimNotHeld. Every claim is checked before the first change.
     """
@@ -157,6 +162,7 @@ class Advance(Operation[None]):
     enqueue: Sequence[Enqueue] = ()
     dead: Sequence[DeadLetter] = ()
     unsent_after: int | None = None
+    qos0_through: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,8 +231,8 @@ class Detach(Operation[None]):
     a checkpoint.
 
     expiry_s: a new expiry (MQTT 5 DISCONNECT), UNCHANGED = that of the record.
-    qos0_after: of the record, None = unchanged. If an owner dies, the store writes the head there,
-        because nobody knows which messages with QoS 0 it was sent.
+    qos0_after: of the record, None = unchanged. If an owner dies, the store raises it to
+        ``Advance.qos0_through``, because nobody knows which of these messages were sent.
     cursor: None = unchanged.
     Outcome: None or Fenced. The incarnation stays on the record, but its owner writes nothing more.
     """

@@ -155,8 +155,10 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
         record = _new(history, op.client_id, op.now_ms)
         if op.reset or (is_over and not op.clean):
             record.next_packet_id, record.notice = 0, _notice(why, lost)
-    if record.detached_ms == 0:  # nobody knows what the last owner has sent
-        record.qos0_after = history.ends.head
+    if record.detached_ms == 0:
+        if is_online:
+            _pass_announced(record, history.journal.online[record.id])
+        record.qos0_after = min(record.qos0_after, history.ends.head)
     record.user, record.login = op.user, op.login
     record.incarnation = op.incarnation
     record.version = op.version
@@ -167,12 +169,20 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
         progress = ConsumerProgress.of(record)
     found = read_snapshot(txn, record, progress, history.filter_states.get, history.ends)
     progress.incarnation = op.incarnation
+    progress.qos0_through = 0 if op.announces_qos0 else MAX_OFFSET
     if not bring_online(txn, history, progress, found.subscriptions):
         found = read_snapshot(txn, record, progress, history.filter_states.get, history.ends)
     replace_rows(txn, before, {} if existed else indexes(record, is_online=True))
     _put(txn, record)
     history.acquired.keep(record.id, (record, found.subscriptions), record.subscriptions)
     return Acquired(existed, found, log, dropped, dropped_id, lost)
+
+
+def _pass_announced(record: ConsumerRow, progress: ConsumerProgress) -> None:
+    """Pass over the entries with QoS 0 that an owner may have sent, if it has not detached. Whoever
+    ends its ownership lowers the offset to the head."""
+    if record.detached_ms == 0:
+        record.qos0_after = max(record.qos0_after, progress.qos0_through)
 
 
 def assign(txn: WriteTxn, history: WriterState, op: Assign) -> bool:
@@ -195,6 +205,7 @@ def _new(history: WriterState, client_id: bytes, now_ms: int) -> ConsumerRow:
         expiry_s=None,
         cursor=history.ends.head,
         created_ms=now_ms,
+        qos0_after=history.ends.head,
     )
 
 
@@ -215,7 +226,6 @@ def _leave_notice(
     record = _new(history, gone.client_id, now_ms)
     record.next_packet_id, record.notice = 0, notice
     record.version = gone.version
-    record.qos0_after = record.cursor
     record.detached_ms, record.expiry_s = now_ms, expiry_s
     _save(txn, record, {})
 
@@ -254,9 +264,12 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
     if history.pins.offsets:
         history.pins.loosen(map(claims_stored.get, (*settled, *(one.number for one in claims))))
     progress.change(claims, settled, received, released)
-    history.journal.steps.append(
-        (progress.id, cursor, next_packet_id, claims, settled, received, released, unsent_after)
-    )
+    step = progress.id, cursor, next_packet_id, claims, settled, received, released, unsent_after
+    if op.qos0_through is None:
+        history.journal.steps.append(step)
+    else:
+        progress.qos0_through = op.qos0_through
+        history.journal.steps.append((*step, op.qos0_through))
     if progress.id in history.awaited:
         DeletionReports(txn, history).follow(progress.id)
 
@@ -428,6 +441,7 @@ def restore(
 ) -> None:
     """Write a consumer into a database that is being built, before any block is indexed."""
     record.subscriptions = len(subs)
+    _pass_announced(record, progress)
     for sub in subs:
         _replace_subscription(txn, history, progress, None, sub)
         _put_subscription(txn, record, sub)
@@ -443,17 +457,17 @@ def take_all_offline(txn: WriteTxn, history: WriterState) -> None:
     for progress in list(history.journal.online.values()):
         with suppress(RecordDamaged):  # it stays in the journal, and check reports it
             if (record := load(txn, progress.id)) is not None:
+                _pass_announced(record, progress)
                 _take_offline(txn, history, record, progress)
                 replace_rows(txn, indexes(record, is_online=True), indexes(record))
 
 
 def detach_all(txn: WriteTxn, history: WriterState, now_ms: int) -> None:
-    """Detach all consumers: their owners ended with the last process. Nobody knows which messages
-    with QoS 0 they sent, up to the head."""
+    """Detach all consumers: their owners ended with the last process."""
     take_all_offline(txn, history)
     for record in records(txn, [packed_id for packed_id, _ in txn.scan(Space.ATTACHED)]):
         before = indexes(record)
-        record.detached_ms, record.qos0_after = now_ms, history.ends.head
+        record.detached_ms, record.qos0_after = now_ms, min(record.qos0_after, history.ends.head)
         _save(txn, record, before)
 
 

@@ -3,6 +3,7 @@ way."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 import pytest
@@ -164,6 +165,54 @@ async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
         await client.quiet()
 
 
+@pytest.mark.promise("P18")
+@pytest.mark.parametrize("subscribes", [False, True])
+async def test_a_crash_leaves_what_waits_behind_a_full_window(disk, *, subscribes: bool) -> None:
+    async with running(disk, max_inflight=2) as broker:
+        await broker.sleeper(b"dev", b"t", (b"zero", 0))
+        publisher = await broker.connect(b"pub", clean=True)
+        for payload in numbered(20):
+            await publish(publisher, payload)
+            await publisher.deliver(b"t", b"sure")
+        device = await broker.connect(b"dev")
+        first = await device.publishes(4, ack=False)
+        if subscribes:
+            await device.subscribe(b"new")
+        await publish(publisher, b"20")
+        await broker.core.committer.drain()
+        await broker.crash_and_restart()
+        device = await broker.connect(b"dev")
+        later = await device.publishes(39)
+        assert [p.payload for p in (*first, *later) if not p.qos] == numbered(21)
+        await device.quiet()
+
+
+@pytest.mark.promise("P18")
+async def test_it_is_sent_after_the_commit_that_announces_it(broker: Broker) -> None:
+    """And what live messages have overtaken meanwhile is not read again, with them behind it."""
+    await broker.sleeper(b"other", b"t")
+    await broker.sleeper(b"dev", b"t")
+    publisher = await broker.connect(b"pub", clean=True)
+    await publish(publisher, b"queued")
+    await broker.core.committer.drain()
+    acquire = broker.store.hang_submit()
+    connecting = asyncio.ensure_future(broker.connect(b"dev"))
+    await acquire.reached.wait()
+    announce = broker.store.hang_submit()
+    acquire.release()
+    device = await connecting
+    await announce.reached.wait()
+    await device.quiet()
+    await publish(publisher, b"live")
+    broker.session(b"dev").subscriber.sender._overtake()
+    assert told(await device.publishes(1)) == at_most_once(b"live")
+    await device.cut()
+    await broker.turns(lambda: b"dev" not in broker.core.registry.owners)
+    announce.release()
+    await (await broker.connect(b"dev")).quiet()
+    assert broker.core.metrics.dropped_qos0 == 1
+
+
 async def test_a_take_over_neither_loses_nor_repeats(broker: Broker) -> None:
     await broker.sleeper(b"other", b"t")
     device = await broker.subscriber(b"dev", b"t")
@@ -322,7 +371,10 @@ async def test_a_subscription_brings_nothing_that_is_older(broker: Broker) -> No
     await publish(publisher, b"b", topic=b"b")
     device = await broker.connect(b"dev")
     device.send_subscribe(b"b")  # it is not through with what it missed
-    assert told([p for p in await device.until_ping() if type(p) is Publish]) == at_most_once(b"a")
+    got = await device.until_ping()
+    await broker.core.committer.drain()
+    got += await device.until_ping()
+    assert told([p for p in got if type(p) is not Suback]) == at_most_once(b"a")
 
 
 async def test_nothing_is_kept_for_sinks_groups_and_readers() -> None:

@@ -338,6 +338,20 @@ async def test_of_an_owner_that_did_not_say_it_is_not_known_what_it_was_given_wi
     assert (await db.snapshot()).consumer.qos0_after == 3  # it was offline
 
 
+@pytest.mark.parametrize(("announced", "after"), [(None, 1), (3, 3), (1 << 62, 5)])
+@pytest.mark.parametrize("dies", [False, True])
+async def test_an_owner_that_announces_qos_0_leaves_the_rest(db, announced, after, dies) -> None:
+    consumer = (await db.acquire()).consumer
+    await db.append_each(*(message(b"a", qos=0) for _ in range(5)))
+    await db.do(Detach(consumer.id, A, NOW_MS, qos0_after=1))
+    await db.do(Acquire(b"dev", A, b"", NOW_MS, announces_qos0=True))
+    await db.do(Advance(consumer.id, A, qos0_through=announced))
+    await db.do(Advance(consumer.id, A))
+    if dies:
+        await db.reopen()
+    assert (await db.acquire(b"dev", B)).consumer.qos0_after == after
+
+
 @pytest.mark.case("HK-11")
 async def test_detach_twice_is_as_once(db: Database) -> None:
     consumer = (await db.acquire(expiry_s=60)).consumer

@@ -144,6 +144,7 @@ class _Tables:
     consumers: client id -> everything that is stored for it (its loss is computed when asked).
     names: consumer id -> client id. wills: by incarnation.
     unsent_after: incarnation -> what its last Advance has said. It counts while that is attached.
+    qos0_through: consumer id -> how far its owner has announced QoS 0, if that one does.
     """
 
     history: dict[int, _Stored] = field(default_factory=dict)
@@ -152,6 +153,7 @@ class _Tables:
     consumers: dict[bytes, Snapshot] = field(default_factory=dict)
     names: dict[int, bytes] = field(default_factory=dict)
     unsent_after: dict[bytes, int] = field(default_factory=dict)
+    qos0_through: dict[int, int] = field(default_factory=dict)
     retained: dict[bytes, Entry] = field(default_factory=dict)
     wills: dict[bytes, Will] = field(default_factory=dict)
     states: dict[bytes, bytes] = field(default_factory=dict)
@@ -199,8 +201,8 @@ class MemoryStore:
         now_ms = self._seen_ms = max(now_ms, self._seen_ms)
         for snapshot in list(self._tables.consumers.values()):
             if snapshot.consumer.detached_ms == 0:
-                head = self._tables.ends.head
-                left = replace(snapshot.consumer, detached_ms=now_ms, qos0_after=head)
+                after = self._qos0_after_death(snapshot.consumer)
+                left = replace(snapshot.consumer, detached_ms=now_ms, qos0_after=after)
                 self._save(replace(snapshot, consumer=left))
         self._undo.clear()
         return Opened(
@@ -335,12 +337,19 @@ class MemoryStore:
             expiry_s=op.expiry_s,
             version=op.version,
             detached_ms=0,
-            qos0_after=found.consumer.qos0_after if left else self._tables.ends.head,
+            qos0_after=found.consumer.qos0_after
+            if left
+            else self._qos0_after_death(found.consumer),
         )
+        self._put(self._tables.qos0_through, owned.id, 0 if op.announces_qos0 else None)
         self._save(replace(found, consumer=owned))
         self._put(self._tables.unsent_after, op.incarnation, None)
         snapshot = self._snapshot(op.client_id)
         return Acquired(existed, snapshot, self._log(), dropped, dropped_id, lost)
+
+    def _qos0_after_death(self, consumer):
+        head = self._tables.ends.head
+        return min(max(consumer.qos0_after, self._tables.qos0_through.get(consumer.id, head)), head)
 
     @_apply.register
     def _assign(self, op: Assign) -> bool:
@@ -503,6 +512,8 @@ class MemoryStore:
             )
         )
         self._put(self._tables.unsent_after, op.incarnation, op.unsent_after)
+        if op.qos0_through is not None:
+            self._put(self._tables.qos0_through, consumer.id, op.qos0_through)
         for message in op.enqueue:
             self._outbox.enqueue(message)
         for letter in op.dead:
