@@ -107,6 +107,8 @@ class Script:
             moves[self.overtake] = 2
         if self.has("groups") and self.has("clean_sessions"):
             moves[self.relieve] = 1
+        if self.has("qos0"):
+            moves[self.return_to_qos0] = 1
         if self.has("max_age"):
             moves[self.outlast] = 3
         if self.has_commander:
@@ -358,6 +360,24 @@ class Script:
         self.leave(who, 0.1)
         if self.maybe(0.5):
             self.add(who, "connect", clean=True)
+
+    def return_to_qos0(self):
+        """A device returns to a backlog with QoS 0 in it, which it does not finish."""
+        who, chance = self.device(), self.chance
+        self.add(who, "subscribe", filters=[[self.topic, 1]])
+        self.add(who, "disconnect", 0.1)
+        self.wait(2.1)
+        for qos in (1, 0, chance.choice([0, 1, 2]), 0):
+            self.add(
+                SENDER, "publish", 0.01, topic=self.topic, qos=qos, count=chance.choice([1, 4])
+            )
+        self.add(who, "connect", 2.1, pace="withholding", window=chance.choice([1, 2]))
+        if self.maybe(0.5):
+            self.add(who, "acknowledge", 0.1, count=chance.choice([1, 3]))
+        if self.maybe(0.8, "kills"):
+            self.kill()
+        else:
+            self.leave(who)
 
     def flap(self):
         """A device does something, and is gone before the answer."""

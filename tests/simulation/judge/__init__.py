@@ -8,6 +8,7 @@ evidence    the facts as links, messages, arrivals and subscriptions
 backlogs    the least and the most that each consumer was owed, and which limit that reaches
 fates       who is owed a message, and what else may have become of it
 deliveries  conservation, and what may arrive: once, and within the window
+qos0        queued QoS 0 that was never sent
 order       the order of first arrivals
 handshakes  retransmissions and packet ids
 sessions    Session Present, and the necessity of each reset
@@ -34,6 +35,7 @@ from tests.simulation.judge import (
     handshakes,
     operators,
     order,
+    qos0,
     sessions,
     stores,
     wills,
@@ -45,6 +47,7 @@ __all__ = ["Finding", "judge"]
 
 RULES = (
     deliveries,
+    qos0,
     order,
     handshakes,
     sessions,

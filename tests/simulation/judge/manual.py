@@ -45,6 +45,9 @@ LAST_MEMBER = cite("last member", "events", "or its shared subscription lost its
 JOINS_BACKLOG = cite(
     "QoS 0 in a backlog", "sessions", "later messages join it and count towards its limits"
 )
+QOS0_ABOUT_TO_BE_SENT = cite(
+    "QoS 0 about to be sent", "sessions", "A kill loses only those that were about to be sent"
+)
 
 # Why something comes again
 QOS0_SUPERSEDES = cite(
