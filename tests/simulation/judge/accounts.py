@@ -174,8 +174,9 @@ def _counts_what_comes(evidence, fates, answer, row):
     coming = {
         one.message
         for link in evidence.links[client]
+        if link.opened > answer.at  # an earlier one may be read long after the broker's end
         for one in link.arrivals
-        if one.at > answer.at and one.message is not None and not one.packet.retain
+        if one.message is not None and not one.packet.retain
         and time.by(one.message.routed) < since
         and one.message.sent + evidence.lifetime_s(one.message)[0] > answer.at + 1
         and not any(s.group for s in fates.takers[one.message])
