@@ -448,7 +448,9 @@ class Evidence:
             message.routed = self.time.by(link.gone, link.will_delay_s + recovery_s + 2)
             if self.time.is_slow and message.arrivals:
                 message.routed = message.arrivals[0].at
-            message.is_refused = link.is_refused
+            # a will is stored before the CONNACK, and a crash may come before its deletion
+            has_crashed = self.time.crashes(link.opened, self.time.by(link.left))
+            message.is_refused = link.is_refused and not has_crashed
         elif message.routed == inf or message.copies > 1:
             message.routed = min(message.routed, message.last_link.gone)
         if any(self.time.denials(message.publisher, message.topic, message.sent, message.routed)):
