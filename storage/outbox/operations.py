@@ -284,7 +284,7 @@ def reap(tables: Tables, op: Reap) -> Reaped:
 
 def purge(tables: Tables, op: Purge) -> PurgeOutcome:
     deleted = 0
-    for number in range(1, tables.ends.next_queue):
+    for number in tables.numbers():
         if op.queue and tables.queue(number).name != op.queue:
             continue
         for is_dead, before_ms in ((0, op.done_before_ms), (1, op.dead_before_ms)):
@@ -312,7 +312,7 @@ def _purge_audit(txn: WriteTxn, op: Purge) -> int:
 
 
 def trim(tables: Tables, op: Trim) -> Trimmed:
-    queues = {one.name: one for one in map(tables.queue, range(1, tables.ends.next_queue))}
+    queues = {one.name: one for one in map(tables.queue, tables.numbers())}
     deleted: Counter[bytes] = Counter()
     while beyond := op.beyond([queue.backlog(0) for queue in queues.values()]):
         if deleted.total() == op.limit:

@@ -72,6 +72,11 @@ class Tables:
             found = self._queues[number] = read_queue(self.txn, number)
         return found
 
+    def numbers(self) -> list[int]:
+        """Return the numbers of all queues, ascending. A split or a repair leaves some out."""
+        names = self.txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX)
+        return sorted(int.from_bytes(packed, "big") for _, packed in names)
+
     def find(self, name: bytes) -> Queue | None:
         """Return the queue with a name, None = there is none."""
         packed = self.txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + name)

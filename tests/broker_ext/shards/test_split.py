@@ -14,7 +14,7 @@ from broker_ext.shards.rows import MEMBERS, POSITION, LogPosition
 from broker_ext.wire import Properties, Property, Publish
 from storage.api import GROUP, Position, Prune
 from storage.api.errors import StoreUnusable
-from storage.api.outbox import SESSIONS
+from storage.api.outbox import SESSIONS, Trim
 from storage.disk.space import HISTORY_BYTES_MIN, DiskSpace
 from storage.rows.checksum import with_crc
 from storage.rows.kv import Space
@@ -299,6 +299,18 @@ async def test_a_dead_letter_goes_to_the_shard_that_can_deliver_it(old, new):
         async with opened(new / f"shard-{index}") as (store, _):
             dead.append({queue.queue: queue.dead for queue in await store.outbox.backlog()})
     assert dead == [{SESSIONS: 0}, {SESSIONS: 2}]
+
+
+async def test_a_shard_that_has_got_no_queue_of_the_outbox_trims_its_dead_letters(old, new):
+    small = Properties(((Property.MAXIMUM_PACKET_SIZE, 100),))
+    async with running(Files("sqlite", old)) as broker:
+        device = await broker.subscriber(homed(0, 2), b"cmd", version=5, properties=small)
+        backend = await broker.connect(b"backend", clean=True)
+        await backend.deliver(b"cmd", b"x" * 200, b"small")
+        await device.payloads(1)
+    await split(old, 2, new)
+    async with alone(new / "shard-1") as broker:
+        assert await broker.core.committer.apply(Trim(0, 0, 0, 0, limit=1)) == ((), False)
 
 
 # ------------------------------------------------------------------------------ shards as source
