@@ -226,7 +226,10 @@ MUTATIONS = {
         "receipts,groups,clean_sessions",
     ),
     "job-with-qos-0-has-no-receipt": Mutation(
-        source(Group, "assign", " or self.fates.has_receipt(entry)", ""),
+        together(
+            source(Group, "_attach", "qos = QOS if", "qos = QOS if True or"),
+            source(Group, "assign", " or self.fates.has_receipt(entry)", ""),
+        ),
         "no-receipt",
         "receipts,groups,qos0",
     ),
@@ -240,6 +243,16 @@ MUTATIONS = {
     "change-to-qos-0-keeps-no-backlog": Mutation(
         replaced(subscriptions, "downgraded", lambda wanted, *_: wanted),
         "lost twice needless-reset",
+        "slow_clients,qos0",
+    ),
+    "change-to-qos-0-sends-a-message-twice": Mutation(
+        source(
+            Subscriber,
+            "offer",
+            "if not self.cursor.live:",
+            "if not self.cursor.live and (not self.downgraded or not self.deliver(entry, 0)):",
+        ),
+        "twice",
         "slow_clients,qos0",
     ),
     "receipt-of-an-expiry-waits-for-retain-for": Mutation(
