@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from storage.api import Loss, Subscription
+from storage.api.errors import RecordDamaged
 from storage.api.reports import OPEN_ENDED
 from storage.engine import index, marks
 from storage.engine.filter_state import FilterState, start_of
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
-from storage.engine.records import client_id_of
+from storage.engine.records import client_id_of, subscriptions_of
 from storage.engine.stale import DeletionReports
 from storage.rows.kv import U64_U16, U64_U64, Rows, Space, WriteTxn
 from storage.rows.meta import Ends
@@ -30,6 +32,15 @@ def _offline_rows(
     return rows
 
 
+def wake(txn: WriteTxn, history: WriterState, consumer_id: int) -> None:
+    """Have compaction look at the filters of an online consumer that changes (index, rule 3)."""
+    if consumer_id in history.resting:
+        history.resting.remove(consumer_id)
+        with suppress(RecordDamaged):  # check reports it
+            for filter_state, _ in history.filter_states.of(subscriptions_of(txn, consumer_id)):
+                index.watch(txn, filter_state)
+
+
 def bring_online(
     txn: WriteTxn, history: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> bool:
@@ -40,6 +51,7 @@ def bring_online(
     """
     if history.has_unresolved or history.awaited:
         DeletionReports(txn, history).resolve(progress.id)
+    wake(txn, history, progress.id)
     is_whole = True
     if progress.id not in history.journal.online:
         for at in _offline_rows(history, progress, subs):
@@ -68,6 +80,7 @@ def take_offline(
     if progress.id in history.journal.online:
         if progress.id in history.awaited:
             DeletionReports(txn, history).follow(progress.id, has_left=True)
+        wake(txn, history, progress.id)
         history.journal.end(progress)
         if progress.claims:
             history.pins.loosen(progress.claims.values())

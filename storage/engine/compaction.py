@@ -251,12 +251,15 @@ class _Pruning:
             released = self._release_filter(filter_state, entries_left)
             released += self._release_unneeded(filter_state, entries_left - len(released))
             self._to_revisit += released
-            entries_left -= len(released)
-            entries_left -= self._sift(filter_state, entries_left)
+            done = len(released) + self._sift(filter_state, entries_left - len(released))
+            entries_left -= done
             if entries_left <= 0:
                 break
             if not (filter_state.online and index.is_indexed(txn, filter_state)):
                 CompactionTask.RELEASE.delete(txn, number)
+            elif not done and index.may_rest(filter_state):
+                CompactionTask.RELEASE.delete(txn, number)
+                self._history.resting.update(progress.id for progress in filter_state.online)
             ends.released = number
             changed += bool(released)
             if changed >= RELEASE_MAX:

@@ -44,7 +44,7 @@ from storage.api import (
 from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
 from storage.api.reports import DROPPED_INCARNATION
 from storage.engine import index, losses, reports
-from storage.engine.activity import bring_online, go_back, note_dropped, take_offline
+from storage.engine.activity import bring_online, go_back, note_dropped, take_offline, wake
 from storage.engine.backlogs import BATCH_EFFORT, OPERATION_EFFORT, Tally, Turn, backlog_owner_of
 from storage.engine.filter_state import start_of
 from storage.engine.history import WriterState
@@ -127,6 +127,7 @@ def _move(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, curso
     """Set the cursor of an online consumer. Raises RecordDamaged."""
     if cursor < progress.position():
         go_back(txn, history, subscriptions_of(txn, progress.id), cursor)
+    wake(txn, history, progress.id)
     history.journal.move(progress, cursor)
 
 
@@ -256,6 +257,8 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
     position = cursor if unsent_after is None or cursor < unsent_after else unsent_after
     if position < progress.cursor and position < progress.position():
         go_back(txn, history, subscriptions_of(txn, progress.id), position)
+    if progress.id in history.resting and position != progress.position():
+        wake(txn, history, progress.id)
     if next_packet_id is None:
         next_packet_id = progress.next_packet_id
     progress.cursor, progress.unsent_after = cursor, unsent_after
@@ -320,6 +323,7 @@ def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
         if position < was_at:
             moved += [sub for sub in subscriptions_of(txn, record.id) if sub.filter not in wanted]
         reports.replaced(txn, history, record, progress.cursor, had=had, wanted=wanted)
+        wake(txn, history, record.id)
         for sub in wanted.values():
             _replace_subscription(txn, history, progress, had[sub.filter], sub)
             if sub != had[sub.filter]:
@@ -361,6 +365,7 @@ def unsubscribe(txn: WriteTxn, history: WriterState, op: Unsubscribe) -> tuple[b
         reports.subscriptions_given_up(
             txn, history, record, progress.cursor, subs, through=op.through
         )
+        wake(txn, history, record.id)
         for unwanted in op.filters:
             before = subs.pop(unwanted, None)
             was_there.append(before is not None)
@@ -403,6 +408,7 @@ def notify(txn: WriteTxn, history: WriterState, op: Notify) -> None:
 
 def pass_qos0(txn: WriteTxn, history: WriterState, op: PassQos0) -> None:
     record = _owned(txn, history, op.consumer_id, op.incarnation)
+    wake(txn, history, record.id)
     record.qos0_after = MAX_OFFSET
     _put(txn, record)
 

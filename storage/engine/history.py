@@ -34,6 +34,8 @@ class WriterState:
     lends: retained copies may need payloads of retained ones (storage.engine.retained_copies).
     has_unresolved: there may be unresolved reports (storage.engine.stale).
     awaited: the consumers that may have awaited reports (storage.engine.stale).
+    resting: the online consumers that may have a filter with index entries and without the task
+        RELEASE (storage.engine.index).
     with_claims: the consumers that may have rows in CLAIM or INBOUND. Most leave without any.
     acquired: record and subscriptions of some online consumers, as their Acquire has left them.
         Whatever changes one of these rows takes the consumer out.
@@ -48,6 +50,7 @@ class WriterState:
         self.unindexed = UnindexedBlocks()
         self.lends = self.has_unresolved = True
         self.awaited: set[int] = set()
+        self.resting: set[int] = set()
         self.with_claims: set[int] = set()
         self.acquired: NameCache[int, tuple[ConsumerRow, Sequence[Subscription]]] = NameCache(
             ACQUIRED_MAX, ACQUIRED_SUBSCRIPTIONS_MAX
@@ -77,6 +80,7 @@ class WriterState:
         self.lends = any(txn.scan(Space.LENT))
         self.has_unresolved = True
         self.awaited = {report.consumer_ids[0] for _, report in states.of_kind(txn, AWAITED)}
+        self.resting = set(self.journal.online)
         self.with_claims = {
             int.from_bytes(key[: U64.size], "big")
             for space in (Space.CLAIM, Space.INBOUND)

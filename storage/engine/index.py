@@ -9,7 +9,8 @@ indexes the others, up to ``Ends.indexed``. ``storage.rows.index`` has the layou
 Rule 1. Up to ``Ends.indexed``, a filter has an index entry for each message that its slowest
         subscriber has not passed, unless nobody needs it (storage.engine.unneeded).
 Rule 2. An index entry is deleted with its message, or when the slowest subscriber has passed it.
-Rule 3. A filter with index entries has the task RELEASE while its slowest position may move.
+Rule 3. A filter with index entries has the task RELEASE if a subscriber has changed since the last
+        look. With more than RESTING_MAX online subscribers it always has.
 Rule 4. A filter with index entries has a RANK row for each measure, so the largest backlogs are
         found without a look at the others.
 Rule 5. QOS0_INDEX names each row with QoS 0 entries but the open one, so a few of them are found
@@ -42,6 +43,8 @@ from storage.rows.index import (
 )
 from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 
+RESTING_MAX: Final = 16
+"""Among more online subscribers one is likely to move, and a look costs less than watching all."""
 OPEN_ENTRIES_MAX: Final = 33
 """The open row is written for each addition, so it stays within what SQLite keeps in one page."""
 ROW_ENTRIES_MAX: Final = 144
@@ -139,9 +142,14 @@ def is_indexed(txn: ReadTxn, filter_state: FilterState) -> bool:
     return filter_state.is_indexed
 
 
+def may_rest(filter_state: FilterState) -> bool:
+    """Return whether a filter loses its task when a look at it finds nothing (rule 3)."""
+    return len(filter_state.online or ()) <= RESTING_MAX
+
+
 def watch(txn: WriteTxn, filter_state: FilterState) -> None:
-    """Keep rule 3 for a filter that gets an online subscriber."""
-    if not filter_state.online and is_indexed(txn, filter_state):
+    """Keep rule 3 for a filter whose subscriber changes, or is about to come online."""
+    if may_rest(filter_state) and is_indexed(txn, filter_state):
         CompactionTask.RELEASE.add(txn, filter_state.id)
 
 

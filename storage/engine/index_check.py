@@ -75,7 +75,7 @@ class IndexCheck:
         keys = (int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.FILTER_INDEX))
         for number in [number for number, _ in groupby(keys)]:
             filter_state = self._filter_states.by_id.get(number)
-            may_move = filter_state is None or filter_state.online
+            may_move = filter_state is None or not index.may_rest(filter_state)
             if may_move and txn.get(Space.CHORE, CompactionTask.RELEASE.key(number)) is None:
                 yield f"the index rows of filter {number} would never be released"
             try:

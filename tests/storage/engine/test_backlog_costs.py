@@ -9,6 +9,7 @@ from storage.api import (
     Acquire,
     Advance,
     BacklogOrder,
+    Bind,
     Cause,
     Claim,
     Delivery,
@@ -19,11 +20,13 @@ from storage.api import (
     RetainedDue,
     Subscribe,
     Subscription,
+    Unsubscribe,
 )
 from storage.disk import store
 from storage.engine import consumers, removal
 from storage.engine.backlogs import Tally, _Queued
 from storage.engine.block_ranges import BlockFinder
+from storage.engine.compaction import _Pruning
 from storage.engine.filter_state import FilterState
 from storage.engine.journal import Journal
 from storage.rows.blocks import Block
@@ -77,13 +80,30 @@ async def test_returns_one_by_one_do_not_rewrite_their_blocks_each_time(db, call
     assert (await db.store.log()).messages == 195 * 40
 
 
-async def test_online_devices_that_have_not_moved_cost_compaction_no_read(db, calls):
+@pytest.mark.parametrize(
+    "change",
+    [
+        Advance(7, A, 500),
+        Bind(7, A, 500),
+        Detach(7, A, NOW_MS, cursor=500),
+        Subscribe(7, A, (Subscription(b"f/7/#", 1, 500),), exact=True),
+        Unsubscribe(7, A, (b"f/7/#",)),
+        Discard(7, A),
+    ],
+    ids=lambda op: type(op).__name__,
+)
+async def test_online_devices_cost_compaction_nothing_until_they_change(
+    db, calls, monkeypatch, change
+):
     await in_turn(db, 100, 5)
     await db.write(*(Acquire(b"%d" % n, A, b"", NOW_MS) for n in range(1, 101)))
     calls.clear()
     await compact(db)
-    assert calls.total() <= 20
-    await db.do(Advance(7, A, 500))
+    assert calls.total() - calls["delete", Space.CHORE] <= 20
+    count_calls(monkeypatch, calls, _Pruning, "_release_filter")
+    await compact(db)
+    assert not calls["_release_filter"]
+    await db.do(change)
     await compact(db)
     assert (await db.store.log()).messages == 99 * 5
 
