@@ -1,10 +1,13 @@
 """Addresses, TLS, WebSocket and credentials."""
 
 import ssl
+from types import SimpleNamespace
 
 import pytest
+from websockets.server import ServerProtocol
 
 from broker_ext.bridges.dialler import BridgeDialler
+from broker_ext.bridges.websocket import WebSocketClient
 from broker_ext.wire import Connack, Disconnect, Property, Publish
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, Authority, deployed, write
 from tests.broker_ext.bridges.steps import (
@@ -103,6 +106,29 @@ async def test_messages_cross_every_transport(scheme):
             await publish(edge, b"out/a", large, qos=2, retain=True)
             assert (await here.next(Publish)).payload == large
             assert (await until(lambda: hub.core.retained.get(b"out/a"))).payload == large
+
+
+@pytest.mark.parametrize("step", [1, 7, 1000, 100_000])
+def test_each_part_of_a_websocket_frame_is_passed_on_at_once(step):
+    address = bridged(1, addresses=["ws://hub"])[0].addresses[0]
+    written, read = [], bytearray()
+    connection = SimpleNamespace(open=lambda _: None, data_received=read.extend, is_congested=False)
+    client, server = WebSocketClient(address, connection), ServerProtocol(subprotocols=["mqtt"])
+    client.connection_made(SimpleNamespace(write=written.append))
+    server.receive_data(written.pop())
+    server.send_response(server.accept(*server.events_received()))
+    payloads = [b"\r\n\r\n", b"", bytes(range(200)), bytes(range(256)) * 300]
+    for payload in payloads:
+        server.send_binary(payload, fin=False)
+        server.send_ping(b"ping")
+        server.send_continuation(b"end", fin=True)
+    server.send_binary(bytes(70_000))
+    stream = b"".join(server.data_to_send())[:-69_000]
+    for at in range(0, len(stream), step):
+        client.data_received(stream[at : at + step])
+    assert read == b"end".join([*payloads, bytes(1000)])
+    server.receive_data(b"".join(written))
+    assert [frame.data for frame in server.events_received()] == len(payloads) * [b"ping"]
 
 
 async def test_alpn_is_offered_and_the_server_is_verified():
