@@ -50,6 +50,10 @@ def _is_outbound(message):
     return message.publisher in AT_EDGE
 
 
+def _is_own(bridged, value):
+    return _is_outbound(value) or value.key in bridged.uplink.sent_up
+
+
 def _upsets(bridged, message):
     """Return what has happened to the bridge's sessions in the round of a message."""
     begin, end = bridged.round_of(message.sent)[0], bridged.round_of(message.routed)[1]
@@ -157,7 +161,7 @@ def _unseen(bridged, evidence, possible, edge, hub):
     is_deleted = any(not (one.has_id or _is_outbound(one)) for one in possible)
     if edge is None or not is_deleted:
         return None
-    if hub is None and _is_outbound(edge) and _may_miss_the_hub(bridged, evidence):
+    if hub is None and _is_own(bridged, edge) and _may_miss_the_hub(bridged, evidence):
         return STAYS_HERE
     return COUNT_AS_LOST if _may_lack_its_session(bridged) and hub in (None, edge) else None
 
@@ -192,7 +196,7 @@ def _forgotten_here(bridged, last, edge, hub, *, is_ours):
         return None
     if _may_lack_its_session(bridged):
         return COUNT_AS_LOST
-    return STAYS_HERE if hub is None and _is_outbound(edge) else None
+    return STAYS_HERE if hub is None and _is_own(bridged, edge) else None
 
 
 # --------------------------------------------------------------------------------------- exceptions

@@ -30,15 +30,19 @@ def _split(data):
     return None
 
 
+def _key_of(publish):
+    number = publish.partition(b" confidential")[0].rpartition(b"m")[2]
+    return f"m{number.decode()}" if b"conf" in publish else "m?"
+
+
 def _described(packet):
     kind = KINDS[packet[0] >> 4]
     body = packet[2 + (len(packet) > 129) :]
     if kind == "PUBLISH":
         end, qos = 2 + int.from_bytes(body[:2]), packet[0] >> 1 & 3
-        name = body.partition(b" confidential")[0].rpartition(b"m")[2] if b"conf" in body else b"?"
         flags = [f"QoS {qos}", *["DUP"] * (packet[0] >> 3 & 1), *["RETAIN"] * (packet[0] & 1)]
         flags += [f"id {int.from_bytes(body[end : end + 2])}"] * bool(qos)
-        return f"PUBLISH m{name.decode()} {body[2:end].decode()!r} ({', '.join(flags)})"
+        return f"PUBLISH {_key_of(body)} {body[2:end].decode()!r} ({', '.join(flags)})"
     return kind if kind == "CONNECT" else f"{kind} {body[:4].hex(' ')}"
 
 
@@ -108,6 +112,7 @@ class Uplink:
     busy_s: when it last carried anything but a ping.
     subscribes, pings: how many such packets it has seen.
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
+    sent_up: the keys of the messages that the gateway has sent, also of those sent back.
     last_lost: the sender and the kind of the last packet that it has lost.
     connacks: the time and the Session Present of each CONNACK that accepts, and whether it arrived.
     """
@@ -119,6 +124,7 @@ class Uplink:
         self.busy_s = 0.0
         self.subscribes = self.pings = 0
         self.unmarked = []
+        self.sent_up = set()
         self.last_lost = None
         self._subscribed_s = -inf
         self._is_fetch_unknown = self._has_gateway_ended = False
@@ -153,6 +159,8 @@ class Uplink:
         self.busy_s = self.world.loop.time()
         is_lost = self._trap is not None and self._trap[0] == kind
         self._follow_fetch(sender, kind, packet[0], is_lost=is_lost)
+        if (sender, kind) == ("edge", "PUBLISH"):
+            self.sent_up.add(_key_of(packet))
         if kind == "CONNACK" and not packet[3]:
             self.connacks.append((facts.tick(), packet[2], not is_lost))
         said = f"{sender} sends {_described(packet)}{', which is lost' * is_lost}"
