@@ -16,6 +16,7 @@
     packet_ids    QoS 2 packet ids that only one of the brokers remembers
     retained      which retained values the remote broker lacks
     remote_values which of its retained values this broker takes, or deletes
+    backup_values which values of a restored backlog it has newer ones for
     fetching      when the remote retained values are fetched
     topics        local and remote prefixes, and overlapping patterns
 

@@ -64,6 +64,8 @@ class Fetcher:
         await link.is_ready.wait()
         if self._connection.ended:
             return
+        if link.parts.backup_values.holds_backlog:
+            await self._ask_for_newer_values()
         link.repair()
         await link.forget_removed()
         if Todo.DRAIN in notes:
@@ -75,6 +77,18 @@ class Fetcher:
         if not self._may_hide_own or await self._fetch_own():
             notes.done(Todo.FETCH_OWN)
             notes.done(Todo.CHECK_OWN)
+
+    async def _ask_for_newer_values(self) -> None:
+        """See ``backup_values``. An answer may wait behind the remote backlog."""
+        backup = self._link.parts.backup_values
+        await self._calm()
+        while topics := backup.ask():
+            filters = self._subscriptions.ask_for(topics)
+            await self._calm(within_s=STEP_S)
+            self._subscriptions.unsubscribe(filters)
+            await self._answered()
+            backup.answered()
+        self._link.session.subscriber.send_more()
 
     async def _drain(self) -> None:
         """Send a backlog without notes first. A fetch before that cannot know what is older."""

@@ -115,6 +115,7 @@ class BridgeLink:
         self._remote = remote
         is_resumed = remote is not RemoteSession.NEW
         self.parts.remote_values.connected(self.options, is_resumed=is_resumed)
+        self.parts.backup_values.connected()
         self._publish_state(CONNECTED)
         if remote is RemoteSession.NEW:
             self.parts.stale_ids.are_void = True
@@ -191,7 +192,8 @@ class BridgeLink:
         """Send the retained values that the remote broker lacks, behind the backlog."""
         subscriber, retained = self.session.subscriber, self.parts.retained
         is_held_up = self._committer.is_nearly_full or self.connection.ended
-        is_possible = self._limits.retains and not is_held_up
+        is_asking = self.parts.backup_values.holds_backlog
+        is_possible = self._limits.retains and not (is_held_up or is_asking)
         self._has_repairs_left = retained.has_changes and is_possible
         if not (self._has_repairs_left and subscriber.cursor.live):
             return

@@ -3,7 +3,7 @@
 The notes are states (``storage.api.states``), and change with the open batch:
 
     NOTES + name + "/"            what the bridge has yet to do
-    NOTES + name + "/" + number   a changed topic and a checksum, or a deleted topic
+    NOTES + name + "/" + number   a changed topic, or a deleted topic
     NOTES + name + "/remote"      what is known of the remote session
     NOTES + name + "/id" + id     the checksum of the inbound QoS 2 message with this packet id
 
@@ -74,8 +74,17 @@ class RemoteNote(NamedTuple):
     former_names: tuple[str, ...] = ()
 
 
+class _TopicNote(NamedTuple):
+    """What ``BridgeNotes`` has of one topic."""
+
+    topic: bytes
+    checksum: int
+    crossed: int = 0
+    is_of_backup: bool = False
+
+
 _TODO: Final = StateKind[set[Todo]](NOTES, set[Todo])
-_TOPIC: Final = StateKind[tuple[bytes, int]](NOTES, tuple[bytes, int])
+_TOPIC: Final = StateKind[_TopicNote](NOTES, _TopicNote)
 _REMOTE: Final = StateKind[RemoteNote](NOTES, RemoteNote)
 _CONTENT: Final = StateKind[int](NOTES, int)
 
@@ -88,7 +97,7 @@ def checksum_of(payload: bytes) -> int:
 def first_notes(name: str, topics: Mapping[bytes, int]) -> Iterator[PutState]:
     """Return the operations that give a bridge its changed topics, before it has ever run."""
     for number, note in enumerate(topics.items(), 1):
-        yield _TOPIC.put(note, _key(_prefix(name), number))
+        yield _TOPIC.put(_TopicNote(*note), _key(_prefix(name), number))
 
 
 def _prefix(name: str) -> bytes:
@@ -114,6 +123,8 @@ class BridgeNotes:
 
     topics: see ``MirroredRetained``. Change them with ``put`` and ``remove``.
     topic_bytes: their size.
+    crossed: for some of them, the checksum of the last value that has crossed since the change.
+    of_backup: those whose last change is from before a restore.
     deleted: the topics whose deletion has crossed, oldest first. None is among ``topics``.
     remote: change it with ``note_filters`` and ``note_broker``.
     contents: see ``packet_ids``, rule 5. Change them with ``put_content`` and ``remove_content``.
@@ -123,6 +134,8 @@ class BridgeNotes:
     def __init__(self, committer: Committer, name: str) -> None:
         self.topics: dict[bytes, int] = {}
         self.topic_bytes = 0
+        self.crossed: dict[bytes, int] = {}
+        self.of_backup: set[bytes] = set()
         self.deleted: dict[bytes, None] = {}
         self.remote = RemoteNote({})
         self.contents: dict[int, int] = {}
@@ -162,7 +175,7 @@ class BridgeNotes:
             return content is not None
         self._last_number = int.from_bytes(key.removeprefix(self._prefix), "big")
         if (note := _TOPIC.decode(packed)) is not None:
-            self._remember(*note)
+            self._remember(note)
         return note is not None
 
     def take_over(self, former: BridgeNotes) -> None:
@@ -171,8 +184,8 @@ class BridgeNotes:
             self.remove(topic)
         for topic in former.deleted:
             self.put_deleted(topic)
-        for topic, checksum in former.topics.items():
-            self.put(topic, checksum)
+        for topic in former.topics:
+            self._replace(former._note_of(topic))
         names = (*former.remote.former_names, former._name)
         self._note_remote(former.remote._replace(former_names=names))
         self.is_new, self._todo = former.is_new, {*former, Todo.RENAME, Todo.RELEASE_IDS}
@@ -237,23 +250,47 @@ class BridgeNotes:
     def put(self, topic: bytes, checksum: int) -> None:
         """Note a changed topic, unless it is noted."""
         if topic not in self.topics:
-            self._replace(topic, checksum)
+            self._replace(_TopicNote(topic, checksum))
+
+    def put_crossed(self, topic: bytes, checksum: int) -> None:
+        """Change ``crossed``, if a topic is noted."""
+        if topic in self.topics:
+            self.crossed[topic] = checksum
+            self._store(self._note_of(topic))
+
+    def put_of_backup(self, topic: bytes, *, is_of_backup: bool) -> None:
+        """Change ``of_backup``."""
+        if is_of_backup != (topic in self.of_backup):
+            self.of_backup ^= {topic}
+            self._store(self._note_of(topic))
+
+    def _note_of(self, topic: bytes) -> _TopicNote:
+        crossed = self.crossed.get(topic, 0)
+        return _TopicNote(topic, self.topics[topic], crossed, topic in self.of_backup)
 
     def put_deleted(self, topic: bytes) -> None:
         """Note a topic whose deletion has crossed."""
-        self._replace(topic, _DELETED)
+        self._replace(_TopicNote(topic, _DELETED))
         while len(self.deleted) > DELETED_MAX or self._deleted_bytes > DELETED_BYTES_MAX:
             self.remove(next(iter(self.deleted)))
 
-    def _replace(self, topic: bytes, checksum: int) -> None:
-        self.remove(topic)
+    def _replace(self, note: _TopicNote) -> None:
+        self.remove(note.topic)
         self._last_number += 1
-        self._remember(topic, checksum)
-        key = _key(self._prefix, self._last_number)
-        self._committer.submit(_TOPIC.put((topic, checksum), key), lazy=True)
+        self._remember(note)
+        self._store(note)
 
-    def _remember(self, topic: bytes, checksum: int) -> None:
+    def _store(self, note: _TopicNote) -> None:
+        key = _key(self._prefix, self._numbers[note.topic])
+        self._committer.submit(_TOPIC.put(note, key), lazy=True)
+
+    def _remember(self, note: _TopicNote) -> None:
+        topic, checksum = note.topic, note.checksum
         self._numbers[topic] = self._last_number
+        if note.crossed:
+            self.crossed[topic] = note.crossed
+        if note.is_of_backup:
+            self.of_backup.add(topic)
         if checksum == _DELETED:
             self.deleted[topic] = None
             self._deleted_bytes += len(topic)
@@ -266,6 +303,8 @@ class BridgeNotes:
         number = self._numbers.pop(topic, None)
         if number is None:
             return
+        self.crossed.pop(topic, None)
+        self.of_backup.discard(topic)
         if self.topics.pop(topic, None) is None:
             del self.deleted[topic]
             self._deleted_bytes -= len(topic)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from broker_ext.bridges.backup_values import BackupValues
 from broker_ext.bridges.downloads import Downloads
 from broker_ext.bridges.notes import BridgeNotes
 from broker_ext.bridges.packet_ids import StaleIds
@@ -27,6 +28,7 @@ class BridgeParts(NamedTuple):
     notes: BridgeNotes
     retained: MirroredRetained
     remote_values: RemoteValues
+    backup_values: BackupValues
     suspects: Suspects
     stale_ids: StaleIds
     refused: set[int]
@@ -45,6 +47,7 @@ def parts_of(router: Router, options: BridgeOptions) -> BridgeParts:
         notes,
         retained,
         remote_values,
+        BackupValues(topics, notes, retained),
         Suspects(),
         StaleIds(),
         set(),

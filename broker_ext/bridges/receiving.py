@@ -93,6 +93,8 @@ class BridgeReceiver:
         client, qos, packet_id = self._client, packet.qos, packet.packet_id
         self.messages += 1
         self._parts.downloads.completed(packet_id)
+        if self._parts.backup_values.takes(packet):
+            return
         if qos == 2:
             self._check_packet_id(packet)
         topic = self._parts.topics.to_local(packet.topic)

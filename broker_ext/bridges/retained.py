@@ -13,6 +13,9 @@ Rule 3. Only its repair confirms a *contested* topic: the remote broker may have
         behind the ones that are on their way.
 Rule 4. A value is an *own* one, unless it has come from the remote broker and was not sent back.
         It may have come under a former name of the bridge.
+Rule 5. A changed topic of a backup is *superseded* if the remote broker has a value that the backup
+        does not know. Its backlog then crosses without RETAIN, and it is not repaired. If that
+        value turns up in the backlog, it was in flight, and those behind it are the newer ones.
 
 ``remote_values`` decides about inbound values.
 """
@@ -63,6 +66,8 @@ class MirroredRetained:
         self._notes = notes
         self._repaired: set[bytes] = set()
         self._contested: set[bytes] = set()
+        self._superseded: dict[bytes, int] = {}
+        """Each with the checksum of the remote value."""
         self._rejected: set[bytes] = set()
         """Topics whose present value is a dead letter."""
         self._just_sent: tuple[set[bytes], set[bytes]] = set(), set()
@@ -94,6 +99,8 @@ class MirroredRetained:
             elif message.payload and topic in self._notes.deleted:
                 self._notes.remove(topic)
         elif self._store.takes(topic, message.payload, message.properties):
+            self._superseded.pop(topic, None)
+            self._notes.put_of_backup(topic, is_of_backup=False)
             self._change(topic, checksum_of(self.payload_of(topic)))
         else:  # the remote broker may have room for it
             self._confirm(topic)
@@ -117,13 +124,31 @@ class MirroredRetained:
         self._notes.remove(topic)
         self._repaired.discard(topic)
         self._contested.discard(topic)
+        self._superseded.pop(topic, None)
+
+    def compare_with_backup(self, topic: bytes, remote_payload: bytes) -> None:
+        """Apply rule 5 to a remote value."""
+        notes, checksum = self._notes, checksum_of(remote_payload)
+        replaced = notes.topics[topic] if topic in notes.of_backup else UNKNOWN
+        if replaced != UNKNOWN and checksum not in (replaced, notes.crossed.get(topic)):
+            self._superseded[topic] = checksum
+
+    def is_superseded(self, message: Entry) -> bool:
+        """Apply rule 5 to the next outbound message with RETAIN."""
+        remote = self._superseded.get(message.topic)
+        if remote is not None and remote == checksum_of(message.payload):
+            del self._superseded[message.topic]
+        return message.topic in self._superseded
 
     def crossed(self, message: Entry) -> None:
         """Note that the remote broker has a retained message or a deletion."""
         topic, value = message.topic, self.payload_of(message.topic)
+        if topic in self._superseded:
+            return
         if message.payload != value:
             if value or topic in self._notes.deleted:
                 self._change(topic)
+            self._notes.put_crossed(topic, checksum_of(message.payload))
         elif topic not in self._contested:
             self._confirm(topic)
             if not value:
@@ -164,11 +189,14 @@ class MirroredRetained:
 
         on_their_way: the topics of all retained messages that the session has yet to deliver.
         """
-        ended = []
+        ended, superseded = [], []
         for topic in self._notes.topics:
             if not subscriber.window.has_quota:
                 break
             if topic in on_their_way:
+                continue
+            if topic in self._superseded:
+                superseded.append(topic)
                 continue
             if topic in self._repaired or self._topics.to_remote(topic) is None:
                 ended.append(topic)  # the session has given it up, or its pattern is gone
@@ -179,6 +207,8 @@ class MirroredRetained:
             granted = max((s.qos for s in subscriber.subscriptions.match(topic)), default=0)
             qos = max(min(value.qos, granted), 1)
             subscriber.deliver(value._replace(flags=RETAINED), qos, _AS_PUBLISHED)
+        for topic in superseded:
+            self._confirm(topic)
         for topic in ended:
             self._give_up(topic)
 

@@ -169,6 +169,8 @@ class BridgeSender:
     @property
     def is_full(self) -> bool:
         """Whether the session has to keep further messages."""
+        if self._parts.backup_values.holds_backlog:
+            return True
         if self._is_searching:
             return self._queue_bytes >= SEARCH_BYTES_MAX
         return len(self._queue) >= QUEUE_MESSAGES_MAX or self._queue_bytes >= QUEUE_BYTES_MAX
@@ -205,7 +207,8 @@ class BridgeSender:
     def publish(self, entry: Entry, qos: int, packet_id: int, *, dup: bool, retain: bool) -> None:
         """Send a delivery under its remote topic, as soon as the rate limit allows."""
         qos = min(qos, self._limits.qos_max)
-        first = 0x30 | dup << 3 | qos << 1 | (retain and self._limits.retains)
+        retain = retain and self._limits.retains and not self._parts.retained.is_superseded(entry)
+        first = 0x30 | dup << 3 | qos << 1 | retain
         message = _Outbound(next(self._numbers), entry, packet_id, first)
         if not self._encode(message):
             return

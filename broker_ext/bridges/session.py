@@ -124,6 +124,8 @@ class BridgeSession:
             if self.is_restored:
                 for todo in (Todo.DELIVER_FETCH, Todo.FETCH_OWN, Todo.CHECK_OWN):
                     notes.add(todo)
+                for topic in notes.topics:
+                    notes.put_of_backup(topic, is_of_backup=True)
             if consumer.expiry_s is not None and Todo.RENAME not in notes:
                 had = set()  # it was not configured, so changes were not noted
         await retained.offer(options.local_filters().keys() - had)

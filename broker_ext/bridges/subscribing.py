@@ -78,6 +78,8 @@ class RemoteSubscriptions:
         self._just_split: set[bytes] = set()
         self._reported: set[bytes] = set()
         self._lacks_no_local = False
+        self._passing: set[bytes] = set()
+        """The filters of ``ask_for``."""
         notes.note_filters(
             {name: one for name, one in notes.remote.is_split.items() if name in self.wanted}
         )
@@ -134,6 +136,17 @@ class RemoteSubscriptions:
         for part in _parts(len(wanted)):
             self._send(Subscribe(self._free_id(), tuple(wanted[part])))
 
+    def ask_for(self, topics: Iterable[bytes]) -> list[bytes]:
+        """Subscribe with QoS 0 for the values of some topics. Returns the filters to remove."""
+        kept = self._own.keys() | self._covering.keys()
+        names = (topic + b"/#" if topic in kept else topic for topic in topics)
+        filters = [name for name in names if name not in kept]
+        self._passing = set(filters)
+        for part in _parts(len(filters)):
+            asked = tuple(SubscribeFilter(name, 0) for name in filters[part])
+            self._send(Subscribe(self._free_id(), asked))
+        return filters
+
     def unsubscribe(self, filters: Sequence[bytes]) -> None:
         """Remove subscriptions that the remote session may have."""
         for part in _parts(len(filters)):
@@ -165,7 +178,7 @@ class RemoteSubscriptions:
             for asked, granted in zip(request.filters, answer.reasons, strict=True):
                 if granted >= Reason.UNSPECIFIED_ERROR:
                     self._refuse(asked, granted)
-                else:
+                elif asked.filter not in self._passing:
                     self._grant(asked, granted)
             is_pending = any(type(one) is Subscribe for one in self._unanswered.values())
             self.is_complete = self.are_granted and not (self._lacks_no_local or is_pending)

@@ -9,6 +9,7 @@ from broker_ext.bridges.notes import drop_others
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason, Subscribe
 from storage.api.outbox import Reissue
+from storage.maintenance.backup import back_up, restore
 from tests.broker_ext.bridges.steps import (
     IN,
     bridge,
@@ -24,6 +25,7 @@ from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.steps import until
 from tests.gateway.uplink import Uplink
 from tests.programs import free_port
+from tests.storage.harness import OnDisk
 
 
 class Site:
@@ -283,6 +285,47 @@ async def test_only_the_newest_deletions_are_remembered(broker, monkeypatch):
         await retain(broker, c=b"theirs")
         await both.settle()
         assert not bridge(both.edge).parts.notes.deleted
+
+
+@asynccontextmanager
+async def card(hub, path, *patterns):
+    """A gateway whose store is in this directory."""
+    uplink = Uplink(free_port(), hub.port, 0)
+    await uplink.restore()
+    path.mkdir(exist_ok=True)
+    backend = OnDisk("sqlite", path)
+    try:
+        async with gateway(uplink, *patterns, client_id="edge", backend=backend) as edge:
+            both = Site(edge, hub, uplink)
+            await both.settle()
+            yield both
+    finally:
+        uplink.cut()
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+@pytest.mark.parametrize("direction", ["out", "both"])
+async def test_a_restored_backlog_replaces_only_older_values(broker, tmp_path, direction, qos):
+    patterns = [{"pattern": name, "direction": direction, "qos": qos} for name in "abcd"]
+    data, backup = tmp_path / "data", tmp_path / "backup"
+    async with card(broker, data, *patterns) as both:
+        await retain(both.edge, a=b"1", b=b"1", c=b"1")
+        await both.settle()
+        async with both.outage():
+            await retain(both.edge, a=b"2", b=b"", c=b"2", d=b"2")
+            await retain(both.edge, a=b"3", c=b"3")
+            back_up(data / "sqlite", backup, now_ms=both.edge.clock.now_ms())
+        await retain(both.edge, a=b"newer", b=b"newer", c=b"2" if qos else b"1", d=b"")
+        await both.settle()  # for c and d, the hub has what it would have without that backlog
+    restore(backup, data / "sqlite", keep_in=tmp_path / "replaced")
+    async with card(broker, data, *patterns) as both:
+        for _ in range(3):
+            await both.settle()
+        edge, hub = both.values()
+        assert hub == {b"a": b"newer", b"b": b"newer", b"c": b"3", b"d": b"2"}
+        assert edge == (hub if direction == "both" else {b"a": b"3", b"c": b"3", b"d": b"2"})
+        left = broker.core.registry.owners[b"edge"].subscriber.subscriptions
+        assert set(left) == (set(hub) if direction == "both" else set())
 
 
 async def test_a_new_card_gets_the_values_of_the_old_one_and_no_echo(broker):
