@@ -36,14 +36,16 @@ def fit_limit(broker: Broker, count: int, others_bytes: int) -> None:
         broker.retention.compaction.bytes_max = share and max(share, count * share - others_bytes)
 
 
-def log_limit(settings: Settings) -> int:
-    """Return the size of the shared log: ``log_max_bytes``, if the disk of the log has the room.
+def log_directory(settings: Settings) -> Path:
+    """Return the directory of NATS beside that of a shard. A cluster has none."""
+    return Path(settings.data).expanduser().absolute().parent / NATS
 
-    A full log can be trimmed, and a shard given up. NATS on a full disk does neither.
-    """
+
+def log_limit(settings: Settings) -> int:
+    """Return the size of the shared log: ``log_max_bytes``, if the disk of the log has the room."""
     shards = settings.shards
     assert shards is not None
-    directory = Path(settings.data).expanduser().absolute().parent / NATS
+    directory = log_directory(settings)
     try:
         room = shutil.disk_usage(directory).free
     except OSError:  # the log is on other servers

@@ -73,7 +73,7 @@ class AbsentShards:
     async def free_log(self, state: SharedStreamState) -> None:
         """Keep other shards from filling the log for good (periodic). Raises StoreUnavailable."""
         watch, stream = self._watch, self._stream
-        is_filling = state.bytes > state.bytes_max * FILLING_SHARE
+        is_filling = stream.disk.is_filled or state.bytes > state.bytes_max * FILLING_SHARE
         for shard in filter(watch.is_down, self._others):
             if is_filling or shard in watch.given_up:
                 await self._tidy_for(shard)
@@ -81,7 +81,9 @@ class AbsentShards:
         if watch.given_up != self._given_up:
             self._given_up, self._trimmed_s = watch.given_up, now_s + TRIMMED_S
         # a record is refused for its size with the subject and the headers
-        is_full = state.bytes + 2 * stream.record_bytes_max > state.bytes_max
+        is_full = (
+            stream.disk.is_filled or state.bytes + 2 * stream.record_bytes_max > state.bytes_max
+        )
         is_refused = is_full and self._writer.is_stuck and self._writer.refusal
         if not is_refused or now_s <= self._trimmed_s or self._reader.is_stalled:
             return
@@ -103,9 +105,11 @@ class AbsentShards:
         await self._trim_for(shard)
 
     async def _trim_for(self, shard: int) -> None:
-        below = min(self._watch.kept_from(shard), await self._stream.last_of(shard))
+        stream = self._stream
+        below = min(self._watch.kept_from(shard), await stream.last_of(shard))
+        below = await stream.trim_limit(shard, below)
         if below > 1:  # NATS would take a lower number for all records
-            await self._stream.trim(shard, below)
+            await stream.trim(shard, below)
 
     async def _give_up_if_overdue(self, shard: int) -> None:
         watch = self._watch

@@ -7,6 +7,7 @@ Rule 1. After one failed write the server takes no record until it is restarted.
         that as soon as the disk has room.
 Rule 2. The server never starts without room, because it may then fail to open its stream. A file
         keeps that room free, so that the broker starts on a full disk.
+Rule 3. That file also has room for a trim of the log (``log_disk``), which a failed write releases.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from typing import Final
 from broker_ext.shards.children import Child, Launch, Report
 from storage.api.errors import StoreLocked
 from storage.disk.ownership import open_own
+from storage.disk.space import RESERVE_BYTES_MAX
 from storage.log.servers import QUESTION
 from storage.system.files import make_directory, write_file
 
@@ -38,8 +40,9 @@ USER: Final = "shard"
 LOOK_S: Final = 1.0
 ROOM_BYTES: Final = 1 << 20
 """Free space that the server needs to start."""
-RESERVE_BYTES: Final = 4 << 20
-SPARE_BYTES: Final = 32 << 20
+START_BYTES: Final = 4 << 20
+RESERVE_BYTES: Final = START_BYTES + RESERVE_BYTES_MAX
+SPARE_BYTES: Final = 40 << 20
 """Free space from which the reserve is taken again."""
 
 _PASSWORD: Final = "AMQTT_DURABLE_NATS_PASSWORD"  # noqa: S105 - the name of a variable
@@ -155,8 +158,19 @@ class LocalNats:
 
     def _keep_reserve(self) -> None:
         with suppress(OSError):  # the next look tries again
-            if not self._reserve.exists() and shutil.disk_usage(self._directory).free > SPARE_BYTES:
+            is_whole = self._reserve.exists() and self._reserve.stat().st_size >= RESERVE_BYTES
+            if not is_whole and shutil.disk_usage(self._directory).free > SPARE_BYTES:
                 _allocate(self._reserve, RESERVE_BYTES)
+
+    def _finds_room(self) -> bool:
+        """Return whether the server can start again, if need be by rule 3."""
+        if self._has_room():
+            return True
+        with suppress(OSError):  # there is no reserve
+            if self._reserve.stat().st_size > START_BYTES:
+                with os.fdopen(open_own(self._reserve), "wb") as opened:
+                    opened.truncate(START_BYTES)
+        return self._has_room()
 
     async def watch(self, server: Child) -> None:
         """Look after the server, until this is cancelled."""
@@ -165,7 +179,7 @@ class LocalNats:
                 server.note_life()
             if not self._has_failed:
                 await asyncio.to_thread(self._keep_reserve)
-            elif await asyncio.to_thread(self._has_room):
+            elif await asyncio.to_thread(self._finds_room):
                 server.replace("it has failed to write, and its disk has room now")
             await asyncio.sleep(LOOK_S)
 

@@ -37,11 +37,12 @@ from broker_ext.history.resume import Finding, Verdict
 from broker_ext.metrics.shards import SharedLogState
 from broker_ext.shards.ahead import LookAhead
 from broker_ext.shards.bypass import Bypass
-from broker_ext.shards.disk_share import fit_limit, history_bytes, log_limit
+from broker_ext.shards.disk_share import fit_limit, history_bytes, log_directory, log_limit
 from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.giving_up import AbsentShards
 from broker_ext.shards.heartbeats import HEARTBEAT_S, SILENT_S, Phase, ShardHeartbeat, ShardWatch
+from broker_ext.shards.log_disk import LogDisk
 from broker_ext.shards.pacing import CatchUpPace
 from broker_ext.shards.passed_over import GIVEN_UP, RESTORED, record_own_losses
 from broker_ext.shards.position import PositionKeeper, read_position
@@ -83,12 +84,13 @@ log = logging.getLogger("amqtt_durable.shards")
 def _connect(settings: Settings, index: int) -> SharedStream:
     """Raises StoreUnusable."""
     assert settings.shards is not None
+    disk = LogDisk(log_directory(settings), settings.shards.count)
     if (cluster := settings.cluster) is not None:
         name = cluster.log_name.rpartition("-")[0] or cluster.log_name
-        return SharedStream(cluster.servers, login_of(cluster), SharedSubjects(name), index)
+        return SharedStream(cluster.servers, login_of(cluster), SharedSubjects(name), index, disk)
     if not settings.shards.servers:
         raise StoreUnusable(f"shard {index}", "it has no NATS server; `serve` gives it one")
-    return SharedStream(settings.shards.servers, Login(), SharedSubjects("0"), index)
+    return SharedStream(settings.shards.servers, Login(), SharedSubjects("0"), index, disk)
 
 
 async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
@@ -562,6 +564,7 @@ class LogMembership:
         last = self._writer.last or await stream.last_of(self._index)
         below = min(self.watch.kept_from(self._index), last)
         if below > max(self._trimmed_below, 1):
+            below = await stream.trim_limit(self._index, below)
             await self._absent.note_trim(below)
             await stream.trim(self._index, below)
             self._trimmed_below = below

@@ -11,11 +11,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from broker_ext.shards.log_disk import BLOCK_BYTES
 from broker_ext.shards.stream import SharedStreamState
 from broker_ext.shards.writer import SharedLogWriter
 
-BLOCK_BYTES: Final = 8 << 20
-"""The largest block of nats-server."""
 PADDING_BYTES_MAX: Final = 256 << 10
 LOOK_S: Final = 0.1
 

@@ -19,6 +19,7 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.errors import Error
 
+from broker_ext.shards.log_disk import LogDisk
 from broker_ext.shards.subjects import SharedSubjects
 from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.log import requests
@@ -69,11 +70,18 @@ class SharedStream:
     """One shard's connection to the shared log. The constructor raises StoreUnusable.
 
     record_bytes_max: the size of the largest record, after ``prepare``.
+    disk: each ``state`` looks at it.
     """
 
     def __init__(
-        self, servers: Sequence[str], login: Login, subjects: SharedSubjects, index: int
+        self,
+        servers: Sequence[str],
+        login: Login,
+        subjects: SharedSubjects,
+        index: int,
+        disk: LogDisk,
     ) -> None:
+        self.disk = disk
         self.subjects = subjects
         self.record_bytes_max = 0
         self._own_subject = subjects.records_of(index)
@@ -244,6 +252,7 @@ class SharedStream:
         answer = await self._ask(self.subjects.info, {})
         config, state = answer["config"], answer["state"]
         log_id = config.get("metadata", {}).get(_ID, "")
+        self.disk.look(state["bytes"])
         sizes = state["bytes"], config["max_bytes"]
         return SharedStreamState(
             log_id, state["last_seq"], *sizes, _given_up(config), state["first_seq"]
@@ -293,6 +302,14 @@ class SharedStream:
             )
         except StoreUnavailable:
             return []
+
+    async def trim_limit(self, shard: int, below: int) -> int:
+        """Return how far towards a number the disk allows a ``trim``. Raises StoreUnavailable."""
+        if below <= self.disk.trim_max:
+            return below
+        question = {"seq": 1, "next_by_subj": self.subjects.records_of(shard)}
+        answer = await self._ask(self.subjects.get, question)
+        return min(below, int(answer["message"]["seq"]) + self.disk.trim_max) if answer else below
 
     async def trim(self, shard: int, below: int) -> None:
         """Delete a shard's records below a number above 1. Raises StoreUnavailable."""

@@ -22,6 +22,7 @@ from typing import Final
 from nats.aio.msg import Msg
 
 from broker_ext.shards.dates import date_now_ms
+from broker_ext.shards.log_disk import REFUSAL
 from broker_ext.shards.records import Contents, RecordCodec
 from broker_ext.shards.stream import SharedStream
 from storage.api.errors import StoreUnavailable
@@ -108,6 +109,8 @@ class SharedLogWriter:
         self._in_flight: Unwritten | None = None
         self._records: deque[bytes] = deque()
         """The records of ``_in_flight`` that are not read back. The first one is in flight."""
+        self._has_room = False
+        """The disk of the log has taken them. All go then, because fragments pin the log."""
         self._timer: asyncio.Handle | None = None
         self._begun_s = 0.0
         """When the record in flight was first sent."""
@@ -197,6 +200,7 @@ class SharedLogWriter:
         self._in_flight.contents.date_ms = date_now_ms(self._committer)
         self.on_sending(self._in_flight.contents)
         self._records.extend(self._codec.pack(self._in_flight.contents, self._bytes_max))
+        self._has_room = False
         self._begin_record()
 
     def _begin_record(self) -> None:
@@ -205,8 +209,13 @@ class SharedLogWriter:
 
     def _send(self, *, wants_answer: bool = True) -> None:
         self._sent_s = self._loop.time()
-        if self._stream is not None:
-            self._stream.append(self._records[0], self.last, wants_answer=wants_answer)
+        if (stream := self._stream) is None:
+            return
+        self._has_room = self._has_room or stream.disk.takes(sum(map(len, self._records)))
+        if self._has_room:
+            stream.append(self._records[0], self.last, wants_answer=wants_answer)
+        else:
+            self._refusal = REFUSAL
 
     def send_again_if_due(self) -> None:
         """Repeat a record that has not come back (periodic). The log takes it only once."""

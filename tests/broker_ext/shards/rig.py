@@ -117,16 +117,17 @@ class InProcessShard(Broker):
 
 
 class Shards(list):
-    """The shards of one broker."""
+    """The shards of one broker. url: of a server that the caller runs, in place of ``nats``."""
 
     def __init__(
-        self, folder, count, keys=None, log_max_bytes=1 << 26, give_up_after=60, **settings
+        self, folder, count, keys=None, log_max_bytes=1 << 26, give_up_after=60, url="", **settings
     ):
         self.folder = folder
         self.nats = Nats(folder / "nats")
         self._names = numbers()
+        servers = (url or self.nats.url,)
         for index in range(count):
-            options = ShardSettings(count, 0, log_max_bytes, index, (self.nats.url,), give_up_after)
+            options = ShardSettings(count, 0, log_max_bytes, index, servers, give_up_after)
             (folder / str(index)).mkdir()
             backend = OnDisk("sqlite", folder / str(index))
             self.append(InProcessShard(backend, keys, shards=options, **settings))

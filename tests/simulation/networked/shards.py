@@ -18,7 +18,7 @@ from tests.simulation import swarm
 from tests.simulation.deployment import Node
 from tests.simulation.facts import Abandoned, Down, Noted, Restored, Up
 from tests.simulation.machine import Disk
-from tests.simulation.networked import nats, shard_lag, shard_rules
+from tests.simulation.networked import log_disk, nats, shard_lag, shard_rules
 from tests.simulation.networked.servers import Servers, ServersScript, Span, restart_process
 from tests.simulation.plan import Step
 from tests.simulation.script import SENDER
@@ -247,6 +247,8 @@ class Shards(Servers):
         "storage.log.links.NatsConnection": nats.Connection,
         "broker_ext.plugin.plugin.restart_process": restart_process,
         "broker_ext.plugin.listeners.ShardSockets": SimpleNamespace(of=lambda _: None),
+        "broker_ext.shards.log_disk.DiskSpace": SimpleNamespace(of=log_disk.space),
+        "broker_ext.shards.membership.LogDisk": log_disk.WatchedLogDisk,
     }
 
     @classmethod
@@ -264,6 +266,9 @@ class Shards(Servers):
         if "small_log" in plan.features:
             plan.speeds["record_bytes"] = LOG_BYTES // chance.choice([16, 32])
             plan.speeds["give_up_after"] = chance.choice([0, 6, 6])
+            if plan.chance("log disk").random() < 0.4:
+                plan.speeds["log_disk_bytes"] = LOG_BYTES
+                plan.constants["broker_ext.shards.log_disk.MARKER_BYTES"] = LOG_BYTES // 128
         if "large" in plan.features:
             plan.speeds["payload_max"] = 5000
         if "disk_faults" in plan.features and chance.random() < 0.5:

@@ -1,0 +1,54 @@
+"""A shard that pins the log does not let it fill its disk for good."""
+
+import shutil
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from broker_ext.shards import log_disk
+from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
+from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.test_membership import trimmed
+from tests.storage.engine.test_crash_and_disk import ALONE
+
+pytestmark = pytest.mark.promise("P11")
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize(
+    ("scenario", "mounted"),
+    [("log_fills_the_disk_of_the_shards", ""), ("others_fill_the_disk_of_the_log", "nats")],
+)
+def test_the_log_is_trimmed_although_nobody_frees_space(tmp_path, scenario, mounted):
+    disk = tmp_path / mounted
+    disk.mkdir(exist_ok=True)
+    mount = f"mount -t tmpfs -o size=160m tmpfs {disk} && exec"
+    if subprocess.call([*ALONE, f"{mount} true"], stderr=subprocess.DEVNULL):
+        pytest.skip("no file system can be mounted here")
+    program = f"{sys.executable} -m tests.broker_ext.shards.full_log {scenario} {tmp_path} {disk}"
+    subprocess.run([*ALONE, f"{mount} {program}"], check=True, timeout=120)
+
+
+async def test_a_trim_deletes_no_more_records_than_the_disk_has_room_to_mark(tmp_path, monkeypatch):
+    space = SimpleNamespace(total=1 << 30, free=1 << 29)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: space)
+    monkeypatch.setattr(log_disk, "MARKER_BYTES", space.free // 15)
+    async with sharded(tmp_path) as shards:
+        await shards[1].crash()
+        publisher, stream = await shards.connect(0), shards[0].member._stream
+        for _ in range(30):
+            await publisher.deliver(b"t", b"m")
+        ask, purged = stream._ask, []
+
+        async def counted(subject, question):
+            answer = await ask(subject, question)
+            purged.append(answer.get("purged", 0))
+            return answer
+
+        stream._ask = counted
+        last = shards[0].member._writer.last
+        await shards[1].start()
+        await trimmed(shards, 0, last - 1)
+        assert max(purged) == 5

@@ -1,0 +1,26 @@
+"""The disk of the shared log. It has the records of the simulated NATS, and other files."""
+
+from __future__ import annotations
+
+from broker_ext.shards.log_disk import LogDisk
+from storage.disk.space import DiskSpace
+from tests.simulation.loop import CURRENT
+from tests.simulation.machine import DISK_BYTES
+
+
+def space(_directory):
+    """``log_disk_bytes`` of a plan is the size at which the disk leaves the log no more room."""
+    nats = CURRENT.get().machine.nats
+    if not (most := nats.world.plan.speeds.get("log_disk_bytes")):
+        return DiskSpace(DISK_BYTES, DISK_BYTES // 2)
+    used = sum(stream.bytes for stream in nats.streams.values())
+    return DiskSpace(4 * most, max(2 * most - used, most // 2))
+
+
+class WatchedLogDisk(LogDisk):
+    """Tells the world of a refusal, as the server does of its own."""
+
+    def takes(self, size):
+        if not (is_taken := super().takes(size)):
+            CURRENT.get().machine.nats.on_full()
+        return is_taken
