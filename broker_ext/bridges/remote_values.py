@@ -10,8 +10,9 @@ Rule 2. Any other message is routed. But a value that a change has replaced whil
 Rule 3. A message that is skipped for a change may be a new one, so its topic is contested.
 Rule 4. A value that came from the remote broker is deleted if a whole fetch does not bring it. An
         own value is not, because No Local or an ACL may hide it. But after a restore of this store
-        it is, if the fetch brings at least as many own values as it lacks. What only a fetch
-        without No Local brings is an own value, and so is what may be hidden after an import.
+        it is, if No Local hides nothing, and the fetch brings at least as many own topics as it
+        lacks. What only a fetch without No Local brings is an own value, and so is what may be
+        hidden after an import.
 Rule 5. A remote broker without the session may have lost its retained messages. Unless the fetch
         brings a value that is here, too, own values are sent again, and rule 4 does not apply.
 Rule 6. Before MQTT 5 and without ``try_private``, only fetched messages have RETAIN
@@ -314,7 +315,8 @@ class RemoteValues:
                     self._local.offer_value(value)
                 elif self._may_be_from_backup(value):
                     own_gone.append(value)
-        if len(own_gone) <= len(fetch.own_seen | self._own_visible):
+        shows_own = self._fetches_own or self.is_retain_cleared or not fetch.has_no_local
+        if shows_own and len(own_gone) <= len(fetch.own_seen | self._own_visible):
             gone += own_gone
         if is_whole and (fetch.seen or len(gone) <= UNWITNESSED_MAX):
             self._delete(gone)
