@@ -15,7 +15,7 @@ Rule 3. A backlog may be too large for a report. So a subscriber that gives one 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import IntFlag
 from typing import Final, NamedTuple, TypeAlias
 
@@ -91,12 +91,20 @@ class MessagesDeleted(msgspec.Struct, tag=2, array_like=True, frozen=True):
     scope: Scope = Scope.ALL
 
 
+Standing: TypeAlias = tuple[int, tuple[int, ...]]
+"""Where a consumer was when messages ended: its cursor, and those that it had in flight."""
+
+
 class Unresolved(msgspec.Struct, array_like=True, frozen=True):
-    """A ``MessagesDeleted`` whose debts the store has yet to work out (storage.engine.stale)."""
+    """A ``MessagesDeleted`` whose debts the store has yet to work out (storage.engine.stale).
+
+    standings: by id, of the consumers that were online, since these move on.
+    """
 
     messages: Sequence[tuple[Entry, str]]
     scope: Scope
     consumer_ids: Sequence[int]
+    standings: Mapping[int, Standing] = {}
 
 
 class StoredReport(NamedTuple):

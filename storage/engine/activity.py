@@ -49,7 +49,9 @@ def bring_online(
     Returns False if a row was missing. Retention has not waited for the consumer then, so its
     filter states may have a new loss.
     """
-    if history.has_unresolved or history.awaited:
+    if progress.id in history.awaited:
+        DeletionReports(txn, history).follow(progress.id, has_left=True)
+    if history.unresolved:
         DeletionReports(txn, history).resolve(progress.id)
     wake(txn, history, progress.id)
     is_whole = True

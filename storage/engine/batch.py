@@ -160,6 +160,7 @@ def apply(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
             history.append_block(txn, block)
     batch.reports = history.reports = []
     history.effort = 0
+    history.asked_to_end.clear()
     outcomes = _outcomes(txn, history, batch)
     if batch.is_of_older_owner:
         succession.after(txn, history)

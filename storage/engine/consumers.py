@@ -100,6 +100,8 @@ def _online(
     record = _owned(txn, history, op.consumer_id, op.incarnation)
     progress = progress_of(txn, history.journal, record)
     if record.id in history.journal.online:
+        if history.unresolved:
+            DeletionReports(txn, history).resolve(record.id)
         yield record, progress
         return
     bring_online(txn, history, progress, subscriptions_of(txn, record.id))

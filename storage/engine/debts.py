@@ -13,11 +13,13 @@ from storage.api.reports import (
     Debt,
     MessagesDeleted,
     SessionDeleted,
+    Standing,
     StoredReport,
 )
 from storage.engine import states
 from storage.engine.filter_state import needs, start_of
 from storage.engine.history import WriterState
+from storage.engine.journal import Journal
 from storage.engine.records import load, progress_of, subscriptions_by_name, subscriptions_of
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.records import ConsumerRow
@@ -74,9 +76,16 @@ def from_cursor(
 
 
 def debt_of(
-    txn: ReadTxn, history: WriterState, consumer_id: int, filters: Collection[bytes]
+    txn: ReadTxn,
+    journal: Journal,
+    consumer_id: int,
+    filters: Collection[bytes],
+    standing: Standing | None,
 ) -> Debt | None:
-    """Return what a consumer is owed now, None = it gets no receipts. Raises RecordDamaged."""
+    """Return what a consumer is owed, None = it gets no receipts. Raises RecordDamaged.
+
+    standing: None = where it is now.
+    """
     record = load(txn, consumer_id)
     if record is None:
         return None
@@ -84,11 +93,14 @@ def debt_of(
     name = name_of(record, subs)
     if not name:
         return None
-    progress = progress_of(txn, history.journal, record)
-    owed = from_cursor(subs, progress.cursor, filters)
+    if standing is None:
+        progress = progress_of(txn, journal, record)
+        standing = progress.cursor, tuple(progress.unacknowledged())
+    cursor, in_flight = standing
+    owed = from_cursor(subs, cursor, filters)
     if record.client_id.startswith(DROPPED_PREFIX):
         # it is owed nothing behind its last offset, as if it had QoS 0 from there on
         owed = [sub._replace(downgraded_at=record.qos0_after) for sub in owed]
         owed += [sub for sub in subs if not sub.qos]
-        return Debt(name, owed, progress.unacknowledged(), record.login.decode(), record.created_ms)
-    return Debt(name, owed, progress.unacknowledged())
+        return Debt(name, owed, in_flight, record.login.decode(), record.created_ms)
+    return Debt(name, owed, in_flight)

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from storage.api import Entry, Subscription
 from storage.api.errors import RecordDamaged
-from storage.api.reports import AWAITED, Reported
+from storage.api.reports import AWAITED, UNRESOLVED, Reported
 from storage.engine import states
 from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.filter_state import FilterState, FilterStates
@@ -32,7 +32,7 @@ class WriterState:
     """What the writer has in memory. All of it follows from the rows.
 
     lends: retained copies may need payloads of retained ones (storage.engine.retained_copies).
-    has_unresolved: there may be unresolved reports (storage.engine.stale).
+    unresolved: the key of each unresolved report -> its consumers (storage.engine.stale).
     awaited: the consumers that may have awaited reports (storage.engine.stale).
     resting: the online consumers that may have a filter with index entries and without the task
         RELEASE (storage.engine.index).
@@ -48,7 +48,8 @@ class WriterState:
         self.journal = Journal()
         self.pins = Pins()
         self.unindexed = UnindexedBlocks()
-        self.lends = self.has_unresolved = True
+        self.lends = True
+        self.unresolved: dict[bytes, frozenset[int]] = {}
         self.awaited: set[int] = set()
         self.resting: set[int] = set()
         self.with_claims: set[int] = set()
@@ -59,6 +60,8 @@ class WriterState:
         """``Batch.reports`` of the batch that is being applied."""
         self.effort = 0
         """What that batch has spent on counts (storage.engine.backlogs)."""
+        self.asked_to_end: set[int] = set()
+        """The offsets in its ``EndStale`` so far. Each reader of a broadcast submits one."""
         self._before = identity, ends.values()
         self._saved = ends.values()
         self._is_dirty = False
@@ -78,7 +81,9 @@ class WriterState:
         self.pins = Pins(txn)
         self.unindexed = UnindexedBlocks()
         self.lends = any(txn.scan(Space.LENT))
-        self.has_unresolved = True
+        self.unresolved = {
+            key: frozenset(report.consumer_ids) for key, report in states.of_kind(txn, UNRESOLVED)
+        }
         self.awaited = {report.consumer_ids[0] for _, report in states.of_kind(txn, AWAITED)}
         self.resting = set(self.journal.online)
         self.with_claims = {

@@ -8,8 +8,9 @@ Rule 2. A stale message may stay in the history: for ``retain_for``, or because 
 Rule 3. An online consumer ends its deliveries itself, also those whose messages a limit deletes. A
         report of these is *awaited*, until the consumer has ended them, has given them back
         unsent, or is offline.
-Rule 4. One operation looks at DEBTS_MAX offline subscribers. The others stay *unresolved* for later
-        ones. Whatever changes a consumer resolves it first, so each is judged as it was.
+Rule 4. One operation looks at DEBTS_MAX subscribers. The others stay *unresolved* for later ones,
+        an online one with its *standing* from the writer's memory. Whatever else changes of a
+        consumer, it is resolved first. So each is judged as it was.
 
 Such reports are states of the kinds AWAITED and UNRESOLVED. The broker never sees them.
 """
@@ -21,13 +22,22 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from itertools import groupby, islice, takewhile
+from types import MappingProxyType
 from typing import Final
 
 from msgspec.structs import replace
 
 from storage.api import EndStale, Entry
 from storage.api.errors import RecordDamaged
-from storage.api.reports import AWAITED, UNRESOLVED, Debt, MessagesDeleted, Scope, Unresolved
+from storage.api.reports import (
+    AWAITED,
+    UNRESOLVED,
+    Debt,
+    MessagesDeleted,
+    Scope,
+    Standing,
+    Unresolved,
+)
 from storage.engine import states
 from storage.engine.block_ranges import block_range_at
 from storage.engine.debts import debt_of, new_key, receipt_filters, store_report
@@ -39,9 +49,11 @@ from storage.rows.kv import U64, Space, WriteTxn
 from storage.topics.filters import matches
 
 DEBTS_MAX: Final = 256
-"""After so many subscribers, an operation looks at no further offline one: some 10 ms."""
+"""After so many subscribers, an operation looks at no further one: some 10 ms."""
 REPORT_DEBTS_MAX: Final = 64
 """Subscribers in one report. The broker writes a report again after each page of its receipts."""
+UNRESOLVED_MAX: Final = 64
+"""Subscribers in one unresolved report, which is written again when one of them changes."""
 EXPIRING_MAX: Final = 256
 """Blocks whose expired messages one operation ends."""
 
@@ -53,7 +65,8 @@ def end_stale(txn: WriteTxn, history: WriterState, op: EndStale) -> None:
     reports, ends = DeletionReports(txn, history), history.ends
     reasons = dict.fromkeys(op.expired, "expired") | dict.fromkeys(op.superseded, "superseded")
     done = ends.floor
-    for offset in sorted(reasons):
+    for offset in sorted(reasons.keys() - history.asked_to_end):
+        history.asked_to_end.add(offset)
         if done < offset <= ends.head:
             _, done, _, block = block_range_at(txn, ends, offset)
             if block is not None:
@@ -80,7 +93,7 @@ class DeletionReports:
     def __init__(self, txn: WriteTxn, history: WriterState) -> None:
         self._txn = txn
         self._history = history
-        self._debts: dict[int, Debt | None] = {}
+        self._debts: dict[tuple[int, Standing | None], Debt | None] = {}
         self.has_more = False
 
     @property
@@ -105,8 +118,10 @@ class DeletionReports:
 
     def catch_up(self, now_ms: int) -> None:
         """Go on with unresolved reports, and end what has expired."""
-        for key, report in states.of_kind(self._txn, UNRESOLVED):
-            self._resolve(key, report, self._take(report.consumer_ids))
+        for key, consumer_ids in sorted(self._history.unresolved.items()):
+            if not (taken := self._take(sorted(consumer_ids))):
+                break
+            self._resolve(key, taken)
         for consumer_id in sorted(self._history.awaited.difference(self._history.journal.online)):
             self.follow(consumer_id)  # a repair or a split has taken it offline
         ends, tasks = self._history.ends, CompactionTask.END.scan(self._txn)
@@ -166,18 +181,38 @@ class DeletionReports:
         if not messages:
             return
         online, offline = self._candidates([entry for entry, _ in messages], scope)
-        taken, certain = self._take(offline), []
+        offsets = frozenset(entry.offset for entry, _ in messages)
+        by_awaited: dict[frozenset[int], list[int]] = defaultdict(list)
         for consumer_id in online:
-            awaited, others = _split(messages, self._left_to(consumer_id, scope))
+            by_awaited[offsets & self._left_to(consumer_id, scope)].append(consumer_id)
+        by_awaited[frozenset()] += offline
+        for left, consumer_ids in by_awaited.items():
+            awaited, others = _split(messages, left)
             if awaited:
-                self._report(others, scope, [consumer_id])
-                key = new_key(self._txn, self._history, AWAITED.prefix + U64.pack(consumer_id))
-                states.put(self._txn, AWAITED.put(Unresolved(awaited, scope, [consumer_id]), key))
-                self._history.awaited.add(consumer_id)
-            else:
-                certain.append(consumer_id)
-        self._report(messages, scope, [*certain, *taken])
-        self._put(b"", Unresolved(messages, scope, offline[len(taken) :]))
+                self._await(awaited, scope, consumer_ids)
+            if others:
+                taken = self._take(consumer_ids)
+                self._report(others, scope, taken)
+                self._put_off(others, scope, consumer_ids[len(taken) :])
+
+    def _await(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
+        """Leave some messages to these consumers (rule 3)."""
+        for consumer_id in consumer_ids:
+            key = new_key(self._txn, self._history, AWAITED.prefix + U64.pack(consumer_id))
+            states.put(self._txn, AWAITED.put(Unresolved(messages, scope, [consumer_id]), key))
+        self._history.awaited.update(consumer_ids)
+
+    def _put_off(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
+        """Leave these consumers unresolved (rule 4)."""
+        online, offsets = self._history.journal.online, {entry.offset for entry, _ in messages}
+        for begin in range(0, len(consumer_ids), UNRESOLVED_MAX):
+            some = consumer_ids[begin : begin + UNRESOLVED_MAX]
+            standings = {
+                one.id: (one.cursor, tuple(at for at in one.unacknowledged() if at in offsets))
+                for one in filter(None, map(online.get, some))
+            }
+            key = new_key(self._txn, self._history, UNRESOLVED.prefix)
+            self._put(key, Unresolved(messages, scope, some, standings))
 
     def _take(self, consumer_ids: Sequence[int]) -> Sequence[int]:
         """Return the first of some consumers, as many as this operation may look at (rule 4)."""
@@ -231,11 +266,18 @@ class DeletionReports:
         sent_through = 0 if Scope.IN_FLIGHT in scope else progress.position()
         return {offset for offset in progress.unacknowledged() if offset > sent_through}
 
-    def _report(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
-        """Store the reports of some messages for these consumers, as they are now."""
+    def _report(
+        self,
+        messages: _Messages,
+        scope: Scope,
+        consumer_ids: Sequence[int],
+        standings: Mapping[int, Standing] = MappingProxyType({}),
+    ) -> None:
+        """Store the reports of some messages for these consumers: as they are now, if they have no
+        standing."""
         if not messages:
             return
-        debts = list(filter(None, map(self._debt, consumer_ids)))
+        debts = list(filter(None, (self._debt(one, standings.get(one)) for one in consumer_ids)))
         match = self._history.filter_states.match
         for begin in range(0, len(debts), REPORT_DEBTS_MAX):
             some = debts[begin : begin + REPORT_DEBTS_MAX]
@@ -249,27 +291,20 @@ class DeletionReports:
             if theirs:
                 store_report(self._txn, self._history, MessagesDeleted(theirs, some, scope))
 
-    def _debt(self, consumer_id: int) -> Debt | None:
-        if consumer_id not in self._debts:
-            self._debts[consumer_id] = None
+    def _debt(self, consumer_id: int, standing: Standing | None) -> Debt | None:
+        if (key := (consumer_id, standing)) not in self._debts:
+            self._debts[key] = None
             with suppress(RecordDamaged):  # its CONNECT is refused, and check reports it
-                debt = debt_of(self._txn, self._history, consumer_id, self._filters)
-                self._debts[consumer_id] = debt
-        return self._debts[consumer_id]
+                journal = self._history.journal
+                self._debts[key] = debt_of(self._txn, journal, consumer_id, self._filters, standing)
+        return self._debts[key]
 
     # ---------------------------------------------------------------------- unresolved reports
 
     def resolve(self, consumer_id: int) -> None:
-        """Report all that has ended for a consumer whose owner changes (rules 3 and 4)."""
-        if consumer_id in self._history.awaited:
-            self.follow(consumer_id, has_left=True)
-        if not self._history.has_unresolved:
-            return
-        unresolved = list(states.of_kind(self._txn, UNRESOLVED))
-        self._history.has_unresolved = bool(unresolved)
-        for key, report in unresolved:
-            if consumer_id in report.consumer_ids:
-                self._resolve(key, report, [consumer_id])
+        """Report all that is unresolved for a consumer, before it changes (rule 4)."""
+        for key in sorted(k for k, ids in self._history.unresolved.items() if consumer_id in ids):
+            self._resolve(key, [consumer_id])
 
     def follow(self, consumer_id: int, *, has_left: bool = False) -> None:
         """Report the awaited messages that are not left to their consumer any more (rule 3)."""
@@ -285,21 +320,20 @@ class DeletionReports:
             if others:
                 states.put(self._txn, AWAITED.put(replace(report, messages=awaited), key))
 
-    def _resolve(self, key: bytes, report: Unresolved, consumer_ids: Sequence[int]) -> None:
-        if consumer_ids:
-            self._report(report.messages, report.scope, consumer_ids)
-            resolved = set(consumer_ids)
-            left = [one for one in report.consumer_ids if one not in resolved]
-            self._put(key, Unresolved(report.messages, report.scope, left))
+    def _resolve(self, key: bytes, consumer_ids: Sequence[int]) -> None:
+        resolved, report = set(consumer_ids), UNRESOLVED.decode(states.read(self._txn, key))
+        del self._history.unresolved[key]
+        if report is None:
+            return  # it is damaged, and check reports it
+        self._report(report.messages, report.scope, consumer_ids, report.standings)
+        if left := [one for one in report.consumer_ids if one not in resolved]:
+            self._put(key, replace(report, consumer_ids=left))
+        else:
+            states.drop(self._txn, key)
 
     def _put(self, key: bytes, report: Unresolved) -> None:
-        """Store an unresolved report, or delete one without subscribers. key: b"" = it is new."""
-        if report.consumer_ids:
-            key = key or new_key(self._txn, self._history, UNRESOLVED.prefix)
-            states.put(self._txn, UNRESOLVED.put(report, key))
-            self._history.has_unresolved = True
-        elif key:
-            states.drop(self._txn, key)
+        states.put(self._txn, UNRESOLVED.put(report, key))
+        self._history.unresolved[key] = frozenset(report.consumer_ids)
 
 
 def _split(messages: _Messages, offsets: Container[int]) -> tuple[_Messages, _Messages]:

@@ -91,3 +91,4 @@ def after(txn: WriteTxn, history: WriterState) -> None:
             states.drop(txn, made.key)
     for key, _ in (*states.of_kind(txn, UNRESOLVED), *states.of_kind(txn, AWAITED)):
         states.drop(txn, key)
+    history.unresolved.clear()

@@ -191,6 +191,7 @@ CONSTANTS = {
     "storage.engine.stale.DEBTS_MAX": [1, 2],
     "storage.engine.stale.EXPIRING_MAX": [1, 2],
     "storage.engine.stale.REPORT_DEBTS_MAX": [1, 2],
+    "storage.engine.stale.UNRESOLVED_MAX": [64, 1, 2],
     "storage.rows.blocks.BLOCK_ENTRIES_MAX": [2, 5],
 }
 """Constants of the broker, and the small values that they may have instead."""

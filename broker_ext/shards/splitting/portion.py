@@ -25,8 +25,17 @@ from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
 from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client
 from storage.api.outbox import SESSIONS
-from storage.api.reports import AWAITED, REPORTING, REPORTS, UNRESOLVED, SessionDeleted
+from storage.api.reports import (
+    AWAITED,
+    REPORTING,
+    REPORTS,
+    UNRESOLVED,
+    MessagesDeleted,
+    SessionDeleted,
+    Unresolved,
+)
 from storage.engine import losses, marks, states
+from storage.engine.debts import debt_of, receipt_filters
 from storage.engine.filter_state import FilterLoss, FilterState, needs, start_of
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.records import progress_of, rows_of, subscriptions_of
@@ -179,12 +188,32 @@ class Portion:
                 one: name for one, name in changes.items() if name is None or self._is_here(name)
             }
             self._builder.state(JOURNAL.put(own, key))
+        for key, report in states.of_kind(self._source, UNRESOLVED):
+            self._unresolved(key, report)
         for key, raw in self._source.scan(Space.STATE):
             if self._takes_state(key):
                 self._builder.row(Space.STATE, key, raw)
 
+    def _unresolved(self, key: bytes, report: Unresolved) -> None:
+        """Each shard resolves its own consumers. But a group follows other messages from now on,
+        so its heir gets the report as the source would have made it."""
+        source, filters = self._source, receipt_filters(self._source)
+        heirs = {group.record.id: group.heir for group in self._groups}
+        inherited = (one for one in report.consumer_ids if heirs.get(one) == self._index)
+        found = (
+            debt_of(source, self._journal, one, filters, report.standings.get(one))
+            for one in inherited
+        )
+        if debts := list(filter(None, found)):
+            resolved = MessagesDeleted(report.messages, debts, report.scope)
+            number = key.removeprefix(UNRESOLVED.prefix)
+            self._builder.state(REPORTS.put(resolved, REPORTS.prefix + number))
+        if others := [one for one in report.consumer_ids if one not in heirs]:
+            left = Unresolved(report.messages, report.scope, others, report.standings)
+            self._builder.state(UNRESOLVED.put(left, key))
+
     def _takes_state(self, key: bytes) -> bool:
-        if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS)):
+        if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED)):
             return False
         if LOST.has(key):
             return True
@@ -192,7 +221,7 @@ class Portion:
         if isinstance(report, SessionDeleted):
             return self._is_here(report.client_id)
         # each resolves these for its own consumers
-        return UNRESOLVED.has(key) or AWAITED.has(key) or self._is_here(key)
+        return AWAITED.has(key) or self._is_here(key)
 
     def _outbox(self) -> None:
         """A dead letter of a session or a group goes where it can be reissued."""
@@ -264,7 +293,6 @@ class Portion:
         wanted = group.uncopied
         if wanted is None:
             return
-        unresolved = self._unresolved_for(group.record.id)
         for block in self._blocks():
             if block.last <= wanted.from_offset:
                 continue
@@ -274,8 +302,7 @@ class Portion:
                 if matches(wanted.filter, topic)
                 for at in positions
                 if block.offsets[at] > wanted.from_offset and block.is_promised(at)
-                if block.offsets[at] in unresolved
-                or not is_ended(self._source, self._ends, block.offsets[at])
+                if not is_ended(self._source, self._ends, block.offsets[at])
             ]
             numbered = enumerate(block.entries(sorted(owed)), self.head + 1)
             copies = [group.private_copy(entry, offset) for offset, entry in numbered]
@@ -283,9 +310,3 @@ class Portion:
                 raw, taken = encode_block(copies, 0, block.stored_ms)
                 self._builder.append_block(raw)
                 del copies[:taken]
-
-    def _unresolved_for(self, consumer_id: int) -> set[int]:
-        """Return the offsets of the messages that have ended, and lack a consumer's receipt yet."""
-        reports = (report for _, report in states.of_kind(self._source, UNRESOLVED))
-        own = (report for report in reports if consumer_id in report.consumer_ids)
-        return {entry.offset for report in own for entry, _ in report.messages}

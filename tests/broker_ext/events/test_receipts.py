@@ -420,6 +420,32 @@ async def test_subscribers_that_change_while_a_broadcast_is_ended_have_one_recei
     assert sorted(await receipts(broker)) == [(name, b"1", "expired") for name in "1234"]
 
 
+async def test_online_subscribers_that_move_on_while_a_broadcast_is_ended_have_one_receipt(
+    broker, monkeypatch
+):
+    monkeypatch.setattr(stale, "DEBTS_MAX", 1)
+    devices = [
+        await broker.subscriber(name, b"cmd/all", b"other", version=5, properties=ONE_AT_A_TIME)
+        for name in numbers(5)
+    ]
+    await send(broker, b"other", b"blocks")
+    blocking = [await device.next(Publish) for device in devices]
+    await send(broker, b"cmd/all", b"1", expiry=5)
+    await settled(broker)
+    broker.clock.advance(ms=6000)
+    await broker.core.committer.apply(EndStale([broker.core.router.last_logged([b"cmd/all"])]))
+    assert await receipts(broker) == [("0", b"1", "expired")]
+    for device, packet in zip(devices, blocking, strict=True):
+        device.send(Puback(packet.packet_id))
+        await device.quiet()
+    await devices[1].unsubscribe(b"cmd/all")
+    await devices[2].cut()
+    await broker.core.forget(b"3")
+    await broker.crash_and_restart()
+    await compact(broker, 0)
+    assert sorted(await receipts(broker)) == [(name, b"1", "expired") for name in "1234"]
+
+
 @with_options(max_age_s=100)
 async def test_max_age_has_receipts_for_what_it_deletes_and_for_the_rest(broker):
     device = await broker.subscriber(b"dev", b"cmd/dev")
