@@ -97,6 +97,14 @@ MUTATIONS = {
     "cursor-passes-what-has-no-room": Mutation(
         source(Cursor, "fall_behind", "entry.offset - 1", "entry.offset"), "lost"
     ),
+    "kill-drops-unsent-qos-0": Mutation(
+        source(Subscriber, "take", "announce_qos0(entry.offset)", "announce_qos0(MAX_OFFSET)"),
+        "lost",
+        "kills,qos0",
+    ),
+    "live-qos-0-is-not-announced": Mutation(
+        replaced(Subscriber, "_announce_live_qos0", lambda _: None), "twice", "kills,qos0"
+    ),
     "cursor-stays-when-unsent-go-back": Mutation(
         source(Subscriber, "rewind", "if offset is not None:", "if False:"), "lost"
     ),
