@@ -7,14 +7,14 @@ others leave. When the histories together are too large, those above their equal
 from __future__ import annotations
 
 import shutil
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
 from broker_ext.config.shards import LOG_BYTES_MIN
-from broker_ext.shards.directory import LOG, NATS
+from broker_ext.shards.directory import NATS
+from broker_ext.shards.log_disk import file_bytes
 
 LOG_PARTS: Final = 4
 """A log that its disk is too small for gets one part in so many. Half is for the histories, and the
@@ -50,8 +50,7 @@ def log_limit(settings: Settings) -> int:
         room = shutil.disk_usage(directory).free
     except OSError:  # the log is on other servers
         return shards.log_max_bytes
-    with suppress(OSError):  # NATS has just deleted a file
-        room += sum(file.stat().st_size for file in (directory / LOG).rglob("*.blk"))
+    room += file_bytes(directory)
     if room >= shards.log_max_bytes:
         return shards.log_max_bytes
     least = max(shards.count * settings.max_packet_bytes, LOG_BYTES_MIN)

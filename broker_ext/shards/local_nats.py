@@ -7,7 +7,7 @@ Rule 1. After one failed write the server takes no record until it is restarted.
         that as soon as the disk has room.
 Rule 2. The server never starts without room, because it may then fail to open its stream. A file
         keeps that room free, so that the broker starts on a full disk.
-Rule 3. That file also has room for a trim of the log (``log_disk``), which a failed write releases.
+Rule 3. That file also has room to trim a large log (``log_disk``). A failed write releases that.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from string import Template
 from typing import Final
 
 from broker_ext.shards.children import Child, Launch, Report
+from broker_ext.shards.log_disk import LARGE_BYTES, file_bytes
 from storage.api.errors import StoreLocked
 from storage.disk.ownership import open_own
 from storage.disk.space import RESERVE_BYTES_MAX
@@ -167,7 +168,8 @@ class LocalNats:
         if self._has_room():
             return True
         with suppress(OSError):  # there is no reserve
-            if self._reserve.stat().st_size > START_BYTES:
+            is_large = file_bytes(self._directory) > LARGE_BYTES
+            if is_large and self._reserve.stat().st_size > START_BYTES:
                 with os.fdopen(open_own(self._reserve), "wb") as opened:
                     opened.truncate(START_BYTES)
         return self._has_room()

@@ -12,9 +12,11 @@ Rule 3. NATS writes a marker for each deleted record, and frees a file only when
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from broker_ext.shards.directory import LOG
 from storage.disk.space import DiskSpace, reserve_bytes
 
 BLOCK_BYTES: Final = 8 << 20
@@ -25,6 +27,15 @@ CATCH_UP_BYTES: Final = 4 * BLOCK_BYTES
 """What a shard may store before the log frees anything behind it. A small disk has an eighth."""
 MARKER_BYTES: Final = 32
 REFUSAL: Final = "its disk is nearly full"
+
+
+def file_bytes(directory: Path) -> int:
+    """Return the size of the files with records in the directory of NATS."""
+    size = 0
+    with suppress(OSError):  # NATS has just deleted one
+        for file in (directory / LOG).rglob("*.blk"):
+            size += file.stat().st_size
+    return size
 
 
 class LogDisk:
