@@ -15,9 +15,9 @@ from broker_ext.metrics.counters import DropReason, Metrics
 from storage.api import LogState, Prune, Pruned
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, Committer, Pace
 
-PRUNE_BLOCKS_MAX: Final = 256
+PRUNE_BLOCKS_MAX: Final = 128
 PRUNE_TOPICS_MIN: Final = 2048
-"""Blocks and topics that one commit compacts: some 10 ms. Under load it takes twice as many topics
+"""Blocks and topics that one commit compacts: some 5 ms. Under load it takes twice as many topics
 as messages have arrived since the last one, so that it catches up."""
 PAUSE_S: Final = 0.01
 """The longest pause between two such commits."""

@@ -226,7 +226,8 @@ class Removal:
     ) -> None:
         """Delete all other entries of a sound block."""
         staying = set(kept)
-        unmark(self._txn, block, staying)
+        if block.first <= self._ends.ended:
+            unmark(self._txn, block, staying)
         if block_range.first <= self._visited_through:
             self._forget(block, staying, matches)
         self._take_out(block_range, block.count - len(staying))
