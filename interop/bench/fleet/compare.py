@@ -29,6 +29,7 @@ _TITLES: Final = {
     "p50_ms": "median latency, ms",
     "p90_ms": "90th percentile, ms",
     "p99_ms": "99th percentile, ms",
+    "late": f"live messages that took over {outage.LATE_S * 1e3:g} ms",
     "compacted_cpu_us": "CPU a delivery with the compaction afterwards, µs",
     "start_s": "start of the broker, s",
     "connected_s": "until all are connected, s",

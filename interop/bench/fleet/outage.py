@@ -26,6 +26,8 @@ IDLE_SHARE: Final = 0.03
 """Compaction is over when the broker has used less than this share of a core for so long."""
 LIVE_PER_S: Final = 25
 """Messages between two clients that are online all the time."""
+LATE_S: Final = 0.02
+"""Slower ones are counted. Unlike a percentile, the count does not favour a return that lasts."""
 
 
 def measure(kind: Kind, devices: int) -> dict[str, float]:
@@ -133,6 +135,7 @@ def _return_at_once(broker: Broker, fleet: Fleet, devices: int) -> dict[str, flo
         "memory_mb": memory_bytes / 1e6,
         "p50_ms": statistics.median(live_s) * 1e3,
         "p90_ms": statistics.quantiles(live_s, n=10, method="inclusive")[-1] * 1e3,
+        "late": sum(latency_s > LATE_S for latency_s in live_s),
     }
 
 
