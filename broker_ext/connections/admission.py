@@ -5,18 +5,23 @@ their number is limited, and the others wait before any work is done for them.
 
 Rule 1. CONNECTs begin in the order of their arrival.
 Rule 2. Slow ones hold nobody up: while others wait, a CONNECT counts for COUNTED_S at most. So a
-        slow plugin, takeover or disk limits the rate to no less than UNDER_WAY_MAX in that time.
+        slow plugin or login limits the rate to no less than UNDER_WAY_MAX in that time.
+Rule 3. That time stands still while AT_STORE_MAX wait for the store. Else a long commit would make
+        the next one longer still. A store that hangs holds nobody up for more than HANGING_S (P11).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from typing import Final, Protocol
 
 UNDER_WAY_MAX: Final = 64
 """Some 15 ms of work. Fewer would share their commit too little."""
 COUNTED_S: Final = 0.025
+AT_STORE_MAX: Final = 192
+HANGING_S: Final = 2.0
 
 
 class Applicant(Protocol):
@@ -28,9 +33,15 @@ class Applicant(Protocol):
 
 
 class ConnectQueue:
-    """The CONNECTs of a broker that are under way, or wait to begin."""
+    """The CONNECTs of a broker that are under way, or wait to begin.
 
-    def __init__(self) -> None:
+    at_store: returns how many CONNECTs wait for the store.
+    """
+
+    def __init__(self, at_store: Callable[[], int]) -> None:
+        self._at_store = at_store
+        self._crowded_s = 0.0
+        """How long so many have waited for the store (rule 3)."""
         self._under_way: set[Applicant] = set()
         self._waiting: deque[Applicant] = deque()
         self._timer: asyncio.TimerHandle | None = None
@@ -56,5 +67,7 @@ class ConnectQueue:
 
     def _pass_slow_ones(self) -> None:
         self._timer = None
-        self._under_way.clear()
+        self._crowded_s = self._crowded_s + COUNTED_S if self._at_store() >= AT_STORE_MAX else 0.0
+        if not 0 < self._crowded_s < HANGING_S:
+            self._under_way.clear()
         self._admit()

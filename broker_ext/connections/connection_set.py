@@ -78,7 +78,7 @@ class ConnectionSet:
         self.loop = asyncio.get_running_loop()
         self.connections: set[Connection] = set()
         self.unauthenticated = UnauthenticatedConnections()
-        self.connects = ConnectQueue()
+        self.connects = ConnectQueue(lambda: registry.acquiring)
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
         self.counted = Publishers(clock.now_ms())
         self.names = TopicNames()

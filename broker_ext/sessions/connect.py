@@ -116,6 +116,8 @@ class Registry:
         self.wills = wills
         self.stopping = False
         """The broker stops, and accepts no CONNECT."""
+        self.acquiring = 0
+        """How many CONNECTs wait for the commit of their ``Acquire``."""
         self.owners: dict[bytes, Session] = {}
         self.rate_limit = RateLimit(self.settings.max_connects_per_second)
         self._arrivals = count()
@@ -471,17 +473,22 @@ class Registry:
         how: further fields of ``Acquire``.
         """
         now_ms = self.committer.clock.now_ms()
-        outcome = await acquire(
-            self.router,
-            request.packet.client_id,
-            request.incarnation,
-            request.user,
-            expiry_s=request.expiry_s,
-            version=request.connection.version,
-            login=request.login,
-            why=finding.cause(now_ms) if finding else Cause("forgotten", 0, "clean-start", now_ms),
-            **how,
-        )
+        why = finding.cause(now_ms) if finding else Cause("forgotten", 0, "clean-start", now_ms)
+        self.acquiring += 1
+        try:
+            outcome = await acquire(
+                self.router,
+                request.packet.client_id,
+                request.incarnation,
+                request.user,
+                expiry_s=request.expiry_s,
+                version=request.connection.version,
+                login=request.login,
+                why=why,
+                **how,
+            )
+        finally:
+            self.acquiring -= 1
         self.losses.deleted(outcome.lost)
         return outcome
 

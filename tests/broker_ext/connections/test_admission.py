@@ -17,9 +17,9 @@ def few_places(monkeypatch):
     monkeypatch.setattr(admission, "COUNTED_S", 3600)
 
 
-async def arrive(broker, client_ids):
-    """Send CONNECTs that hang in their authentication, one after the other."""
-    broker.authenticating = asyncio.Event()
+async def arrive(broker, client_ids, *, hang=True):
+    """Send CONNECTs one after the other. hang: in their authentication."""
+    broker.authenticating = asyncio.Event() if hang else None
     clients = []
     for client_id in client_ids:
         clients.append(client := await broker.dial())
@@ -62,3 +62,18 @@ async def test_a_client_that_leaves_while_it_waits_passes_on_its_place(broker):
     broker.authenticating.set()
     await last.next(Connack)
     assert list(broker.core.registry.owners) == IDS[-1:]
+
+
+async def test_a_long_commit_gathers_few_connects_until_it_counts_as_hanging(broker, monkeypatch):
+    monkeypatch.setattr(admission, "COUNTED_S", 0.001)
+    monkeypatch.setattr(admission, "AT_STORE_MAX", UNDER_WAY_MAX)
+    monkeypatch.setattr(admission, "HANGING_S", 3600)
+    commit = broker.store.hang_submit()
+    clients = await arrive(broker, IDS, hang=False)
+    await asyncio.sleep(10 * admission.COUNTED_S)
+    assert begun(broker) == UNDER_WAY_MAX
+    monkeypatch.setattr(admission, "HANGING_S", 0.005)
+    await broker.connect(b"transient", clean=True)
+    commit.release()
+    for client in clients:
+        await client.next(Connack)
