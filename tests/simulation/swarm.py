@@ -149,6 +149,7 @@ IRRELEVANT = {
 
 CONSTANTS = {
     "broker_ext.broker.EXPIRE_MAX": [1, 2],
+    "broker_ext.connections.admission.AT_STORE_MAX": [1, 3],
     "broker_ext.connections.admission.UNDER_WAY_MAX": [1, 2],
     "broker_ext.connections.channel.WRITE_HIGH_BYTES": [100, 1000],
     "broker_ext.delivery.ledger.ROW_MAX": [1, 3],
