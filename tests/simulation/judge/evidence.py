@@ -20,6 +20,8 @@ from tests.simulation.judge.spans import Spans
 from tests.simulation.judge.timeline import QUIET_S, Timeline, first_free, matches
 
 FAILED = 0x80
+SLACK_S = 0.05
+"""A link may end at the broker so much earlier than at its client."""
 NO_PROPERTIES = Properties(())
 
 
@@ -88,6 +90,12 @@ class Link:
     @property
     def is_accepted(self):
         return self.accepted < inf
+
+    @property
+    def watched(self):
+        """Up to here its client would have noticed its end: not if it was deaf until then."""
+        deaf = (begin for begin, end in self.spans("deaf") if end + SLACK_S > self.left)
+        return min(deaf, default=self.left)
 
     def spans(self, *paces):
         ends = [*(pace.at for pace in self.paces[1:]), inf]
@@ -557,8 +565,18 @@ class Evidence:
         link, by = arrival.link, self.time.by(arrival.completed)
         if self.time.is_slow:
             return self._committed_behind(link, arrival.completed)
-        was_read = by < link.left or link.how == "closed"
+        was_read = by < link.watched or self._has_ended_first(link)
         return by if was_read and not self.time.has_trouble(arrival.completed, by) else inf
+
+    def _has_ended_first(self, link):
+        """Whether a client has closed a link that the broker had no cause to end at that moment."""
+        is_kicked = any(
+            one.since < link.left + SLACK_S and one.at > link.left - SLACK_S
+            and link.client in (one.arguments.get("client_id"), one.arguments.get("user"))
+            for one in self.answers
+        )  # fmt: skip
+        is_closed = link.how == "closed" and link.watched == link.left
+        return is_closed and not (is_kicked or link.has_token)
 
     def _committed_behind(self, link, at):
         """A PINGRESP proves that a packet was read. Commits keep their order."""

@@ -8,11 +8,10 @@ from typing import NamedTuple
 from tests.simulation.facts import Abandoned
 from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import OVERHEAD_BYTES, Backlogs
+from tests.simulation.judge.evidence import SLACK_S
 from tests.simulation.judge.spans import Spans
 
 HISTORY_LIMITS = frozenset({"max_messages", "max_bytes", "max_age"})
-SLACK_S = 0.05
-"""A link may end at the broker so much earlier than at its client."""
 PACKET_OVERHEAD_BYTES = 40
 
 

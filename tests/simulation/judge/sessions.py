@@ -106,7 +106,7 @@ def _is_new_and_stored(fates, told, link):
 def _has_read_connack(evidence, link):
     answered = min((one.answered for one in link.arrivals), default=inf)
     by = evidence.time.by(answered)
-    return by < link.left and not evidence.time.has_trouble(answered, by)
+    return by < link.watched and not evidence.time.has_trouble(answered, by)
 
 
 def _publisher_reports(evidence, told, until):

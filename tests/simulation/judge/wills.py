@@ -55,6 +55,7 @@ def _not_published(evidence, link):
     elif (
         _has_said_goodbye(link)
         and link.how == "closed"
+        and link.watched == link.left
         and not is_ended_first
         and not time.has_trouble(link.opened, time.by(link.left))
     ):
