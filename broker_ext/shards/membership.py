@@ -44,7 +44,12 @@ from broker_ext.shards.giving_up import AbsentShards
 from broker_ext.shards.heartbeats import HEARTBEAT_S, SILENT_S, Phase, ShardHeartbeat, ShardWatch
 from broker_ext.shards.log_disk import LogDisk
 from broker_ext.shards.pacing import CatchUpPace
-from broker_ext.shards.passed_over import GIVEN_UP, RESTORED, record_own_losses
+from broker_ext.shards.passed_over import (
+    GIVEN_UP,
+    RESTORED,
+    record_own_losses,
+    tell_receipts_missing,
+)
 from broker_ext.shards.position import PositionKeeper, read_position
 from broker_ext.shards.reader import LogGap, SharedLogReader
 from broker_ext.shards.receipt_room import ReceiptRoom
@@ -229,6 +234,9 @@ class LogMembership:
             await self._read_to_end()
         except LogGap as gap:
             await self._rejoin(gap)
+        else:
+            if self._is_restored:  # the log has its messages, but not its later subscriptions
+                tell_receipts_missing(self._broker, self._index, RESTORED)
         self._generation = self._broker.opened.log.generation
         self._reader.may_use_reserve = bool(self._not_joined())
         self._tasks.spawn(self._read())
@@ -377,9 +385,11 @@ class LogMembership:
         """Raises StoreError."""
         table = self._effects.table
         table.replace(seats)
-        if position.joined >> self._index & 1:  # else the log has had nothing for it
-            reason = GIVEN_UP if self._was_given_up else RESTORED
+        reason = GIVEN_UP if self._was_given_up else RESTORED
+        if position.joined >> self._index & 1:
             await record_own_losses(self._broker, table.groups_of(self._index), reason)
+        else:  # this log has had nothing for it, but an earlier one may
+            tell_receipts_missing(self._broker, self._index, reason)
         self._seek(position)
         self._effects.own_through = 0
         self._effects.polls.passed_over(position.at)

@@ -484,7 +484,10 @@ MUTATIONS = {
         replaced(Shard, "is_behind", value=False), "will-over-newer", "retained,wills", "shards"
     ),
     "shard-that-fills-the-log-is-not-given-up": Mutation(
-        replaced(AbsentShards, "_give_up_last", _nothing), "log-stays-full", "small_log", "shards"
+        replaced(AbsentShards, "_give_up_if_overdue", _nothing),
+        "log-stays-full",
+        "small_log",
+        "shards",
     ),
     "shards-do-not-ask-for-subscribers": Mutation(
         replaced(Polls, "ask", lambda *_: None), "no-receipt", "receipts", "shards"

@@ -2,9 +2,11 @@
 
 import json
 import shutil
+from unittest.mock import AsyncMock
 
 import pytest
 
+from broker_ext.shards.stream import SharedStream
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, patient  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until
 from tests.broker_ext.shards.test_membership import trimmed
@@ -63,6 +65,18 @@ async def test_so_has_a_group_whose_member_has_left_a_stalled_shard(disk, shards
     await until(lambda: shards[0].member.watch.is_down(1))
     await shards[0].shard.give_up(1)
     await assert_recorded(shards, backend, "shard-given-up")
+
+
+@pytest.mark.usefixtures("patient")
+async def test_a_restored_shard_that_finds_its_records_has_a_gap_too(shards, monkeypatch):
+    monkeypatch.setattr(SharedStream, "trim", AsyncMock())
+    backend = await shards.subscriber(0, b"$events/gap/#")
+    await shards[1].stop()
+    shards[1].backend.back_up()
+    shards[1].backend.restore()
+    await shards[1].start()
+    (gap,) = map(json.loads, await backend.payloads(1))
+    assert (gap["reason"], gap["shard"]) == ("shard-restored", 1)
 
 
 @pytest.mark.usefixtures("patient")

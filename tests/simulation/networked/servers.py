@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from tests.simulation import seams, swarm
 from tests.simulation.deployment import START_AGAIN_S, Deployment
-from tests.simulation.facts import Asked, Denied, Noted, Trouble
+from tests.simulation.facts import Answering, Asked, Denied, Trouble
 from tests.simulation.loop import CURRENT
 from tests.simulation.machine import Disk
 from tests.simulation.networked import nats
@@ -73,6 +73,7 @@ class Servers(Deployment):
 
     stand_ins: what else is replaced while such a world runs, by its full name.
     options: those of all brokers, without their sections ``shards`` and ``cluster``.
+    doomed: the brokers that are killed after some further commits.
     spans: the faults so far. To the judge each is a ``Trouble``.
     """
 
@@ -83,6 +84,7 @@ class Servers(Deployment):
         self.nodes = []
         self.options = world.plan.options
         self.spans = []
+        self.doomed = set()
         self.nats = nats.Server(world)
         self.facts = world.facts
         self._starts = {}
@@ -157,6 +159,7 @@ class Servers(Deployment):
         self.begin(node, f"is {how}")
 
     def kill_node(self, node):
+        self.doomed.discard(node)
         node.machine.after_commit = lambda: None
         self.ends(node, "killed")
         node.kill()
@@ -217,6 +220,7 @@ class Servers(Deployment):
         if self.world.is_healed:
             return
         if commits:
+            self.doomed.add(one)
             later = self.world.loop.later
             one.machine.after_commit = lambda: later(0, self.kill, node, down_s, commits - 1)
         elif one.is_alive:
@@ -292,6 +296,6 @@ class Servers(Deployment):
                 node.reload()
 
     def webhook(self, answer):
-        self.facts.add(Noted, f"the webhook's answer is now: {answer}")
+        self.facts.add(Answering, answer)
         for node in self.nodes:
             node.endpoint.answer = answer

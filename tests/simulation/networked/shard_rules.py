@@ -13,7 +13,6 @@ from tests.simulation.judge.fates import Fates
 from tests.simulation.judge.manual import cite
 from tests.simulation.machine import Disk
 from tests.simulation.networked import shard_lag
-from tests.simulation.script import WATCHER
 
 START_S = 5.0
 """A shard that can start serves within this."""
@@ -40,7 +39,7 @@ def findings(shards, evidence):
     yield from _served(shards, evidence)
     yield from _present_after_giving_up(shards, evidence)
     yield from _losses_of_groups(shards, evidence, fates)
-    yield from _receipts_beside_gaps(evidence, fates)
+    yield from _receipts_beside_gaps(shards, evidence, fates)
     yield from _full_log(shards, evidence)
     yield from _wills_over_newer_messages(shards, evidence)
     for subscription in evidence.subscriptions if evidence.time.restores else ():
@@ -138,7 +137,7 @@ def _losses_of_groups(shards, evidence, fates):
                 yield Finding("unlisted-loss", text, link.accepted, member.group)
 
 
-def _receipts_beside_gaps(evidence, fates):
+def _receipts_beside_gaps(shards, evidence, fates):
     """The ``gap`` of a shard stands only for the receipts of that shard's clients."""
     watcher = events.watcher(evidence, fates, "$events/#")
     gaps = [one.fields for one in evidence.events if one.fields["event"] == "gap"]
@@ -146,10 +145,12 @@ def _receipts_beside_gaps(evidence, fates):
     if watcher is None or not of_shards or evidence.time.ended == inf:
         return
     excused = {one["client_id"] for one in gaps if "shard" not in one and "topic" not in one}
-    for one in of_shards:
+    for one in of_shards if shards.given_up else ():  # else all were restored, without a loss
         homes = ((name, crc32(name.encode()) % one["shards"]) for name in evidence.links)
         excused |= {name for name, home in homes if home == one["shard"]}
     read = [one for one in evidence.events if one.reader == watcher.client]
+    if all(evidence.time.values("events")) and None not in excused:
+        yield from events._presence(evidence, watcher, read)
     for finding in events._Receipts(evidence, fates, watcher, read, excused).findings():
         is_polled = not finding.client and finding.message.publisher in excused
         if finding.rule == "no-receipt" and not is_polled:
@@ -245,7 +246,11 @@ def _may_be_listed(shards, consumer):
     names = (row["client_id"] for row in shards.losses if row["reason"].startswith("shard-"))
     is_listed = any(name == consumer or (consumer == SINK and "hook" in name) for name in names)
     disks = [one for one in shards.given_up if one.what == DISK_LOST]
-    return is_listed or len(disks + shards.restored) > 1  # the second may have taken the record
+    return is_listed or any(
+        one is not later and one.begin < later.end
+        for one in (*shards.given_up, *shards.restored)
+        for later in (*disks, *shards.restored)
+    )
 
 
 def _passed_over(shards, evidence, message, until):
@@ -281,11 +286,6 @@ def excuse(shards, finding, evidence):
     is_again = rule in ("twice", "receipt-twice")
     if is_again and any(message.sent < at < finding.at for at in shards.all_restored):
         return manual.AGAIN_AFTER_RESTORE
-    if rule == "no-receipt" and any(_is_first_disk(shards, one) for one in shards.given_up):
-        is_told = any(link.resume.startswith("409") for link in evidence.links[WATCHER])
-        is_gone = not finding.client or shards.home(finding.client) is shards.nodes[0]
-        if shards.all_restored and is_told and is_gone:
-            return manual.UNCHECKED
     if "'shard-unknown'" in finding.text and _passed_over(shards, evidence, message, finding.at):
         return UNKNOWN
     if rule == "lost":

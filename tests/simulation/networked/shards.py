@@ -285,7 +285,7 @@ class Shards(Servers):
         self._is_serving = False
         self._counts = []
         self._has_room = None
-        self._doomed = set()
+        self._asked_for = set()
         self.nats.on_full, self.nats.on_update = self._log_is_full, self._note_marks
         self.data.mkdir()
         self._lay_out(self.options["shards"])
@@ -320,8 +320,8 @@ class Shards(Servers):
         """Note the shards that are given up now, by the operator or by another shard."""
         before = {one.where: one for one in self.given_up if one.end == inf}
         for node in (one for one in marked if one not in before):
-            how = "given up" if node in self._doomed else shard_rules.BY_A_SHARD
-            self._doomed.discard(node)
+            how = "given up" if node in self._asked_for else shard_rules.BY_A_SHARD
+            self._asked_for.discard(node)
             self.world.reached[how] += 1
             self.facts.add(Noted, f"{node.address[0]} is {how}")
             self.given_up.append(Span(node, how, self.facts[-1].at))
@@ -367,7 +367,7 @@ class Shards(Servers):
     @property
     def _is_calm(self):
         since_s = self.world.loop.time() - shard_rules.START_S
-        return all(one.end < since_s for one in self.spans)
+        return not self.doomed and all(one.end < since_s for one in self.spans)
 
     def serves(self, node):
         super().serves(node)
@@ -376,9 +376,10 @@ class Shards(Servers):
             self.facts.add(Up, self.options)
 
     def _stop_serving(self):
-        if self._is_serving:
-            self._is_serving = False
-            self.facts.add(Down, "stopped")
+        if not self._is_serving:  # some shards may have served with these options
+            self.facts.add(Up, self.options)
+        self._is_serving = False
+        self.facts.add(Down, "stopped")
 
     def inspect(self):
         super().inspect()
@@ -450,7 +451,7 @@ class Shards(Servers):
         one = self.node_of(node)
         asked = next((other for other in self.nodes if other is not one and other.is_up), None)
         if asked is not None:
-            self._doomed.add(one)
+            self._asked_for.add(one)
             asked.ask("shard_give_up", {"shard": self.nodes.index(one)}, lambda *_: None)
 
     def lose_disk(self, node):
