@@ -94,6 +94,12 @@ class Restored(NamedTuple):
     made: float
 
 
+class Copied(NamedTuple):
+    """The store is replaced by a backup that has everything. Sessions resume unchecked."""
+
+    at: float
+
+
 class Abandoned(NamedTuple):
     """The sessions of some clients may have been reset since a time, with the store that had them.
 

@@ -15,7 +15,7 @@ from math import inf
 from typing import NamedTuple
 
 from broker_ext.wire import Properties, Property
-from tests.simulation.facts import Asked, Closed, Got, Pace, Posted, Sent
+from tests.simulation.facts import Asked, Closed, Copied, Got, Pace, Posted, Sent
 from tests.simulation.judge.spans import Spans
 from tests.simulation.judge.timeline import QUIET_S, Timeline, first_free, matches
 
@@ -355,7 +355,8 @@ class Evidence:
             message.expiry_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf)
             message.has_correlation = given.get(Property.CORRELATION_DATA) == key.encode()
         else:
-            was_restored = self.time.restores_in(message.sent, at)
+            was_copied = any(one.at > message.sent for one in self.of(Copied))
+            was_restored = was_copied or self.time.restores_in(message.sent, at)
             if packet.qos == 1 or not link.is_present or was_restored:
                 message.copies += 1
                 message.routed = inf  # a client may have died between a PUBACK and its own note

@@ -6,6 +6,7 @@ from math import inf
 from zlib import crc32
 
 from broker_ext.wire import Connack, Reason
+from tests.simulation.facts import Copied
 from tests.simulation.judge import events, manual, wills
 from tests.simulation.judge.backlogs import SINK
 from tests.simulation.judge.evidence import Finding
@@ -271,8 +272,8 @@ def _lost_with_shard(shards, finding, evidence):
         begins = (one.begin for one in spans if _is_at_home(shards, one, consumer))
         since = min(begins, default=inf)
         is_told = any(
-            one.opened > at > since and (one.version < 5 or one.resume.startswith("409"))
-            for at in shards.all_restored
+            one.opened > copied.at > since and (one.version < 5 or one.resume.startswith("409"))
+            for copied in evidence.of(Copied)
             for one in links
         )
         return manual.UNCHECKED if is_told else None
@@ -283,9 +284,6 @@ def _lost_with_shard(shards, finding, evidence):
 
 def excuse(shards, finding, evidence):
     rule, message = finding.rule, finding.message
-    is_again = rule in ("twice", "receipt-twice")
-    if is_again and any(message.sent < at < finding.at for at in shards.all_restored):
-        return manual.AGAIN_AFTER_RESTORE
     if "'shard-unknown'" in finding.text and _passed_over(shards, evidence, message, finding.at):
         return UNKNOWN
     if rule == "lost":

@@ -16,7 +16,7 @@ from broker_ext.cli import app
 from broker_ext.shards.directory import prepare_layout
 from tests.simulation import swarm
 from tests.simulation.deployment import Node
-from tests.simulation.facts import Abandoned, Down, Noted, Restored, Up
+from tests.simulation.facts import Abandoned, Copied, Down, Noted, Restored, Up
 from tests.simulation.machine import Disk
 from tests.simulation.networked import log_disk, nats, shard_lag, shard_rules
 from tests.simulation.networked.servers import Servers, ServersScript, Span, restart_process
@@ -225,7 +225,6 @@ class Shards(Servers):
 
     given_up: the spans for which a shard was given up, and the moments at which its disk died.
     restored: the spans from the backup of a shard to its restore.
-    all_restored: when a backup of the ended broker was restored.
     joint_starts: when the shards began a start in which they may need each other.
     losses: the recorded ones of all shards, at the end.
     nodes: before a split there may be only one, which is no shard.
@@ -279,7 +278,7 @@ class Shards(Servers):
     def __init__(self, world):
         super().__init__(world)
         self.data = world.directory / "data"
-        self.refusals, self.given_up, self.restored, self.all_restored = [], [], [], []
+        self.refusals, self.given_up, self.restored = [], [], []
         self.losses, self.joint_starts = [], []
         self._backups = {}
         self._is_serving = False
@@ -531,7 +530,7 @@ class Shards(Servers):
         if backup.exists():
             self._restore(backup, self.data)
             self.world.reached["all restored"] += 1
-            self.all_restored.append(self.facts.tick())
+            self.facts.add(Copied)
             self.joint_starts.append(self.facts.tick())
             self.nats.load(log.read_text() if log.exists() else "[]")
             if not has_log:
