@@ -25,7 +25,7 @@ from typing import Final
 from broker_ext.delivery.ledger import RECEIVING, SETTLED, InFlightMessage, Ledger
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.wire import MalformedPacket, ProtocolError
-from storage.api import RECEIVED, RETAINED_COPY, SENT, UNSENT, Entry, Snapshot
+from storage.api import AT_MOST_ONCE, RECEIVED, RETAINED_COPY, SENT, UNSENT, Entry, Snapshot
 
 PACKET_IDS: Final = 65_535
 AHEAD_BYTES_MAX: Final = 1 << 20
@@ -88,6 +88,8 @@ class Window:
     ledger: stores the session's own deliveries. None = the session is transient.
     inflights: all deliveries with QoS >= 1, by packet id.
     sent: how many of them are sent and not settled.
+    dropped: how many own deliveries have ended unsent, and are not committed as ended yet. They
+        say nothing of the client's pace.
     ready: the send queue. It has the session's own deliveries of any QoS in order, due or not.
     parked: see ``park``.
     unsent_bytes: the size of all queued deliveries.
@@ -98,6 +100,7 @@ class Window:
         "_last_claimed",
         "_unsent_qos0",
         "ahead",
+        "dropped",
         "inflights",
         "ledger",
         "limit",
@@ -119,7 +122,7 @@ class Window:
         self.ready: deque[InFlightMessage] = deque()
         self.parked: list[InFlightMessage] = []
         self.qos0_bytes = 0
-        self.sent = 0
+        self.sent = self.dropped = 0
         self.unsent_bytes = 0
         self.next_packet_id = 1
         self._last_claimed: InFlightMessage | None = None
@@ -318,6 +321,8 @@ class Window:
     def discard(self, inflight: InFlightMessage) -> None:
         """End a delivery of any QoS without an acknowledgement."""
         if inflight.qos:
+            is_sent = inflight.state & AT_MOST_ONCE and not inflight.dup
+            self.dropped += inflight.owner is self.ledger and not is_sent
             self.settle(inflight.packet_id)
             return
         size = qos0_bytes(inflight)

@@ -9,6 +9,8 @@ Rule 1. The caller ends the delivery in the same turn of the loop, so its receip
 Rule 2. A delivery forgets its message when it is sent, and keeps what its receipt needs.
 Rule 3. An acknowledgement of a delivery whose message is not read yet is ignored. The message is
         sent again in a moment, as if the acknowledgement had come a little later.
+Rule 4. A stale message without receipts is counted by each reader that passes over it, once. If
+        none has, compaction counts it for all. The store may not know yet how far a reader is.
 """
 
 from __future__ import annotations
@@ -43,6 +45,8 @@ class Fates:
         self.receipts = receipts
         self.drops: OrderedDict[tuple[bytes, int], str] = OrderedDict()
         self.forgotten: dict[str, int] = {}
+        self._passed: OrderedDict[int, None] = OrderedDict()
+        """The offsets of the stale messages that readers have last passed over."""
 
     def has_receipt(self, entry: Entry) -> bool:
         """Whether a message gets receipts."""
@@ -114,6 +118,20 @@ class Fates:
         """Note a drop whose receipt is not made here, if it has one."""
         self._metrics.drop(reason)
         self.remember(name, offset, reason.name.lower())
+
+    def passed_stale(self, name: bytes, offset: int, reason: DropReason) -> None:
+        """Note that a reader passes over a stale message, perhaps not for the first time."""
+        if (name, offset) not in self.drops and (b"", offset) not in self.drops:
+            self.passed_over(name, offset, reason)
+            self._passed[offset] = None
+            if len(self._passed) > DROPS_MAX:
+                self._passed.popitem(last=False)
+
+    def deleted_stale(self, offset: int, reason: DropReason) -> None:
+        """Note that compaction has deleted a stale message which was queued (rule 4)."""
+        if offset not in self._passed:
+            self._metrics.drop(reason)
+        self.remember(b"", offset, reason.name.lower())
 
     def remember(self, name: bytes, offset: int, reason: str) -> None:
         """Keep a drop for ``trace``. name: b"" = all who had the message queued."""

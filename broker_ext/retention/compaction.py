@@ -151,8 +151,6 @@ class Compaction:
     def _count(self, outcome: Pruned) -> None:
         metrics = self._metrics
         metrics.pruned_blocks += outcome.blocks
-        metrics.drop(DropReason.EXPIRED, outcome.expired)
-        metrics.drop(DropReason.SUPERSEDED, outcome.superseded)
         metrics.drop(DropReason.RETENTION, outcome.forced)
         if outcome.expired or outcome.superseded:  # a reader would count them again
             self._committer.deletions.note_some(self._committer.head)

@@ -17,7 +17,7 @@ from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.history.losses import Losses
-from broker_ext.metrics.counters import Metrics
+from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.history_limit import HistoryLimit
@@ -91,9 +91,10 @@ class Retention:
     def _note_drops(self, outcome: Pruned) -> None:
         for lost in outcome.lost:
             self._losses.forced(lost)
-        for reason, offsets in zip(("expired", "superseded"), outcome.stale, strict=True):
+        reasons = DropReason.EXPIRED, DropReason.SUPERSEDED
+        for reason, offsets in zip(reasons, outcome.stale, strict=True):
             for offset in offsets:
-                self._consumers.reports.fates.remember(b"", offset, reason)
+                self._consumers.reports.fates.deleted_stale(offset, reason)
 
     def _note_lagging(self) -> None:
         self._recount_s = self._committer.clock.monotonic() + RECOUNT_S

@@ -303,9 +303,11 @@ class Subscriber:
             self.sender.pubrel(inflight.packet_id)
         if changes.qos0:
             self.sender.expedite(changes.qos0)
-        if changes.ended and (self.window.ahead or not self.cursor.live):
+        dropped = min(self.window.dropped, changes.ended)
+        self.window.dropped -= dropped
+        if changes.ended > dropped and (self.window.ahead or not self.cursor.live):
             self._pace = self._pace or ClaimPace(self.window, self._claim_again)
-            self._pace.settled(changes.ended)
+            self._pace.settled(changes.ended - dropped)
         if changes.rows or changes.qos0 or not self.cursor.live:
             self.send_more()
 
@@ -361,7 +363,7 @@ class Subscriber:
         """Make a reader for the session's subscriptions, without those of groups."""
         own = (s for s in self.subscriptions.values() if not is_shared(s.filter))
         client = self.client
-        on_passed = partial(client.fates.passed_over, client.id)
+        on_passed = partial(client.fates.passed_stale, client.id)
         stale = StaleMessages(client.router, on_passed)
         return Reader(client.committer, own, client_id=client.id, router=client.router, stale=stale)
 

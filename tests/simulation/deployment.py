@@ -278,7 +278,8 @@ class Single(Deployment):
         self._facts = world.facts
         self._backup = None
         self._timers = []
-        self._restores = False
+        self._restores = self._is_booting = False
+        self._clock_sets = 0
         self._has_logins = "password_file" in world.plan.options.get("access", ())
         self.admit()
 
@@ -290,6 +291,7 @@ class Single(Deployment):
         node.start(self._is_serving, lambda: self._start_after(START_AGAIN_S))
 
     def _is_serving(self):
+        self._is_booting = False
         self._facts.add(Up, self.node.options)
 
     def _start_after(self, seconds):
@@ -312,10 +314,10 @@ class Single(Deployment):
         if not (self._has_logins and token_s):
             return PASSWORD if self._has_logins else None
         machine, loop = self.node.machine, self.world.loop
-        expires_s, wrong_by_s = int(machine.wall_s() + token_s), machine.wrong_by_s
+        expires_s, clock_sets = int(machine.wall_s() + token_s), self._clock_sets
 
         def note():
-            if machine.wrong_by_s == wrong_by_s:  # else the broker may notice much later
+            if self._clock_sets == clock_sets:  # else the broker may notice much later
                 self._facts.add(TokenExpired, link.number)
 
         loop.later(expires_s - machine.wall_s(), note)
@@ -377,6 +379,7 @@ class Single(Deployment):
             self._facts.add(Down, "killed")
             node.kill()
             if reboots and not node.machine.wrong_by_s:
+                self._is_booting = True
                 node.machine.reboot()
             self._start_after(down_s)
 
@@ -405,8 +408,11 @@ class Single(Deployment):
             machine.set_disk(disk)
 
     def set_clock(self, by_s):
-        self._facts.add(Noted, f"the wall clock is set by {by_s} s")
-        self.node.machine.wrong_by_s += by_s
+        """Not between a reboot and the start: the broker could not tell that from an outage."""
+        if not self._is_booting:
+            self._facts.add(Noted, f"the wall clock is set by {by_s} s")
+            self._clock_sets += 1
+            self.node.machine.wrong_by_s += by_s
 
     def deny(self, rules):
         """Rewrite the ACL and reload it. rules: pairs of a client and a topic filter."""

@@ -291,7 +291,10 @@ MUTATIONS = {
     ),
     # ---------------------------------------------------------------------------------- accounts
     "reader-counts-what-compaction-has-counted": Mutation(
-        source(Compaction, "_count", "if outcome.expired or outcome.superseded:", "if False:"),
+        together(
+            source(Compaction, "_count", "if outcome.expired or outcome.superseded:", "if False:"),
+            replaced(Fates, "passed_stale", Fates.passed_over),
+        ),
         "wrong-counter",
         "expiry",
     ),

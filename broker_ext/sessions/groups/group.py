@@ -546,7 +546,7 @@ class Group:
             self.cursor.go_back(self.cursor.at)
 
     def reader(self) -> Reader:
-        on_passed = partial(self.fates.passed_over, self.name)
+        on_passed = partial(self.fates.passed_stale, self.name)
         stale = StaleMessages(self.router, on_passed)
         return Reader(self.committer, [self.subscription], router=self.router, stale=stale)
 

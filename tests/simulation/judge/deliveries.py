@@ -327,8 +327,7 @@ def _expired_in_flight(evidence, link):
     evidence.grants(manual.IN_FLIGHT_EXPIRED)
     earlier = evidence.links_in(link.client, min(one.sent for one in unseen), link.opened - 1e-8)
     window = max((one.window for one in earlier), default=0)
-    # the broker claims ahead for a client that is acknowledging
-    is_silent = not any(a.answered < inf for one in earlier for a in one.arrivals)
+    is_silent = all(one.is_silent for one in earlier)
     is_shared = any(one.group for one in evidence.subscriptions if one.client == link.client)
     if len(unseen) > window and is_silent and not is_shared:
         text = f"{link} got {len(unseen)} expired messages, of which {window} can have been sent"

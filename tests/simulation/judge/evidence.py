@@ -92,6 +92,14 @@ class Link:
         return self.accepted < inf
 
     @property
+    def is_silent(self):
+        """Whether its client has ended no delivery. For one that has, the broker claims ahead."""
+        return not any(
+            one.answered < inf or (one.message and one.message.qos and not one.packet.qos)
+            for one in self.arrivals
+        )
+
+    @property
     def watched(self):
         """Up to here its client would have noticed its end: not if it was deaf until then."""
         deaf = (begin for begin, end in self.spans("deaf") if end + SLACK_S > self.left)

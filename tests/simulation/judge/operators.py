@@ -67,7 +67,7 @@ def _wrong_row(evidence, fates, answer, row):
     if not len(least) <= row["waits"] <= most:
         yield f"is owed {row['waits']} messages; it is {len(least)} to {most}"
     window = max((link.window for link in evidence.links[client]), default=0)
-    is_silent = not any(a.answered < inf for link in evidence.links[client] for a in link.arrivals)
+    is_silent = all(link.is_silent for link in evidence.links[client])
     if row.get("under_way_count", 0) > window and is_silent:
         yield f"has {row['under_way_count']} messages in flight, with a window of {window}"
 
