@@ -24,6 +24,7 @@ from storage.api import GROUP, SINK_PREFIX, LogState, LostBacklog
 from storage.api.errors import RecordDamaged
 
 RECENT_MAX: Final = 20
+DELETED_GROUP: Final = b"$share/(deleted)"
 
 
 class Usage(NamedTuple):
@@ -193,7 +194,7 @@ def group_names(broker: Broker) -> dict[bytes, bytes]:
 def display_name(broker: Broker, client_id: bytes) -> str:
     """A client id, or the name of the sink, bridge or shared subscription with this stored id."""
     if client_id.startswith(GROUP):
-        return text_of(group_names(broker).get(client_id, b"$share/(deleted)"))
+        return text_of(group_names(broker).get(client_id, DELETED_GROUP))
     return text_of(client_id.removeprefix(SINK_PREFIX).removeprefix(BRIDGE_PREFIX))
 
 

@@ -7,19 +7,23 @@ from the store. Times are milliseconds since the epoch. A payload is shown only 
 from __future__ import annotations
 
 import base64
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, Protocol
 
 from broker_ext.admin import answers
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.bridges import bridge_queues
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.losses import DELETED_GROUP
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private import plain_topic
-from storage.api import SINK_PREFIX, Store
-from storage.api.errors import MessageDamaged, ReissueRefused
+from storage.api import GROUP, SINK_PREFIX, Store
+from storage.api.errors import MessageDamaged, RecordDamaged, ReissueRefused
 from storage.api.outbox import (
     FOREVER_MS,
+    SESSIONS,
     Backlog,
     Drop,
     Message,
@@ -27,6 +31,7 @@ from storage.api.outbox import (
     Reissue,
 )
 from storage.commit.committer import Committer
+from storage.topics.filters import is_shared
 
 PURGE_MAX: Final = 200
 """The most messages that one request deletes, so that other commits do not wait long."""
@@ -92,7 +97,7 @@ async def outbox_dead_letters(
     page = await source.store.outbox.dead_letters(name_of(queue), _after(after), limit)
     last = page[-1] if len(page) == limit else None
     return {
-        "dead_letters": [_message_row(message) for message in page],
+        "dead_letters": await _message_rows(source.store, page),
         "next": f"{last.ended_ms}-{last.id}" if last is not None else "",
     }
 
@@ -107,7 +112,7 @@ async def outbox_show(
         raise OperationRefused(410, f"message {message_id} is damaged") from None
     if message is None:
         raise OperationRefused(404, f"there is no message {message_id}")
-    row = _message_row(message)
+    (row,) = await _message_rows(source.store, [message])
     if payload and message.message is not None:
         row["payload"] = base64.b64encode(message.message.payload).decode()
     return row
@@ -177,6 +182,25 @@ async def outbox_audit(
         for record in page
     ]
     return {"records": records, "next": page[-1].number if len(page) == limit else 0}
+
+
+async def _message_rows(store: Store, messages: Sequence[Message]) -> list[answers.OutboxMessage]:
+    """Describe messages. Those of a group are stored under the random name of its record."""
+    rows = [_message_row(message) for message in messages]
+    names: dict[bytes, str] = {}
+    for message, row in zip(messages, rows, strict=True):
+        if message.queue == SESSIONS and (group := message.destination).startswith(GROUP):
+            row["destination"] = names[group] = names.get(group) or await _group_name(store, group)
+    return rows
+
+
+async def _group_name(store: Store, client_id: bytes) -> str:
+    with suppress(RecordDamaged):  # check reports it
+        snapshot = await store.snapshot(client_id)
+        for subscription in snapshot.subscriptions if snapshot else ():
+            if is_shared(subscription.filter):
+                return text_of(subscription.filter)
+    return text_of(DELETED_GROUP)
 
 
 def _message_row(message: Message) -> answers.OutboxMessage:

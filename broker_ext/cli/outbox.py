@@ -28,11 +28,8 @@ Columns: TypeAlias = Mapping[str, Callable[[dict[str, Any]], str]]
 
 def _client(client_id: str) -> str:
     # not at the top: the commands must start, to say that another `storage` hides ours
-    from storage.api import GROUP  # noqa: PLC0415
     from storage.api.reports import BRIDGE  # noqa: PLC0415
 
-    if client_id.startswith(GROUP.decode()):
-        return "a shared subscription"  # the name of its record is random
     name = client_id.removeprefix(BRIDGE.decode())
     return (readable(client_id) or "-") if name == client_id else f"bridge {readable(name)}"
 

@@ -132,6 +132,26 @@ async def test_a_session_s_dead_letter_is_shown_and_reissued(backend: Backend) -
         assert told["queue"] == "$sessions"
 
 
+async def test_a_group_s_dead_letter_names_the_shared_subscription() -> None:
+    async def destinations() -> list[str]:
+        await broker.core.committer.drain()
+        page = await ask(broker, "outbox_dead_letters", queue="$sessions")
+        shown = await ask(broker, "outbox_show", message_id=page["dead_letters"][0]["id"])
+        return [one["destination"] for one in (*page["dead_letters"], shown)]
+
+    async with running(max_delivery_attempts=1) as broker:
+        worker = await broker.subscriber(b"worker", b"$share/g/a")
+        await publish(broker, b"poison", topic=b"a")
+        await worker.publishes(1, ack=False)
+        await worker.cut()
+        await (await broker.connect(b"worker")).quiet()
+        await broker.turns(lambda: broker.core.metrics.undeliverable)
+        assert await destinations() == ["$share/g/a"] * 2
+        await broker.connect(b"worker", clean=True)
+        await broker.turns(lambda: not broker.core.groups.groups)
+        assert await destinations() == ["$share/(deleted)"] * 2
+
+
 async def test_a_purge_deletes_what_is_old_enough_of_one_sink_or_all(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
