@@ -367,7 +367,7 @@ class Script:
         self.add(who, "subscribe", filters=[[self.topic, 1]])
         self.add(who, "disconnect", 0.1)
         self.wait(2.1)
-        for qos in (1, 0, chance.choice([0, 1, 2]), 0):
+        for qos in (chance.choice([0, 1]), 1, 0, chance.choice([0, 1, 2]), 0):
             self.add(
                 SENDER, "publish", 0.01, topic=self.topic, qos=qos, count=chance.choice([1, 4])
             )

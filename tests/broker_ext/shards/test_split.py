@@ -16,6 +16,7 @@ from storage.api import GROUP, Position, Prune
 from storage.api.errors import StoreUnusable
 from storage.api.outbox import SESSIONS, Trim
 from storage.disk.space import HISTORY_BYTES_MIN, DiskSpace
+from storage.engine import stale
 from storage.rows.checksum import with_crc
 from storage.rows.kv import Space
 from storage.rows.meta import Applied
@@ -283,6 +284,23 @@ async def test_what_is_still_to_be_published_comes_once_from_the_home_of_its_cli
         assert (Property.USER_PROPERTY, (b"resume", b"410 deleted")) in (
             device.connack.properties.pairs
         )
+
+
+async def test_a_group_that_has_passed_an_expired_message_gets_its_receipt(old, new, monkeypatch):
+    home = home_of(b"backend", 2)
+    with monkeypatch.context() as patched:
+        patched.setattr(stale, "DEBTS_MAX", 0)  # so the split finds it unresolved
+        async with running(Files("sqlite", old), **OPTIONS) as broker:
+            await listen(broker)
+            await broker.sleeper(homed(home, 2), b"$share/g/cmd/#")
+            await send(broker, b"cmd/job", b"late", expiry=5)
+            broker.clock.advance(ms=6000)
+            await (await broker.connect(homed(home, 2))).quiet()
+            assert not await heard(broker, "dropped")
+    await split(old, 2, new)
+    async with alone(new / f"shard-{home}", **OPTIONS, on_generation_change="resume") as broker:
+        events = await heard(broker, "dropped")
+        assert [(event["id"], event["reason"]) for event in events] == [(b"late", "expired")]
 
 
 async def test_a_dead_letter_goes_to_the_shard_that_can_deliver_it(old, new):
