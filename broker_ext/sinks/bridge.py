@@ -36,6 +36,7 @@ from broker_ext.config.bridges import MOSQUITTO_INFLIGHT, RemoteAddress
 from broker_ext.config.sinks import BridgeSettings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.delivery.window import PACKET_IDS
+from broker_ext.sessions.connack import IS_BRIDGE
 from broker_ext.sinks.dispatcher import Outgoing, Sent
 from broker_ext.wire import (
     FOUR,
@@ -168,7 +169,9 @@ class BridgeSinkSender:
 
     def _connect(self) -> Connect:
         settings, is_5 = self._settings, self._settings.version == 5
-        properties = Properties(((Property.SESSION_EXPIRY_INTERVAL, SESSION_S),))
+        properties = Properties(
+            ((Property.SESSION_EXPIRY_INTERVAL, SESSION_S), (Property.USER_PROPERTY, IS_BRIDGE))
+        )
         return Connect(
             settings.version,
             self._client_id,
