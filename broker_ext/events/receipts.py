@@ -20,6 +20,8 @@ from storage.topics.filters import Filters, is_shared
 
 NO_SUBSCRIBER: Final = "no_subscriber"
 """The reason for a message that no subscriber takes with QoS 1 or 2."""
+SHARD_UNKNOWN: Final = "shard-unknown"
+"""The reason of a ``gap`` that stands for it, if no shard can know that."""
 
 
 def granted_qos(audience: Audience) -> int | None:
@@ -86,6 +88,10 @@ class Receipts:
         in_flight |= self._has_shards and is_shared(name)
         return self.add("dropped", name, command, reason=reason, in_flight=in_flight, **more)
 
+    def unknown(self, command: Command) -> None:
+        """Publish that a message may have no subscriber on any shard."""
+        self.add("gap", b"", command, reason=SHARD_UNKNOWN, messages=1)
+
     def command_of(self, stored: Entry) -> Command | None:
         """Return what the receipts of a message of the history say, None = it gets none."""
         entry = plain_entry(stored)
@@ -109,6 +115,13 @@ class Receipts:
                 commands += filter(None, map(self.command_of, entries))
                 del left[:FETCH_MAX]
         return commands
+
+    def rerouted(self, message: Entry, audience: Audience) -> None:
+        """Like ``routed``, for a message that was logged for a subscription that has failed."""
+        if not self._has_shards:
+            self.routed(message, audience)
+        elif not granted_qos(audience):  # but this shard has answered that it has a subscriber
+            self.unknown(Command.of(message))
 
     def routed(self, message: Entry, audience: Audience) -> bool:
         """Publish a receipt if nobody but a sink subscribes to a message with QoS 1 or 2.

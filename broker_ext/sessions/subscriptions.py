@@ -239,13 +239,13 @@ class Subscriptions:
 
     def _logged_in_vain(self, filters: list[bytes], after: int) -> None:
         """See to the receipts of what was logged for filters that could not be saved."""
-        router = self._client.router
-        if router.on_routed is None:
+        router, receipts = self._client.router, self._client.fates.receipts
+        if receipts is None:
             return
         logged = self._client.committer.since(after, _filters(filters).match, filters)
         for entry in [one for one in logged or () if self._client.fates.has_receipt(one)]:
             if (audience := router.audience(entry.topic, entry.origin)) is not None:
-                router.on_routed(entry, audience)
+                receipts.rerouted(entry, audience)
 
     def _note_downgrades(self, changed: Iterable[bytes]) -> None:
         """Bring ``Subscriber.downgraded`` up to date for these filters."""

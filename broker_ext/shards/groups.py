@@ -26,7 +26,7 @@ from broker_ext.sessions.groups.member import GroupDelivery
 from broker_ext.shards.dates import logged
 from broker_ext.shards.outgoing import OutgoingRow, OutgoingRows
 from broker_ext.shards.records import QOS_BITS, Contents, LoggedMessage, Seat
-from broker_ext.shards.seats import NO_SEAT, VACATED, SeatTable
+from broker_ext.shards.seats import LEFT, NO_SEAT, SeatTable
 from broker_ext.shards.writer import SharedLogWriter, Unwritten
 from storage.api import Entry
 from storage.api.errors import StoreError
@@ -180,7 +180,7 @@ class ShardGroups:
 
     def _announce(self, name: bytes, seat: Seat) -> None:
         if seat == NO_SEAT and self.is_stalled and name in self._announced:
-            seat = VACATED
+            seat = LEFT
         if seat == self._announced.get(name, NO_SEAT):
             return
         self._announced[name] = seat

@@ -31,7 +31,6 @@ from storage.rows.kv import U64
 
 OPEN_BYTES_MAX: Final = 32 << 20
 """The memory of open polls: some 100,000 messages. Beyond it the oldest poll ends."""
-UNKNOWN: Final = "shard-unknown"
 
 
 class _Poll(msgspec.Struct, array_like=True, gc=False):
@@ -221,7 +220,7 @@ class Polls:
             if is_known:
                 self._receipts.dropped(b"", command, NO_SUBSCRIBER, in_flight=place in poll.sent)
             else:
-                self._receipts.add("gap", b"", command, reason=UNKNOWN, messages=1)
+                self._receipts.unknown(command)
 
     def _save(self, number: int) -> None:
         self._changed.add(number)

@@ -8,8 +8,8 @@ Rule 1. Shards get messages in proportion to their members that take messages. I
         gets some only if no other has members. One that is down comes last: it may just be paused,
         or its members are durable.
 Rule 2. While a group has a durable member anywhere, only shards that store its messages get any.
-Rule 3. A shard that may not have read all that it was assigned keeps a seat, at least VACATED. So
-        the table names the groups that lose messages with it (``passed_over``).
+Rule 3. A shard that may not have read all that it was assigned keeps a seat, at least LEFT. So the
+        table names the groups that lose messages with it (``passed_over``).
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from storage.topics.filters import Filters
 NO_SEAT: Final = Seat()
 VACATED: Final = Seat(has_record=True)
 """It is not known to have members."""
+LEFT: Final = Seat(has_record=True, is_stalled=True)
+"""It has said that it has none, and gets no more messages."""
 SLOTS_MAX: Final = 1000
 """A shard counts with so many members at most."""
 
@@ -48,6 +50,7 @@ class GroupAssignment(NamedTuple):
 def _slots(seats: Mapping[int, Seat]) -> list[int]:
     is_durable = any(seat.has_durable for seat in seats.values())
     able = sorted((n, seat) for n, seat in seats.items() if seat.has_record or not is_durable)
+    able = [(shard, seat) for shard, seat in able if seat != LEFT]
     most = min(max((seat.takers for _, seat in able), default=0), SLOTS_MAX)
     # interleaved, so that a few messages in a row go to different shards
     taking = [shard for turn in range(most) for shard, seat in able if turn < seat.takers]
@@ -146,4 +149,4 @@ class SeatTable:
 
 def without_connections(seat: Seat) -> Seat:
     """Return the seat of a shard that is down: only its durable members are left."""
-    return VACATED._replace(has_durable=seat.has_durable)
+    return seat if seat == LEFT else VACATED._replace(has_durable=seat.has_durable)

@@ -114,7 +114,7 @@ class Fates:
         consumer = subscription.group or client
         possible = {
             manual.EXPIRED: begin + self.evidence.lifetime_s(message)[0] <= until + 0.01,
-            manual.SUPERSEDED: self._may_be_superseded(message, until),
+            manual.SUPERSEDED: self._may_be_superseded(message, subscription, until),
             manual.UNSUBSCRIBED: subscription.removed < until
             or (subscription.lowered < until and message.publisher == client),
             manual.LAST_MEMBER: subscription.group
@@ -139,14 +139,29 @@ class Fates:
         is_young = message.sent + self.time.lowest("max_age") > until + 0.01
         return found - {"max_age"} if is_young else found
 
-    def _may_be_superseded(self, message, until):
+    def _may_be_superseded(self, message, subscription, until):
         if not any("keep" in rule for rule in self.time.rules(message.topic, message.sent, until)):
             return False
+        if subscription.group and self._may_be_followed_by_older(message, subscription.group):
+            return True
         return message.copies > 1 or any(
             other.topic == message.topic and other is not message and other.sent < until
             and other.routed > message.sent
             and (other.link is not message.link or other.sent > message.sent or other.copies > 1)
             for other in self.takers
+        )  # fmt: skip
+
+    def _may_be_followed_by_older(self, message, group):
+        """With shards, what the members of one shard have left comes after newer messages."""
+        evidence, members = self.evidence, self.members(group)
+        return any(self.time.values("shards")) and any(
+            other.topic == message.topic and other.sent < message.sent
+            and any(one.group == group for one in takers)
+            and not any(
+                one.link.client in members and evidence.answer_stored(one) < message.sent
+                for one in other.arrivals
+            )
+            for other, takers in self.takers.items()
         )  # fmt: skip
 
     def _may_have_no_attempts(self, message, subscription, until):

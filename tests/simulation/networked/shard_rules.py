@@ -12,6 +12,7 @@ from tests.simulation.judge.backlogs import SINK
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.fates import Fates
 from tests.simulation.judge.manual import cite
+from tests.simulation.judge.timeline import GRACE_S
 from tests.simulation.machine import Disk
 from tests.simulation.networked import shard_lag
 
@@ -263,6 +264,18 @@ def _passed_over(shards, evidence, message, until):
     ]
 
 
+def _has_met_failure(shards, message):
+    """Whether a shard may have routed a message for a SUBSCRIBE that it could not save."""
+    failures = (f"has a disk that {disk.value}" for disk in (Disk.FULL, Disk.FAILING))
+    return any(
+        one.what == what
+        and one.begin < message.routed + GRACE_S
+        and one.end + GRACE_S > message.sent
+        for what in failures
+        for one in shards.spans
+    )
+
+
 def _lost_with_shard(shards, finding, evidence):
     """A message may be lost with a shard that is given up, if somebody is told."""
     consumer = finding.client
@@ -284,7 +297,9 @@ def _lost_with_shard(shards, finding, evidence):
 
 def excuse(shards, finding, evidence):
     rule, message = finding.rule, finding.message
-    if "'shard-unknown'" in finding.text and _passed_over(shards, evidence, message, finding.at):
+    if "'shard-unknown'" in finding.text and (
+        _passed_over(shards, evidence, message, finding.at) or _has_met_failure(shards, message)
+    ):
         return UNKNOWN
     if rule == "lost":
         return _lost_with_shard(shards, finding, evidence)
