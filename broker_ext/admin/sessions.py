@@ -359,6 +359,8 @@ async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     """Return what the client would get if it reconnected now without Clean Start."""
     if is_untold(snapshot):  # an earlier session is gone, and its client does not know it yet
         reason_string = broker.losses.why_gone(snapshot)
+        if not reason_string.pairs:  # the store cannot know whether there was one
+            reason_string = GONE
         code, _, reason = dict(reason_string.pairs)[b"resume"].decode().partition(" ")
         has_own_text = reason_string in (DELETED, EXPIRED, GONE)
         why = reason_string.text.decode() if has_own_text else f"{LOST[code]} ({reason})"

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import count, islice
 from typing import Final
 
+from broker_ext.history.missing_sessions import MissingSessions
 from broker_ext.history.resume import (
     Finding,
     is_untold,
@@ -58,6 +59,7 @@ class Losses:
     def __init__(self, metrics: Metrics, events: Events) -> None:
         self._metrics = metrics
         self._committer: Committer
+        self.missing_sessions: MissingSessions
         self.events = events
         self._numbers = count()
         self._by_number: dict[int, LostBacklog] = {}
@@ -73,6 +75,8 @@ class Losses:
     async def load(self, committer: Committer, generation: str) -> None:
         """Read the stored losses, and find the clients that have not heard of theirs."""
         self._committer = committer
+        self.missing_sessions = MissingSessions(committer, generation)
+        await self.missing_sessions.load()
         for lost in await committer.store.losses():
             self._remember(lost)
         last = {lost.client_id: lost for lost in self.recent if lost.kind in _DROPS}

@@ -24,6 +24,8 @@ DELETED: Final = ReasonString(
 )
 GONE: Final = ReasonString(b"the session has expired or was reset", ((b"resume", b"410 unknown"),))
 """Reason strings for CONNACK. GONE is for a deletion whose reason is not known any more."""
+MAY_BE_NEW: Final = Notice("new")
+"""The store does not know whether the client has had a session (``missing_sessions``)."""
 
 
 class Verdict(Enum):
@@ -94,6 +96,8 @@ def reason_string_of(finding: Finding) -> ReasonString:
 
 def stored_reason(stored: Notice | LostBacklog | None, generation: str) -> ReasonString:
     """Return what CONNACK says of a deletion or a doubt that the store has."""
+    if stored is not None and stored.kind == MAY_BE_NEW.kind:
+        return NO_REASON_STRING
     if stored is None or stored.kind not in {"reset", DOUBT}:
         return {"expired": EXPIRED, "forgotten": DELETED}.get(stored.kind if stored else "", GONE)
     error = (

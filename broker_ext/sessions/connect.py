@@ -32,6 +32,7 @@ from broker_ext.history.record import acquire
 from broker_ext.history.resume import (
     DELETED,
     EXPIRED,
+    MAY_BE_NEW,
     RESUMES,
     Finding,
     Verdict,
@@ -370,7 +371,8 @@ class Registry:
     def _accept(self, request: ConnectRequest, opened: _PendingSession) -> None:
         """Answer, and start the session."""
         connection, packet = request.connection, request.packet
-        if opened.reason_string == NO_REASON_STRING:
+        record = opened.session.record
+        if opened.reason_string == NO_REASON_STRING and (record is None or record.is_known):
             self.losses.told(packet.client_id)
         else:
             opened.session.watch_connack(packet.keep_alive_s)
@@ -398,8 +400,11 @@ class Registry:
     async def _durable(self, request: ConnectRequest) -> _PendingSession:
         """Acquire the stored session, and check its position."""
         connection, packet = request.connection, request.packet
-        must_tell = not packet.clean_start and self._may_have_lost_session(packet.client_id)
-        outcome = await self._acquire(request, clean=packet.clean_start, reset=must_tell)
+        # a reset that is still to be told may outlive the record that stood for it
+        must_tell = not packet.clean_start and packet.client_id in self.losses.resets_to_tell
+        may_be_missing = not (must_tell or packet.clean_start) and self._may_lack(packet.client_id)
+        reset = must_tell or may_be_missing
+        outcome = await self._acquire(request, clean=packet.clean_start, reset=reset)
         snapshot = outcome.snapshot
         assert snapshot is not None
         if outcome.dropped_id and not packet.clean_start:
@@ -438,20 +443,20 @@ class Registry:
             session.publisher.forget_packet_ids()
         reason_string = NO_REASON_STRING
         may_doubt = finding.error is not None or snapshot.consumer.notice is not None
-        if was_reset:
+        may_be_new = may_be_missing and not (outcome.existed or outcome.dropped_id)
+        if may_be_new:
+            assert session.record is not None
+            session.record.notify(MAY_BE_NEW)
+        elif was_reset:
             reason_string = self.losses.why_gone(snapshot)
         elif present and may_doubt and is_client(packet.client_id):
             reason_string = _doubt(session, finding, outcome.log.generation)
-        return _PendingSession(
-            session, denied, present, reason_string, not (outcome.existed or was_reset)
-        )
+        is_fresh = may_be_new or not (outcome.existed or was_reset)
+        return _PendingSession(session, denied, present, reason_string, is_fresh)
 
-    def _may_have_lost_session(self, client_id: bytes) -> bool:
-        """Return whether a client has to be told of a reset, even if no record stands for that."""
-        shard = self.parts.shard
-        return client_id in self.losses.resets_to_tell or (
-            shard is not None and shard.may_lack_sessions and is_client(client_id)
-        )
+    def _may_lack(self, client_id: bytes) -> bool:
+        """Return whether the store may lack a session that a client has had."""
+        return self.losses.missing_sessions.are_possible and is_client(client_id)
 
     def _note(self, client_id: bytes, finding: Finding, *, present: bool) -> None:
         """Count the finding of a CONNECT, and have the client told."""

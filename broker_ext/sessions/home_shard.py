@@ -30,11 +30,6 @@ class HomeShard(Protocol):
         """Check a CONNECT in its turn. Raises StoreUnavailable if it must not be served."""
         ...
 
-    @property
-    def may_lack_sessions(self) -> bool:
-        """Whether a client without a record may have had a session, in a store that is lost."""
-        ...
-
     def publisher(self, client: Client, inbound: Iterable[int]) -> Publisher:
         """Make the part of a session that takes its client's messages."""
         ...

@@ -13,8 +13,6 @@ If the log does not have the position:
 | belongs to a shard that is given up (``giving_up``) | likewise, and its sessions are reset (410) |
 | any other | the shard refuses to start |
 
-The store of a shard that is given up may be empty or rolled back, so it does not know all clients
-that have lost a session. For a year each client without a record is told of a reset.
 A shard that is given up serves only after a start that has read the log to its end. On a
 nearly full disk it refuses to start, because it would pin the log again.
 On a new log no shard serves before all have written to it: each announces its groups first.
@@ -55,7 +53,7 @@ from broker_ext.shards.reader import LogGap, SharedLogReader
 from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.records import HEADER_BYTES
 from broker_ext.shards.rejoin import StateExchange
-from broker_ext.shards.rows import LOST, LogPosition
+from broker_ext.shards.rows import LogPosition
 from broker_ext.shards.scrubbing import scrub
 from broker_ext.shards.seats import Seats
 from broker_ext.shards.stream import RESTORE_IT, SharedStream, SharedStreamState
@@ -78,8 +76,6 @@ RENEW_RECORDS: Final = 4
 emptied files for minutes if an older one still has a record."""
 UNANSWERED_MAX: Final = 2
 """A log that has not answered so many questions in a row counts as unavailable."""
-LOST_MS: Final = 365 * 86_400_000
-"""As long as the notice of a deleted session stays at most."""
 
 T = TypeVar("T")
 
@@ -112,7 +108,6 @@ class LogMembership:
     keys: those of the states that the store had when it was opened.
     sync: see ``PositionKeeper``.
     give_way: ends the process or restarts the broker, because the shard cannot go on.
-    lost_until_ms: see ``rows.LOST``.
     """
 
     def __init__(
@@ -143,7 +138,6 @@ class LogMembership:
         self._stored: LogPosition | None = None
         self._generation = broker.opened.log.generation
         """The generation that the position is written with."""
-        self.lost_until_ms = 0
         self._has_stopped = self._was_given_up = self._has_donor = False
         self._freshness = 0, 0
         """See ``ShardHeartbeat``."""
@@ -170,8 +164,6 @@ class LogMembership:
                 f"its store is that of shard {stored.index} of {stored.count}",
             )
         self._stored = stored
-        if LOST.among(self._keys):
-            self.lost_until_ms = await LOST.read(broker.store) or 0
         effects.table.replace(seats)
         stream = self._stream = _connect(broker.settings, self._index)
         pace = CatchUpPace(broker.settings, effects.delivery.receivers)
@@ -321,9 +313,8 @@ class LogMembership:
             )
         log.warning("the shared log cannot update this shard (%s): it joins at the end", gap)
         must_reset = not self._is_restored  # else they resume unchecked, as after any restore
-        if must_reset or (self._stored is not None and not self._stored.log_id):
-            self.lost_until_ms = self._broker.clock.now_ms() + LOST_MS
-            self._broker.committer.submit(LOST.put(self.lost_until_ms))
+        if must_reset:  # the store may be empty, or rolled back
+            self._broker.losses.missing_sessions.begin()
         while True:
             try:
                 position, seats = await self._fetch_state()

@@ -2,7 +2,6 @@
 
     POSITION   how far the shard has read the shared log. It goes with every commit
     MEMBERS    the members of groups on all shards, as of that position
-    LOST       the time up to which a client without a record may have had a session here
     OUTGOING   what is committed here and is not in the shared log yet, such as events
     POLLS      messages with receipts that no shard is known to have a subscriber for yet
 
@@ -54,4 +53,3 @@ class LogPosition(msgspec.Struct, array_like=True, frozen=True):
 
 POSITION: Final = StateKind[LogPosition](b"\x00shard/position", LogPosition)
 MEMBERS: Final = StateKind[Seats](b"\x00shard/members", Seats)
-LOST: Final = StateKind[int](b"\x00shard/lost", int)

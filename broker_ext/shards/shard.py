@@ -147,10 +147,6 @@ class Shard:
         # another id may be at home on shard 0 too, but only by chance, and not after a split
         return client_id.startswith(FOLLOWER)
 
-    @property
-    def may_lack_sessions(self) -> bool:
-        return self._committer.clock.now_ms() < self._member.lost_until_ms
-
     def publisher(self, client: Client, inbound: Iterable[int]) -> Publisher:
         return ShardPublisher(client, inbound, self._writer, self._bypass.takes)
 

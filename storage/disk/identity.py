@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from storage.api.errors import StoreUnusable
+from storage.api.generations import later_generation
 from storage.disk import live_head
 from storage.disk.ownership import open_own, open_regular
 from storage.rows.meta import Identity
@@ -211,7 +212,7 @@ def new_identity() -> Identity:
 
 def mint(identity: Identity) -> Identity:
     """Return the identity with a new generation, for the next boot."""
-    return Identity(identity.db_id, uuid.uuid4().hex, identity.boot + 1)
+    return Identity(identity.db_id, later_generation(), identity.boot + 1)
 
 
 def changed(was: Sidecar | None, now: Sidecar) -> str:

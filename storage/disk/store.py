@@ -327,7 +327,8 @@ class DurableStore(ABC):
             )
             raise StoreUnusable(str(self.directory), reason)
         minted = "created" if is_new else self._witness.compare(identity, ends.head)
-        identity = mint(identity) if minted else replace(identity, boot=identity.boot + 1)
+        is_other = bool(minted) and not is_new
+        identity = mint(identity) if is_other else replace(identity, boot=identity.boot + 1)
         timeline = database.read(read_timeline)
         if clocks is not None:
             timeline = timeline.resumed(clocks, ends.seen_ms)

@@ -44,6 +44,7 @@ from storage.api.errors import (
     StoreError,
     StoreUnavailable,
 )
+from storage.api.generations import later_generation
 from storage.disk.store import DurableStore
 from storage.log.api import Log
 from storage.log.follower import UNFIT_LOOKS, LogFollower, Outdated, store_of
@@ -308,7 +309,7 @@ class ReplicatedStore:
                 raise StoreUnavailable(
                     "it is empty; the node with the store or `bootstrap` begins it"
                 )
-            generation = uuid.uuid4().hex
+            generation = later_generation() if state.boot else uuid.uuid4().hex
             minted = "a log begins with this store" if state.boot else "created"
         clocks = ClockReading.of(self._clock, self._downtime_ms_max)
         # so that nothing expires because the clocks of two nodes differ

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker_ext.admin.sessions import sessions
+from broker_ext.admin.sessions import session, sessions
+from broker_ext.history.missing_sessions import LASTS_MS
 from broker_ext.sessions.connack import PUBLISHER_CONNACKS
 from broker_ext.wire import (
     Connack,
@@ -19,6 +20,7 @@ from broker_ext.wire import (
 )
 from broker_ext.wire.properties import Property
 from tests.broker_ext.mqtt import running
+from tests.broker_ext.shards.stores import command
 from tests.storage.harness import BACKENDS, scratch
 
 
@@ -172,3 +174,34 @@ async def test_a_session_that_expires_while_its_reset_must_tell_leaves_a_notice(
     client = await broker.connect(b"c", version=5)
     assert not client.connack.session_present
     assert report(client.connack).startswith(b"410 ")
+
+
+@pytest.mark.parametrize("way", ["command", "copied back"])
+async def test_a_session_that_a_backup_lacks_is_absent_until_its_client_has_read_that(
+    tmp_path, way
+):
+    data = tmp_path / "sqlite"
+    async with running(BACKENDS["sqlite"](tmp_path)) as broker:
+        await broker.stop()
+        broker.backend.back_up()
+        await command("backup", tmp_path / "backup", "--data", data)
+        await broker.start()
+        await broker.sleeper(b"c", b"cmd")
+        assert await is_present(broker)
+        await broker.stop()
+        if way == "command":
+            await command("restore", tmp_path / "backup", "--data", data, "--force")
+        else:
+            broker.backend.restore()
+        for start in (broker.start, broker.crash_and_restart):
+            await start()
+            client = await broker.subscriber(b"c", b"cmd", version=5)
+            assert (client.connack.session_present, report(client.connack)) == (False, None)
+        assert not (await session(broker.core, client_id="c"))["now"]["session_present"]
+        await publish(broker, b"m")
+        assert await client.payloads(1) == [b"m"]
+        await client.disconnect()
+        assert await is_present(broker)
+        broker.clock.advance(ms=LASTS_MS)
+        await broker.sleeper(b"later", b"cmd")
+        assert (await broker.connect(b"later")).connack.session_present

@@ -19,8 +19,9 @@ from dataclasses import replace
 from functools import partial
 
 from broker_ext.events.presence import JOURNAL
+from broker_ext.history.missing_sessions import MISSING
 from broker_ext.routing.private import private_filter
-from broker_ext.shards.rows import LOST, MEMBERS, POSITION
+from broker_ext.shards.rows import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
 from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client
@@ -215,7 +216,7 @@ class Portion:
     def _takes_state(self, key: bytes) -> bool:
         if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED)):
             return False
-        if LOST.has(key):
+        if MISSING.has(key):
             return True
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None
         if isinstance(report, SessionDeleted):

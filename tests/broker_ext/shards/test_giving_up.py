@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.shards import disk_watch, giving_up, membership, rejoin, writer
+from broker_ext.shards import disk_watch, giving_up, rejoin, writer
 from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.wire import Puback
 from storage.api.errors import ResumeHistoryUnavailable
@@ -275,13 +275,11 @@ async def test_after_a_dead_disk_a_session_is_absent_until_its_client_has_read_t
     await shards[1].restart()
     for _ in range(2):
         device = await shards.subscriber(name, b"t", version=5)
-        assert (device.connack.session_present, resume_of(device)) == (False, b"410 unknown")
+        assert (device.connack.session_present, resume_of(device)) == (False, None)
     await (await shards.connect(0)).deliver(b"t", b"m")
     assert await device.payloads(1) == [b"m"]
     await device.disconnect()
     assert (await shards.connect(name)).connack.session_present
-    shards[1].clock.advance(ms=membership.LOST_MS)
-    assert resume_of(await shards.connect(1, version=5)) is None
 
 
 async def test_a_shard_whose_disk_hangs_slows_nobody_and_ends(shards, monkeypatch):
