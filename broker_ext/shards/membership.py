@@ -552,9 +552,12 @@ class LogMembership:
         return self._effects.delivery.is_replaying or self._reader.at < self._reader.known
 
     async def confirm(self) -> None:
-        """Make sure that the shard was not given up while it hung. Raises StoreUnavailable."""
+        """Make sure that the shard was not given up. Raises StoreUnavailable."""
         if self.watch.woke_s > self._looked_s:
             await self._look_at_log()
+        elif self._reader.is_stalled and self._unanswered < UNANSWERED_MAX:
+            with suppress(StoreUnavailable):  # it serves without NATS; if it ends, commits fail
+                await self._look_at_log()
 
     async def _trim(self) -> None:
         """Delete this shard's records that no shard needs. Its last one is the fence, and stays."""
