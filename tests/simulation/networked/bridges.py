@@ -173,7 +173,7 @@ class Bridged(Servers):
             loop.run(2)
             if reports and loop.time() > begun_s + reports[0]:
                 del reports[0]  # only a good message shows that the hub is not at fault
-                self._sensor.publish("up/b", qos=2)
+                self._report()
             troubles = (min(one.end, loop.time()) for one in self.spans if one.where)
             if line.is_connected and max(line.busy_s, begun_s, *troubles) + SETTLED_S < loop.time():
                 self.settled.append(self.facts.tick())
@@ -183,6 +183,15 @@ class Bridged(Servers):
                 (row,) = self.answer_of(self.edge, "bridges") or [{}]
                 self.world.fail("blocked", f"the bridge never settles: {row.get('trouble')}")
                 line.cut(inf)  # the rest of the world would only repeat it
+
+    def _report(self):
+        """A hub with a full disk takes a message without subscribers, too. So it gets one."""
+        clients = self.world.clients
+        if self.forgotten and not clients.keys() & {"archive", "logger"}:
+            clients["logger"] = Client(self.world, "logger", {"expiry_s": 0})
+            clients["logger"].subscribe([("up/#", 2)])
+            self.world.loop.run(1)
+        self._sensor.publish("up/b", qos=2)
 
     def cut(self, at="", down_s=0):
         if at:
