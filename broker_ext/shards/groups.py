@@ -192,7 +192,8 @@ class ShardGroups:
         seats[:] = [*(one for one in seats if one[0] != name), (name, seat)]
 
     def keeps(self, group: Group) -> bool:
-        is_kept = self._is_kept(group)
+        # one that has ended may still get deliveries back, while a new one has its name
+        is_kept = self._groups.groups.get(group.name) is group and self._is_kept(group)
         if is_kept:
             self.changed(group)
         return is_kept
