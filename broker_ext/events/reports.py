@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from broker_ext.events.fates import Fates
 from broker_ext.events.pages import PAGE, Pages, ignore
-from broker_ext.events.publisher import PREFIX
+from broker_ext.events.publisher import DISK_FULL, PREFIX
 from broker_ext.events.receipts import Receipts
 from broker_ext.history.followers import records_of
 from broker_ext.history.record import acquire
@@ -259,7 +259,7 @@ class Reports:
                     log.debug("receipts are put off: %s", error)  # the committer logs it
                     if self._committer.full:
                         with suppress(StoreError):  # the next attempt finds them again
-                            await self.give_up_backlogs("disk-full")
+                            await self.give_up_backlogs(DISK_FULL)
                         self._idle.set()  # retention has to work now
                     await asyncio.sleep(AGAIN_S)
         finally:
@@ -312,7 +312,7 @@ class Reports:
         return publisher.events < until.messages and publisher.bytes < until.bytes
 
     async def _wait_for_room(self) -> None:
-        publisher, waited_s = self._publisher, 0.0
+        committer, publisher, waited_s = self._committer, self._publisher, 0.0
         while self._due:
             events, size = publisher.events, publisher.bytes
             if (room := await self.room()) is not None:
@@ -321,6 +321,8 @@ class Reports:
             if len(self._due) > DUE_MAX:
                 await self._give_up("readers-behind", lambda _: True)
             elif waited_s >= STALL_S:
+                if self.has_backlogs and (committer.is_nearly_full or committer.full):
+                    await self.give_up_backlogs(DISK_FULL)
                 self._idle.set()
             pause_s = ROOM_AGAIN_S if waited_s < STALL_S else STALL_S
             await asyncio.sleep(pause_s)

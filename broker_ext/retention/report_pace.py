@@ -57,8 +57,6 @@ class ReportPace:
 
     async def room(self) -> Room | None:
         """Return what may be published now, None = nothing. Raises StoreError."""
-        if self._committer.is_nearly_full or self._committer.full:
-            return self.half  # dropped backlogs have to free their space
         if self._full is not None and await self._is_still_full(self._full):
             return None
         self._full = None

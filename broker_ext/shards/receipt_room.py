@@ -92,8 +92,6 @@ class ReceiptRoom:
 
     async def room(self) -> Room | None:
         """Return what may be published now, None = nothing. Raises StoreError."""
-        if self._committer.is_nearly_full or self._committer.full:
-            return await self._pace.room()
         if self._row is None:
             self._publisher.flush()
             self._row = self._outgoing.last
