@@ -88,14 +88,7 @@ class ShardGroups:
         """Pass on what only the memory has, and change nothing any more. The members have left."""
         self._is_running = False
         await self._tasks.cancel()
-        unwanted = []
-        for group in list(self._groups.groups.values()):
-            for inflight in group.unassigned.inflights[:]:
-                if inflight.offset < 0 and inflight.entry is not None:
-                    unwanted.append((group.name, logged(inflight.entry, self._committer)))
-                    group.settle(inflight)
-        if unwanted:
-            self.pass_on(unwanted)
+        if self._pass_on_from_memory(list(self._groups.groups.values())):
             with suppress(StoreError):  # as in a crash
                 await self._committer.barrier(fails_if_full=True)
 
@@ -192,8 +185,11 @@ class ShardGroups:
         seats[:] = [*(one for one in seats if one[0] != name), (name, seat)]
 
     def keeps(self, group: Group) -> bool:
-        # one that has ended may still get deliveries back, while a new one has its name
-        is_kept = self._groups.groups.get(group.name) is group and self._is_kept(group)
+        if self._groups.groups.get(group.name) is not group:
+            # it has ended here, and a former member has returned deliveries: others may take them
+            self._pass_on_from_memory([group])
+            return False
+        is_kept = self._is_kept(group)
         if is_kept:
             self.changed(group)
         return is_kept
@@ -277,6 +273,18 @@ class ShardGroups:
         for name in {name for name, _ in unwanted}:
             self._announce(name, self._seat(self._groups.groups.get(name)))
         self._outgoing.add(OutgoingRow(handed_back=list(unwanted)))
+
+    def _pass_on_from_memory(self, groups: Iterable[Group]) -> bool:
+        """Pass on the deliveries without a member that no store has. Returns whether any were."""
+        unwanted = []
+        for group in groups:
+            for inflight in group.unassigned.inflights[:]:
+                if inflight.offset < 0 and inflight.entry is not None:
+                    unwanted.append((group.name, logged(inflight.entry, self._committer)))
+                    group.settle(inflight)
+        if unwanted:
+            self.pass_on(unwanted)
+        return bool(unwanted)
 
     def has_ended(self, name: bytes, message: LoggedMessage) -> None:
         """Drop a message that this shard has handed back to a group without any member."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from math import inf
 from zlib import crc32
 
@@ -41,6 +42,7 @@ def findings(shards, evidence):
     yield from _served(shards, evidence)
     yield from _present_after_giving_up(shards, evidence)
     yield from _losses_of_groups(shards, evidence, fates)
+    yield from _jobs_beside_members(evidence, fates)
     yield from _receipts_beside_gaps(shards, evidence, fates)
     yield from _full_log(shards, evidence)
     yield from _wills_over_newer_messages(shards, evidence)
@@ -137,6 +139,19 @@ def _losses_of_groups(shards, evidence, fates):
             if is_lost and not _may_be_listed(shards, member.group):
                 text = f"{member.group} has lost {member.client}, and no loss is listed"
                 yield Finding("unlisted-loss", text, link.accepted, member.group)
+
+
+def _jobs_beside_members(evidence, fates):
+    """P15: a job with QoS 1 does not end with its members while one stays, on whichever shard."""
+    for event in evidence.events if not evidence.time.restores else ():
+        key = base64.b64decode(event.fields.get("correlation_data") or "").decode()
+        message, group = evidence.messages.get(key), event.fields.get("client_id")
+        if message is None or message.qos != 1 or event.fields.get("reason") != "session_ended":
+            continue
+        for one in fates.owed(message):
+            if one.group == group and not fates.ends(message, one, event.at):
+                text = f"{message} ends with the members of {group}, and {one.client} is one"
+                yield Finding("group-ends-early", text, event.at, group, message)
 
 
 def _receipts_beside_gaps(shards, evidence, fates):
