@@ -34,7 +34,7 @@ def _why_not_present(evidence, earlier, link):
     if link.clean_start or link is links[0]:
         return "resumes after a clean start" if link.clean_start else "resumes, and is new"
     last = links[links.index(link) - 1]
-    if not earlier or last is not earlier[-1] or time.restores:
+    if not earlier or last is not earlier[-1] or time.restores_in(last.opened, link.accepted):
         return ""
     if not last.expiry_s:
         return "resumes a clean session"

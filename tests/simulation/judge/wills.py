@@ -105,7 +105,7 @@ def _published(evidence, link, witness):
         sentence = manual.WILL_DELETED
     elif is_recovered and False in time.values("publish_wills_after_crash"):
         sentence = manual.WILL_DISCARDED
-    elif is_recovered and will.retain:
+    elif is_recovered and will.retain and _may_be_superseded(evidence, will):
         sentence = manual.WILL_SUPERSEDED
     elif link.will_delay_s and later and not (later[0].clean_start and later[0].is_accepted):
         unanswered = [one for one in later if not one.is_accepted]
@@ -131,6 +131,13 @@ def _published(evidence, link, witness):
         yield Finding(
             "no-will", f"the will of {link} is never published", will.routed, link.client, will
         )
+
+
+def _may_be_superseded(evidence, will):
+    return any(
+        one.retain and one.topic == will.topic and one is not will and one.routed > will.link.opened
+        for one in evidence.messages.values()
+    )
 
 
 def _retained(evidence, subscription):
