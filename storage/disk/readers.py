@@ -27,9 +27,11 @@ FILTERS_MAX: Final = 2048
 """Reads in one pass, and their filters: each filter keeps a cursor of the database open. Twice as
 many reads share blocks better, and lose that again in the processor's caches."""
 TURN_ENTRIES_MAX: Final = 100
+"""Entries that are handed out after a commit: about a millisecond of work."""
 TURN_S_MAX: Final = 0.002
-"""Entries that are handed out at a time, and how long the next ones wait for a commit at most.
-Their work takes about a millisecond. So a slow disk gets larger commits, not a slow return."""
+TURNS_WITHOUT_COMMIT: Final = 2
+"""If no commit comes in this time, so many turns are due at once. A slow disk thus gets larger
+commits: however slow it is, nearly 100,000 entries a second may be handed out."""
 
 
 class _WaitingRead(NamedTuple):
@@ -47,7 +49,7 @@ class WaitingReaders:
         self._one_pass = one_pass
         self._waiting: deque[_WaitingRead] = deque()
         self._serving: asyncio.Task[None] | None = None
-        self._turn: asyncio.Future[None] | None = None
+        self._turn: asyncio.Future[int] | None = None
 
     def read(self, query: Query) -> asyncio.Future[HistoryRange]:
         """Return the future answer to a query. Cancel it to withdraw the query."""
@@ -65,14 +67,16 @@ class WaitingReaders:
     def committed(self) -> None:
         """Note a commit, after which the next answers are due (rule 4)."""
         if self._turn is not None:
-            settle(self._turn, None)
+            settle(self._turn, TURN_ENTRIES_MAX)
 
-    async def _next_turn(self) -> None:
+    async def _next_turn(self) -> int:
+        """Wait until more entries may be handed out, and return how many."""
         loop = asyncio.get_running_loop()
         self._turn = loop.create_future()
-        timer = loop.call_later(TURN_S_MAX, self.committed)
+        entries = TURNS_WITHOUT_COMMIT * TURN_ENTRIES_MAX
+        timer = loop.call_later(TURN_S_MAX, settle, self._turn, entries)
         try:
-            await self._turn
+            return await self._turn
         finally:
             timer.cancel()
             self._turn = None
@@ -101,10 +105,9 @@ class WaitingReaders:
             await self._answer(readers[: len(readers) // 2])
             await self._answer(readers[len(readers) // 2 :])
             return
-        entries = 0
+        entries_left = TURN_ENTRIES_MAX
         for reader, answer in zip(readers, answers, strict=True):
-            if entries >= TURN_ENTRIES_MAX:
-                entries = 0
-                await self._next_turn()
+            if entries_left <= 0:
+                entries_left = await self._next_turn()
             settle(reader.answer, answer)
-            entries += len(answer.entries) if isinstance(answer, HistoryRange) else 0
+            entries_left -= len(answer.entries) if isinstance(answer, HistoryRange) else 0
