@@ -54,6 +54,8 @@ class Fetcher:
         """Subscribe, and ask for the retained messages."""
         self._messages_before = self._link.receiver.messages
         self._values.begin_fetch(filters, self._link.sender.retained_topics(), no_local=no_local)
+        if self._link.receiver.is_stalled:
+            self._values.message_is_left()
         self._subscriptions.subscribe(filters, fetches=True, no_local=no_local)
 
     async def run(self) -> None:
@@ -102,9 +104,11 @@ class Fetcher:
         link, values, subscriptions = self._link, self._values, self._subscriptions
         if values.fetch is None:
             await self._calm(also=lambda: link.has_sent_backlog)
+            await self._halt_if_stalled()
             await self._announce_fetch()
             self.begin_fetch(list(subscriptions.wanted))
         is_whole = await self._has_fetched(may_queue=True) and self._may_be_whole
+        await self._halt_if_stalled()
         values.backlog_has_arrived()
         if self._may_hide_own and not subscriptions.refused:
             values.drop_fetch()
@@ -113,6 +117,13 @@ class Fetcher:
         link.repair()
         await self._unsubscribe()
         await self._retry_refused()
+
+    async def _halt_if_stalled(self) -> None:
+        """Leave the rest to the next connection if this one ignores messages for lack of space."""
+        receiver = self._link.receiver
+        if receiver.is_stalled and self._values.fetch is not None:
+            self._values.drop_fetch()
+        await self._until(lambda: not receiver.is_stalled)
 
     async def _announce_fetch(self) -> None:
         """Store that a fetch begins, so that its messages are known after a crash."""
@@ -163,7 +174,11 @@ class Fetcher:
             await self._ping()  # behind the messages with QoS 0
             self.begin_fetch(list(subscriptions.wanted), no_local=False)
             is_whole = await self._has_fetched(may_queue=False) and self._may_be_whole
-            await self._values.end_fetch(is_whole=is_whole)
+            is_possible = not self._link.receiver.is_stalled
+            if is_possible:
+                await self._values.end_fetch(is_whole=is_whole)
+            else:
+                self._values.drop_fetch()
             if self._values.adopted:
                 self.begin_fetch(list(subscriptions.wanted))
             else:
@@ -203,6 +218,7 @@ class Fetcher:
         pause_s, pause_s_max = RETRY_S
         while self._subscriptions.refused:
             await self._pause(pause_s)
+            await self._halt_if_stalled()
             pause_s = min(2 * pause_s, pause_s_max)
             self.begin_fetch(list(self._subscriptions.refused))
             await self._calm()

@@ -108,8 +108,7 @@ class BridgeReceiver:
         if client.committer.is_nearly_full and not self.is_stalled:
             self.is_stalled = self._publisher.needs_space(packet._replace(topic=topic))
         if qos and self.is_stalled:
-            if (fetch := self._parts.remote_values.fetch) is not None:
-                fetch.is_cut = True
+            self._parts.remote_values.message_is_left()
             return
         if qos < 2 or packet_id not in self._publisher.inbound:
             may_be_value = packet.retain or not packet.payload

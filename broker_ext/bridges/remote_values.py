@@ -54,7 +54,7 @@ class Fetch:
     has_no_local: its subscriptions have that option.
     seen: each local topic that has come, and how many of its messages were taken for fetched ones.
     own_seen: those of these topics that had an own value.
-    is_answered: the SUBACK has come.
+    is_answered: the SUBACK has come, and all messages before it were taken.
     has_repetition: a later connection has brought DUP, so the SUBSCRIBE may have arrived.
     is_cut: a message was left with the remote broker, for the next connection.
     has_agreed: a value has come that is here, too.
@@ -184,8 +184,13 @@ class RemoteValues:
 
     def subscribed(self) -> None:
         """Note a SUBACK."""
-        if self.fetch is not None:
+        if self.fetch is not None and not self.fetch.is_cut:
             self.fetch.is_answered = True
+
+    def message_is_left(self) -> None:
+        """Note that a message stays with the remote broker, for the next connection."""
+        if self.fetch is not None:
+            self.fetch.is_cut = True
 
     def repeated(self) -> None:
         """Note a QoS 2 message with DUP that has been taken before."""
