@@ -263,7 +263,9 @@ def _why_not_once(bridged, message):
             return LOST_SESSION
         if bridged.bridge.get("version") == 3:
             return NO_SESSION_PRESENT
-        is_cut = any(not arrived for at, _, arrived in bridged.uplink.connacks if at > upset.begin)
-        if is_cut and bridged.remote is not None:
+        made = (
+            [at for at in bridged.remote.new_sessions if at > upset.begin] if bridged.remote else []
+        )
+        if made and bridged.uplink.misses_connack(made[0]):
             return LOST_CONNACK
     return None

@@ -73,12 +73,13 @@ class _Session:
 
 
 class Remote:
-    """habits: see ``HABITS``."""
+    """habits: see ``HABITS``. new_sessions: when it has made one for the bridge."""
 
     def __init__(self, world, habits):
         self.world = world
         self.habits = HABITS | habits
         self.sessions = {}
+        self.new_sessions = []
         self.retained = {}
         self.refusals_left = self.habits["refused_subscribes"]
         world.network.listen(ADDRESS, lambda endpoint: endpoint.open(_Peer(self, endpoint)))
@@ -188,6 +189,8 @@ class _Peer(asyncio.Protocol):
         is_present = hello.client_id in remote.sessions and not hello.clean_start
         if not is_present:
             remote.sessions[hello.client_id] = _Session()
+            if hello.client_id == BRIDGE:
+                remote.new_sessions.append(remote.world.facts.tick())
         session = self._session = remote.sessions[hello.client_id]
         asked = hello.properties or Properties(())
         session.peer, session.is_clean = self, hello.clean_start

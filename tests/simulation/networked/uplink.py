@@ -114,7 +114,6 @@ class Uplink:
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
     sent_up: the keys of the messages that the gateway has sent, also of those sent back.
     last_lost: the sender and the kind of the last packet that it has lost.
-    connacks: the time and the Session Present of each CONNACK that accepts, and whether it arrived.
     """
 
     def __init__(self, world, hub_address, bytes_per_s=0, *, is_steady=True):
@@ -128,7 +127,9 @@ class Uplink:
         self.last_lost = None
         self._subscribed_s = -inf
         self._is_fetch_unknown = self._has_gateway_ended = False
-        self.connacks = []
+        self._connects = {}
+        """The time of each CONNECT -> whether the gateway went on after its CONNACK."""
+        self._has_connack = False
         self._hub_address = hub_address
         self._sides = []
         self._trap = None
@@ -161,8 +162,7 @@ class Uplink:
         self._follow_fetch(sender, kind, packet[0], is_lost=is_lost)
         if (sender, kind) == ("edge", "PUBLISH"):
             self.sent_up.add(_key_of(packet))
-        if kind == "CONNACK" and not packet[3]:
-            self.connacks.append((facts.tick(), packet[2], not is_lost))
+        self._follow_handshake(sender, kind)
         said = f"{sender} sends {_described(packet)}{', which is lost' * is_lost}"
         is_sweep = kind in ("PUBREL", "PUBCOMP") and getattr(facts[-1], "text", "").startswith(
             said[: len(sender) + 13]
@@ -174,6 +174,18 @@ class Uplink:
             self.world.reached[f"lost {kind}"] += 1
             self.cut(*self._trap[1:])
         return not is_lost
+
+    def _follow_handshake(self, sender, kind):
+        if kind == "CONNECT":
+            self._connects[self.world.facts.tick()] = self._has_connack = False
+        elif kind == "CONNACK":
+            self._has_connack = True
+        elif sender == "edge" and self._has_connack:
+            self._connects[max(self._connects)] = True
+
+    def misses_connack(self, at):
+        """Return whether the connection of that time ended before the gateway had its CONNACK."""
+        return not self._connects[max(one for one in self._connects if one < at)]
 
     def _follow_fetch(self, sender, kind, first, *, is_lost):
         if kind == "SUBSCRIBE":
