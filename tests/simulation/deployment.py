@@ -242,7 +242,7 @@ class Node:
             status, body = await operations.answer(name, json.dumps(arguments).encode(), OPERATOR)
             tell(status, body.get("result"))
 
-        if self.is_up:
+        if self.is_up and process.operations is not None:  # else it is about to restart
             process.on_death.append(lambda: tell(0, None))
             process.spawn(answer(process.operations))
 

@@ -15,7 +15,7 @@ from math import inf
 from typing import NamedTuple
 
 from broker_ext.wire import Properties, Property
-from tests.simulation.facts import Asked, Closed, Copied, Got, Pace, Posted, Sent
+from tests.simulation.facts import Asked, Closed, Copied, Got, Pace, Posted, Sent, Trouble
 from tests.simulation.judge.spans import Spans
 from tests.simulation.judge.timeline import QUIET_S, Timeline, first_free, matches
 
@@ -465,13 +465,19 @@ class Evidence:
             message.routed = self.time.by(link.gone, link.will_delay_s + recovery_s + 2)
             if self.time.is_slow and message.arrivals:
                 message.routed = message.arrivals[0].at
-            # a will is stored before the CONNACK, and a crash may come before its deletion
-            has_crashed = self.time.crashes(link.opened, self.time.by(link.left))
-            message.is_refused = link.is_refused and not has_crashed
+            message.is_refused = link.is_refused and not self._may_have_left_will(link)
         elif message.routed == inf or message.copies > 1:
             message.routed = min(message.routed, message.last_link.gone)
         if any(self.time.denials(message.publisher, message.topic, message.sent, message.routed)):
             message.accepted = inf  # MQTT 3.1.1 acknowledges what the ACL denies
+
+    def _may_have_left_will(self, link):
+        """A will is stored before the CONNACK, and the process may end before its deletion."""
+        deleted = self.time.by(link.left)
+        ends = (one for one in self.of(Trouble) if one.what.endswith(("is killed", "is stopped")))
+        return self.time.crashes(link.opened, deleted) or any(
+            one.begins and link.opened < one.at < deleted for one in ends
+        )
 
     def _bound_subscriptions(self):
         requests = [one for one in self._requests if not one.is_refused]

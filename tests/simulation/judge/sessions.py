@@ -6,7 +6,7 @@ from itertools import pairwise
 from math import inf
 
 from broker_ext.wire import Pubrec, Suback
-from tests.simulation.facts import Got
+from tests.simulation.facts import Copied, Got
 from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import LIMITS
 from tests.simulation.judge.evidence import FAILED, Finding
@@ -94,6 +94,8 @@ def _unconfirmed(evidence, earlier):
 def _is_new_and_stored(fates, told, link):
     """Whether there is no reset to repeat, and the broker has confirmed a change of the session."""
     if {cause.reason for cause in fates.causes(link.client, 0, link.accepted)} - {"ended"}:
+        return False
+    if any(one.at < link.accepted for one in fates.evidence.of(Copied)):  # it may lack sessions
         return False
     answers = (fact.packet for one in told for fact in one.packets if type(fact) is Got)
     return any(

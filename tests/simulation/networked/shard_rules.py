@@ -33,7 +33,6 @@ CRASH = cite("crash of a shard", "events", "`crash`")
 LOSS_OF_GROUP = cite("loss of a group", "shards", "`history` lists a loss for each group")
 UNKNOWN = cite("shard unknown", "shards", "a `gap` with the reason `shard-unknown`")
 JOINT_START = cite("joint start", "shards", "after a split or a restore, they wait for each other")
-RECOVERED = cite("will of a refusal", "sessions", "A will that the broker finds at start")
 GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset")
 
 
@@ -332,10 +331,6 @@ def _excuse_at_home(shards, finding, client, evidence):
             return DEAD_DISK if span.what == DISK_LOST else GIVEN_UP
     if rule == "not-served" and _waits_for_others(shards, client, finding.at):
         return JOINT_START
-    if rule == "refused" and message.is_will:
-        link, deleted = message.link, evidence.time.by(message.link.left)
-        has_ended = _has_had(shards, link.client, ["killed", "stopped"], link.opened, deleted)
-        return RECOVERED if has_ended else None
     if rule == "false-crash" and _has_had(shards, client, ["killed", "disk", "NATS"]):
         return CRASH
     is_clean = not all(link.expiry_s for link in evidence.links.get(client, ()))
