@@ -19,7 +19,7 @@ import yaml
 from broker_ext import wire
 from broker_ext.client import AsyncCommander, Commander, JournalError, Refused, commanding
 from broker_ext.client.journal import CommandJournal, OutgoingCommand
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from interop.devices import Device, running
 from interop.test_checked_resume import command
 from tests.broker_ext.cli.processes import serving

@@ -16,7 +16,6 @@ import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
-from zlib import crc32
 
 from paho.mqtt.client import Client, ConnectFlags, MQTTMessage
 from paho.mqtt.properties import Properties
@@ -29,6 +28,7 @@ from broker_ext.client.connection import BackendConnection, log
 from broker_ext.client.journal import CommandJournal, OutgoingCommand
 from broker_ext.client.paho_hooks import client_id_of, report_qos2_answers, send_packet
 from broker_ext.client.status import SessionStatus, session_status
+from broker_ext.wire.home import home_of
 
 PACKET_IDS: Final = range(65_472, 65_536)
 """Those of commands, and so the number in flight. paho's own, for SUBSCRIBE, begin at 1."""
@@ -236,8 +236,7 @@ class Commanding:
 
 def _may_be_on(device: str, shard: int, shards: int) -> bool:
     """Return whether a shard may have a subscriber. Groups and bridges have no hashed home."""
-    home = 0 if device.startswith("follower") else crc32(device.encode()) % shards
-    return home == shard or device.startswith("$")
+    return home_of(device.encode(), shards) == shard or device.startswith("$")
 
 
 def _publish(command: OutgoingCommand, packet_id: int, *, is_repeated: bool) -> wire.Publish:

@@ -25,10 +25,10 @@ from broker_ext.listeners.acceptor import Acceptor, SocketHandler, has_capacity
 from broker_ext.listeners.passed import PassedClient, PassedHandler
 from broker_ext.shards.client_id import ConnectHead, read_head
 from broker_ext.shards.handover import HandoverListener, HomeLink, handle_passed
-from broker_ext.shards.home import home_of
 from broker_ext.shards.relay import Relay
 from broker_ext.shards.sockets import ShardSockets
 from broker_ext.wire import Reason
+from broker_ext.wire.home import home_of
 from storage.system.tasks import Tasks
 
 PEEK_BYTES: Final = 1024

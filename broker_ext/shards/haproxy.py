@@ -12,7 +12,7 @@ from typing import Final
 
 from broker_ext.config.shards import ShardSettings
 from broker_ext.config.validation import BindAddress
-from broker_ext.shards.home import FOLLOWER
+from broker_ext.wire.home import FOLLOWER
 
 _HEAD: Final = Template("""\
 defaults

@@ -20,7 +20,6 @@ from broker_ext.shards.delivery import LogDelivery
 from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.groups import ShardGroups
-from broker_ext.shards.home import FOLLOWER, home_of
 from broker_ext.shards.membership import LogMembership
 from broker_ext.shards.outgoing import OutgoingRow, OutgoingRows
 from broker_ext.shards.polls import Polls
@@ -29,6 +28,7 @@ from broker_ext.shards.records import ONLY_RETAINED, RecordCodec
 from broker_ext.shards.seats import SeatTable
 from broker_ext.shards.writer import SharedLogWriter, Unwritten
 from broker_ext.wire import Connect
+from broker_ext.wire.home import FOLLOWER, home_of
 from storage.api import RETAINED, Entry, Will, is_client
 from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.encryption.keys import Keyring

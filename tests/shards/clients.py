@@ -7,7 +7,6 @@ from contextlib import suppress
 from itertools import count, cycle
 
 from broker_ext.cluster.deployment import MQTT_PORT
-from broker_ext.shards.home import home_of
 from broker_ext.wire import (
     Connack,
     Connect,
@@ -23,6 +22,7 @@ from broker_ext.wire import (
     SubscribeFilter,
     encode,
 )
+from broker_ext.wire.home import home_of
 from tests.simulation.facts import Closed, Got, Sent
 
 VERSION = 4

@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import contextmanager
 from itertools import count
 
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from tests.shards.clients import Client, id_on
 from tests.simulation.facts import Ended, Restored, Up
 from tests.simulation.recording import Recording

@@ -12,7 +12,7 @@ from broker_ext.admin.all_shards.paging import Bookmarks
 from broker_ext.admin.arguments import name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.shards import check_shard
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from storage.system.clock import Clock
 
 Result: TypeAlias = dict[str, Any]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from storage.api import is_client
 from storage.api.reports import DROPPED_PREFIX
 from storage.rows.records import ConsumerRow

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from broker_ext.shards.directory import shard_directory
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from interop.bench.brokers import Broker, Kind
 from interop.bench.client import HOST, Lost
 from interop.bench.fleet.load import Fleet

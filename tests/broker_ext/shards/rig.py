@@ -14,8 +14,8 @@ from pathlib import Path
 
 from broker_ext.broker import Broker as Core
 from broker_ext.config.shards import ShardSettings
-from broker_ext.shards.home import home_of
 from broker_ext.shards.shard import Shard
+from broker_ext.wire.home import home_of
 from tests.broker_ext.mqtt import Broker
 from tests.programs import HOST, free_port
 from tests.storage.harness import OnDisk

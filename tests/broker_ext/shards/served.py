@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, TypeVar
 
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from tests.broker_ext.cli.processes import COMMAND
 from tests.programs import HOST, free_port
 

@@ -10,7 +10,7 @@ import pytest
 from typer.main import get_command
 
 from broker_ext.cli import app
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from storage import open_store
 from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import read_keys

@@ -9,7 +9,6 @@ import nats
 import pytest
 
 from broker_ext.shards import writer
-from broker_ext.shards.home import home_of
 from broker_ext.shards.outgoing import OUTGOING
 from broker_ext.wire import (
     Properties,
@@ -21,6 +20,7 @@ from broker_ext.wire import (
     Reason,
     Suback,
 )
+from broker_ext.wire.home import home_of
 from storage.encryption.keys import Key, Keyring
 from tests.broker_ext.mqtt import will
 from tests.broker_ext.shards.quick import _quick_timers, shards  # noqa: F401

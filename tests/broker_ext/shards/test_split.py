@@ -8,10 +8,10 @@ import pytest
 
 from broker_ext.routing.private import private_filter, private_prefix
 from broker_ext.shards.directory import read_manifest
-from broker_ext.shards.home import home_of
 from broker_ext.shards.outgoing import OUTGOING
 from broker_ext.shards.rows import MEMBERS, POSITION, LogPosition
 from broker_ext.wire import Properties, Property, Publish
+from broker_ext.wire.home import home_of
 from storage.api import GROUP, Position, Prune
 from storage.api.errors import StoreUnusable
 from storage.api.outbox import SESSIONS, Trim

@@ -17,7 +17,7 @@ from broker_ext.config.settings import AdminSettings, Settings
 from broker_ext.config.shards import ShardSettings
 from broker_ext.metrics.shards import ShardState, SharedLogState
 from broker_ext.shards.directory import shard_directory
-from broker_ext.shards.home import home_of
+from broker_ext.wire.home import home_of
 from tests.broker_ext.admin.test_control import ask
 from tests.broker_ext.admin.test_listener import user_files
 from tests.broker_ext.mqtt import Broker, running
