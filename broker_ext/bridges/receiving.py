@@ -108,7 +108,7 @@ class BridgeReceiver:
         if client.committer.is_nearly_full and not self.is_stalled:
             self.is_stalled = self._publisher.needs_space(packet._replace(topic=topic))
         if qos and self.is_stalled:
-            self._parts.remote_values.message_is_left()
+            self._parts.remote_values.message_is_left(packet_id)
             return
         if qos < 2 or packet_id not in self._publisher.inbound:
             may_be_value = packet.retain or not packet.payload

@@ -42,6 +42,7 @@ UNWITNESSED_MAX: Final = 10
 sends no retained messages for a filter with wildcards."""
 WITHOUT_ROOM_MAX: Final = 100_000
 """Values beyond the limits of retained messages that a fetch recognises."""
+_DUP: Final = 0x08
 
 
 @dataclass(slots=True)
@@ -56,7 +57,8 @@ class Fetch:
     own_seen: those of these topics that had an own value.
     is_answered: the SUBACK has come, and all messages before it were taken.
     has_repetition: a later connection has brought DUP, so the SUBSCRIBE may have arrived.
-    is_cut: a message was left with the remote broker, for the next connection.
+    left: the packet ids of messages that were left for the next connection, 0 = an unknown one.
+        They are repetitions there, also without DUP.
     has_agreed: a value has come that is here, too.
     """
 
@@ -67,7 +69,7 @@ class Fetch:
     own_seen: set[bytes] = field(default_factory=set)
     is_answered: bool = False
     has_repetition: bool = False
-    is_cut: bool = False
+    left: set[int] = field(default_factory=set)
     has_agreed: bool = False
 
 
@@ -177,20 +179,20 @@ class RemoteValues:
         is_compared = fetch.has_no_local and Todo.FETCH_OWN in self._notes
         self._visible = self._visible.union(fetch.seen) if is_compared else set()
         self._own_visible = self._own_visible | fetch.own_seen if is_compared else set()
-        if fetch.is_cut:
+        if fetch.left:
             self._cut_fetch = fetch
         else:
             self._notes.done(Todo.END_FETCH)
 
     def subscribed(self) -> None:
         """Note a SUBACK."""
-        if self.fetch is not None and not self.fetch.is_cut:
+        if self.fetch is not None and not self.fetch.left:
             self.fetch.is_answered = True
 
-    def message_is_left(self) -> None:
+    def message_is_left(self, packet_id: int = 0) -> None:
         """Note that a message stays with the remote broker, for the next connection."""
-        if self.fetch is not None:
-            self.fetch.is_cut = True
+        if (fetch := self.unfinished_fetch) is not None:
+            fetch.left.add(packet_id)
 
     def repeated(self) -> None:
         """Note a QoS 2 message with DUP that has been taken before."""
@@ -207,6 +209,9 @@ class RemoteValues:
             if self.is_retain_cleared and not payload and value is not None:
                 self._doubt(value)
             return False
+        if packet.qos and self._cut_fetch is not None and packet.packet_id in self._cut_fetch.left:
+            self._cut_fetch.left.remove(packet.packet_id)
+            packet = packet._replace(flags=packet.flags | _DUP)
         fetch = self._fetch_of(packet, topic, value)
         if payload and self._skips_value(packet, topic, fetch):
             return True

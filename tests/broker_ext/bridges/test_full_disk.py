@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker_ext.wire import Puback, Pubcomp, Publish, Pubrel
+from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback, Subscribe
 from tests.broker_ext.bridges.steps import IN, OUT, bridge, connected, gateway, pass_time, publish
 from tests.broker_ext.sinks.steps import until
 
@@ -45,6 +45,29 @@ async def test_inbound_messages_wait_while_the_backlog_drains(remote, disk, usag
             hub.publish(b"in/valve", b"command %d" % number, packet_id=number, dup=True)
         assert [(await hub.next(Puback)).packet_id for _ in range(2)] == [1, 2]
         assert await (await edge.connect(b"valve")).payloads(2) == [b"command 1", b"command 2"]
+
+
+@pytest.mark.promise("P5")
+@pytest.mark.parametrize("dup", [8, 0])
+async def test_values_that_wait_for_space_are_not_taken_for_their_copy(remote, disk, usage, dup):
+    async with gateway(remote, IN, backend=disk) as edge:
+        await edge.sleeper(b"valve", (b"in/#", 2))
+        hub = await remote.accept()
+        fetch = await hub.next(Subscribe)
+        usage.free = 0
+        await edge.core._expire()
+        sent = [Publish(5, b"in/a", n, value) for n, value in enumerate([b"1", b"2", b"2"], 1)]
+        hub.send(*sent[:2], Suback(fetch.packet_id, b"\2"), sent[2], Pubrel(9))
+        await hub.next(Pubcomp)
+
+        usage.free = usage.total
+        await edge.core._expire()
+        pass_time(edge, 2)
+        hub = await remote.accept(present=True)
+        hub.send(*(one._replace(flags=one.flags | dup) for one in sent))
+        for _ in sent:
+            await hub.next(Pubrec)
+        assert await edge.history() == [b"1", b"2"]
 
 
 async def test_a_large_inbound_backlog_does_not_stop_the_drain(remote, disk, usage):
