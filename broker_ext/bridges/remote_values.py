@@ -329,7 +329,7 @@ class RemoteValues:
         if shows_own and len(own_gone) <= len(fetch.own_seen | self._own_visible):
             gone += own_gone
         if is_whole and (fetch.seen or len(gone) <= UNWITNESSED_MAX):
-            self._delete(gone)
+            self._delete(gone, may_be_hidden=Todo.ADOPT in self._notes and not shows_own)
         if not fetch.has_no_local:
             self._adopt(fetch.seen.keys() - self._visible)
         self.drop_fetch()
@@ -343,12 +343,12 @@ class RemoteValues:
                 self._local.adopt(topic)
                 self.adopted.add(topic)
 
-    def _delete(self, values: list[Entry]) -> None:
-        may_be_hidden = Todo.ADOPT in self._notes and not self._fetches_own
+    def _delete(self, values: list[Entry], *, may_be_hidden: bool) -> None:
         for value in values:
             if self._store.get(value.topic) is not value:
                 continue
-            if may_be_hidden and self._topics.is_mirrored(value.topic):
+            is_old = value.offset <= self._store.base
+            if may_be_hidden and is_old and self._topics.is_mirrored(value.topic):
                 self._local.adopt(value.topic)
             else:
                 self._local.publish(value.topic, b"")

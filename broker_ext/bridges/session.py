@@ -133,6 +133,7 @@ class BridgeSession:
             if had:
                 notes.add(Todo.DRAIN)
                 notes.add(Todo.ADOPT)
+                notes.add(Todo.FETCH_OWN)
             notes.save()
 
     def _remote_filters(self) -> list[bytes]:

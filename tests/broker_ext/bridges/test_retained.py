@@ -473,8 +473,9 @@ async def test_a_store_without_notes_replaces_only_what_its_backlog_has(broker, 
         assert both.values() == 2 * [{b"a": b"theirs", b"b": b"ours"}]
 
 
-async def test_a_value_that_mosquitto_had_sent_back_survives_the_import(broker):
-    async with site(broker, version=4) as both:
+@pytest.mark.parametrize("version", [4, 5])
+async def test_a_value_that_mosquitto_had_sent_back_survives_the_import(broker, version):
+    async with site(broker, version=version) as both:
         await retain(broker, a=b"theirs")
         await both.settle()
         async with both.outage():
@@ -482,6 +483,7 @@ async def test_a_value_that_mosquitto_had_sent_back_survives_the_import(broker):
             await both.edge.restart()
             drop_others(both.edge.core.committer, both.edge.core.opened.states, ())
             await both.edge.restart()
+        await both.settle()
         async with both.outage():
             pass
         assert both.values() == 2 * [{b"a": b"theirs"}]

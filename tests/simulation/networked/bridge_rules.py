@@ -43,6 +43,7 @@ LEFT_OVER = cite(
 NEXT_FETCH = cite("next fetch", "bridges", "which delivers them again after a lost session")
 SENT_AGAIN = cite("values sent again", "bridges", "own values are sent again")
 STAYS_HERE = cite("own value stays", "bridges", "was deleted remotely without a queued message")
+UPGRADE = cite("upgraded bridge", "bridges", "Before MQTT 5, a deleted one may stay here.")
 NO_SESSION_PRESENT = cite("MQTT 3.1", "bridges", "Nor is any lost session with MQTT 3.1")
 
 
@@ -163,6 +164,9 @@ def _unseen(bridged, evidence, possible, edge, hub):
         return None
     if hub is None and _is_own(bridged, edge) and _may_miss_the_hub(bridged, evidence):
         return STAYS_HERE
+    begin, end = bridged.round_of(possible[-1].sent)
+    if hub is None and bridged.version < 5 and any(begin < at < end for at in bridged.upgrades):
+        return UPGRADE if _may_miss_the_hub(bridged, evidence) else None
     return COUNT_AS_LOST if _may_lack_its_session(bridged) and hub in (None, edge) else None
 
 

@@ -47,6 +47,7 @@ class Bridged(Servers):
     """settled: the times at which the bridge had done all that it had to.
 
     upsets: when the hub has "lost" the bridge's session, and when the bridge was "renamed".
+    upgrades: when the bridge has lost its notes.
     forgotten: the span that a broker has lost with its store, None = none has.
     dead_letters: the names of those of the gateway, at the end.
     losses: those that the gateway has recorded. losses_before: how many before ``forgotten``.
@@ -89,7 +90,7 @@ class Bridged(Servers):
         else:
             self.add_node(Node(world, remote.ADDRESS[0], self.hub_options))
         self.uplink = uplink.Uplink(world, remote.ADDRESS, **_section(given, "uplink."))
-        self.settled, self.upsets, self.losses = [], [], []
+        self.settled, self.upsets, self.upgrades, self.losses = [], [], [], []
         self.dead_letters = set()
         self.is_blocked = False
         self.forgotten = self._backup = None
@@ -219,6 +220,7 @@ class Bridged(Servers):
             (name,) = edge.options["bridges"]
             drop = DropState(NOTES + name.encode() + b"/")
             edge.process.call(lambda: edge.plugin.broker.committer.submit(drop))
+            self.upgrades.append(self.facts.tick())
             self.stop(down_s=2)
 
     def back_up(self, node):
