@@ -98,6 +98,8 @@ class RetainedStore:
         """Number of the newest message."""
         self._deadlines: list[tuple[int, bytes]] = []  # a heap; some are of replaced messages
         self._full_logged = False
+        self._behind_previews: dict[bytes, Entry | None] = {}
+        """Topic -> what is stored for it, while it has a ``preview``."""
 
     async def load(self, store: Store) -> None:
         """Read the stored messages at start, and delete expired ones."""
@@ -219,6 +221,31 @@ class RetainedStore:
         if self.on_change is not None:
             self.on_change(message)
         return True
+
+    def preview(self, message: Entry) -> None:
+        """Give new subscribers a message, or none (empty payload), in place of the stored one.
+
+        A shard does this outside the order of its log. Call ``end_previews`` before ``keep``.
+        """
+        topic, old = message.topic, self._topics.values.get(message.topic)
+        is_shown = bool(message.payload) and self.takes(topic, message.payload, message.properties)
+        if old is not None or is_shown:
+            self._behind_previews.setdefault(topic, old)
+        if old is not None:
+            self._drop(topic, old)
+        if is_shown:  # without a deadline, which would delete the stored message
+            self.newest += 1
+            self.bytes += message.size
+            self._topics.put(topic, message._replace(offset=self.newest))
+
+    def end_previews(self) -> None:
+        """Go back to the stored messages."""
+        while self._behind_previews:
+            topic, stored = self._behind_previews.popitem()
+            if (shown := self._topics.values.get(topic)) is not None:
+                self._drop(topic, shown)
+            if stored is not None:
+                self._set(stored, stored.size)
 
     def takes(self, topic: bytes, payload: bytes, properties: bytes = b"") -> bool:
         """Whether the limits allow a message to be retained."""

@@ -2,7 +2,7 @@
 
 They are routed on their own shard at once, and sent to the others as plain messages of NATS. So
 they reach every shard that NATS still reaches. They have no place in the order of the log. One that
-is retained also waits for the log, so that in the end all shards keep the same one.
+is retained also waits for the log, and only that stores it (``delivery``).
 """
 
 from __future__ import annotations

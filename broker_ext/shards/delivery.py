@@ -10,6 +10,8 @@ Rule 4. A message of a group that has neither members nor a record here is passe
 Rule 5. ``expire_after`` counts from the date of a record, however late the shard reads it.
 Rule 6. An expired retained message is deleted when the log has come to that date. So it takes room
         for the same records on all shards.
+Rule 7. Only the log changes the stored retained messages. One that comes outside its order is a
+        preview until the next record, because its own record may die with its writer.
 """
 
 from __future__ import annotations
@@ -72,6 +74,7 @@ class LogDelivery:
 
         are_own: this shard has written it.
         """
+        self._router.retained.end_previews()
         interests, by_topic = self._valid_interests(), contents.by_topic
         sends_qos0 = not self.is_replaying and number > self._ahead_through
         turn = number * _SPREAD >> 12
@@ -147,10 +150,15 @@ class LogDelivery:
             get them, because the shards may not have the same table.
         """
         for message in messages:
-            if message[2] & RETAINED or self._router.has_filter_for(message[0]):
-                self._publish(message, 0, sends_qos0=True)
+            topic, payload, flags, origin, date_ms, properties = message
+            if flags & RETAINED:
+                expires_ms = expiry_ms(date_ms, self._committer)
+                value = Entry(0, topic, payload, 0, 0, origin, expires_ms, properties)
+                self._router.retained.preview(value)
+            if not flags & ONLY_RETAINED and self._router.has_filter_for(topic):
+                self._publish_copy(b"", message)
             for name, group in list(self._groups.items()) if are_own else ():
-                if group.members and matches(unshared(name), message[0]):
+                if group.members and matches(unshared(name), topic):
                     self._publish_copy(private_prefix(name), message)
 
     def _publish(self, message: LoggedMessage, age_ms: int, *, sends_qos0: bool) -> None:

@@ -98,6 +98,7 @@ class StateExchange:
     def _page(self, after: bytes | None) -> list[LoggedMessage]:
         page: list[LoggedMessage] = []
         size = 0
+        self._retained.end_previews()
         for message in self._retained.after(after or b""):
             if not message.topic.startswith(LOCAL):
                 page.append(logged(message, self._committer))
@@ -126,6 +127,7 @@ class StateExchange:
         await on_position()
         retained = self._retained
         retained.messages_max = retained.bytes_max = sys.maxsize
+        retained.end_previews()
         outdated = {topic for topic in retained.messages if not topic.startswith(LOCAL)}
         while answer.retained:
             for topic, payload, flags, origin, date_ms, properties in answer.retained:
@@ -138,6 +140,7 @@ class StateExchange:
                     retained.keep(topic, payload, flags & QOS_BITS, origin, expires_ms, properties)
             await self._committer.barrier(fails_if_full=True)
             answer = await self._ask(shard, answer.retained[-1][0])
+            retained.end_previews()
         for topic in outdated:
             retained.keep(topic, b"", 0)
         return first.position, first.seats

@@ -25,6 +25,7 @@ from broker_ext.shards.rows import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
 from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client
+from storage.api.generations import is_later_generation
 from storage.api.outbox import SESSIONS
 from storage.api.reports import (
     AWAITED,
@@ -109,6 +110,7 @@ class Portion:
         self._retained()
         self._wills()
         self._states()
+        self._missing_sessions()
         for lost in losses.read(self._source):
             if self._is_here(lost.client_id):
                 self._builder.defer(partial(losses.add, lost=lost), losses.FILTERS_BYTES_MAX)
@@ -195,6 +197,14 @@ class Portion:
             if self._takes_state(key):
                 self._builder.row(Space.STATE, key, raw)
 
+    def _missing_sessions(self) -> None:
+        """The shard's new generation is no sign that it lacks sessions, unless the source's was."""
+        stored = MISSING.decode(states.read(self._source, MISSING.prefix))
+        generation, until_ms = stored or ("", 0)
+        is_due = generation != self._rebound and is_later_generation(self._rebound)
+        if self._rebound and not is_due and is_later_generation(self._generation):
+            self._builder.state(MISSING.put((self._generation, until_ms)))
+
     def _unresolved(self, key: bytes, report: Unresolved) -> None:
         """Each shard resolves its own consumers. But a group follows other messages from now on,
         so its heir gets the report as the source would have made it."""
@@ -214,10 +224,8 @@ class Portion:
             self._builder.state(UNRESOLVED.put(left, key))
 
     def _takes_state(self, key: bytes) -> bool:
-        if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED)):
+        if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED, MISSING)):
             return False
-        if MISSING.has(key):
-            return True
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None
         if isinstance(report, SessionDeleted):
             return self._is_here(report.client_id)

@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 
+from broker_ext.history.missing_sessions import MISSING
 from broker_ext.routing.private import private_filter, private_prefix
 from broker_ext.shards.directory import read_manifest
 from broker_ext.shards.outgoing import OUTGOING
@@ -353,7 +354,7 @@ async def test_new_shards_have_no_place_in_the_old_log_and_unsent_events_once(ol
     rows = []
     for index in range(4):
         async with opened(new / f"shard-{index}") as (_, found):
-            rows.append(found.states)
+            rows.append(tuple(key for key in found.states if not MISSING.has(key)))
     assert rows == [(OUTGOING.prefix + b"1",)] * 2 + [()] * 2
 
 

@@ -194,8 +194,8 @@ async def test_a_full_shard_that_stops_all_others_can_be_given_up_while_it_runs(
 @pytest.mark.usefixtures("_soon_stuck")
 async def test_on_a_stuck_log_clients_subscribe_and_retained_qos0_flows(shards):
     publisher, far = await shards.connect(0), await shards.subscriber(1, b"t")
-    stream = shards[0].member._stream
-    append, stream.append = stream.append, lambda *_, **__: None
+    for one in shards:
+        one.member._stream.append = lambda *_, **__: None
     publisher.publish(b"t", b"older", 0, retain=True)
     await until(lambda: states(shards[1])[0] == "stalled")
     publisher.publish(b"t", b"newer", 0, retain=True)
@@ -203,7 +203,8 @@ async def test_on_a_stuck_log_clients_subscribe_and_retained_qos0_flows(shards):
     for home in (0, 1):
         late = await shards.subscriber(home, b"t", clean=True)
         assert await late.payloads(1) == [b"newer"]
-    stream.append = append
+    for one in shards:
+        del one.member._stream.append
     await until(lambda: states(shards[1])[0] == "up")
     await shards.settle()
     assert [one.core.retained.get(b"t").payload for one in shards] == [b"newer"] * 2
