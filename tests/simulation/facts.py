@@ -61,6 +61,13 @@ class Down(NamedTuple):
     how: str
 
 
+class Stopping(NamedTuple):
+    """The server of some clients may begin to stop. It closes their connections when it has."""
+
+    at: float
+    clients: tuple
+
+
 class Trouble(NamedTuple):
     """Something begins or ends that may delay anything, such as a full disk."""
 

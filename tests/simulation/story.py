@@ -71,6 +71,7 @@ def _sentence(fact, links):
         kinds.Denied: lambda: f"the ACL denies {list(fact.rules)}",
         kinds.Restored: lambda: f"the store is restored from {fact.made:.4f}",
         kinds.Copied: lambda: "the store is restored, with everything",
+        kinds.Stopping: lambda: f"the server of {list(fact.clients)} stops",
         kinds.Abandoned: lambda: f"{list(fact.clients)} may be reset since {fact.since:.4f}",
         kinds.Posted: lambda: f"the webhook has {fact.outcome} {fact.key.decode()}",
         kinds.Answering: lambda: f"the webhook's answer is now: {fact.outcome}",

@@ -15,7 +15,7 @@ from math import inf
 from typing import NamedTuple
 
 from broker_ext.wire import Properties, Property
-from tests.simulation.facts import Asked, Closed, Copied, Got, Pace, Posted, Sent, Trouble
+from tests.simulation.facts import Asked, Closed, Copied, Got, Pace, Posted, Sent, Stopping, Trouble
 from tests.simulation.judge.spans import Spans
 from tests.simulation.judge.timeline import QUIET_S, Timeline, first_free, matches
 
@@ -453,7 +453,9 @@ class Evidence:
             noticed = inf if link.how == "vanished" else time.by(link.left)
             link.gone = min(noticed, link.replaced, time.next_up(down))
             deaf = (begin for begin, _ in link.spans("deaf"))
-            link.alive = min(link.left, link.dismissed, down, *deaf)
+            stops = (one for one in self.of(Stopping) if link.client in one.clients)
+            stop = next((one.at for one in stops if one.at > link.opened), inf)
+            link.alive = min(link.left, link.dismissed, down, stop, *deaf)
             if time.is_slow:  # a client may learn of the end much later
                 link.alive = [link.opened, *link.pings][len(link.pongs)]
 

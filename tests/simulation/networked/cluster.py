@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from tests.simulation import swarm
 from tests.simulation.deployment import Node
-from tests.simulation.facts import Down, Up
+from tests.simulation.facts import Down, Stopping, Up
 from tests.simulation.networked import blocking, nats
 from tests.simulation.networked.servers import Servers, ServersScript, restart_process
 
@@ -183,6 +183,7 @@ class Cluster(Servers):
             self.end(node, "is unplugged")
 
     def move(self, node):
+        self.facts.add(Stopping, tuple(self.world.clients))
         self.begin(None, "the sessions move")
         self.world.loop.later(NOTICE_S, self.end, None, "the sessions move")
         self.owner.ask("cluster_move", {"node": self.node_of(node + 1).address[0]}, lambda *_: None)

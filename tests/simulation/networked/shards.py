@@ -16,7 +16,7 @@ from broker_ext.cli import app
 from broker_ext.shards.directory import prepare_layout
 from tests.simulation import swarm
 from tests.simulation.deployment import Node
-from tests.simulation.facts import Abandoned, Copied, Down, Noted, Restored, Up
+from tests.simulation.facts import Abandoned, Copied, Down, Noted, Restored, Stopping, Up
 from tests.simulation.machine import Disk
 from tests.simulation.networked import log_disk, nats, shard_lag, shard_rules
 from tests.simulation.networked.servers import Servers, ServersScript, Span, restart_process
@@ -311,6 +311,9 @@ class Shards(Servers):
         count = next(count for since, count in reversed(self._counts) if since <= at)
         return self.nodes[crc32(client.encode()) % count]
 
+    def _clients_of(self, node):
+        return tuple(name for name in self.world.clients if self.home(name) is node)
+
     def _note_marks(self, config):
         numbers = config["metadata"].get("amqtt-durable-given-up", "").split()
         self._mark([self.nodes[int(number)] for number in numbers])
@@ -330,8 +333,7 @@ class Shards(Servers):
 
     def _abandon(self, span, reason):
         """End a span in which a shard may have lost its sessions."""
-        clients = tuple(name for name in self.world.clients if self.home(name) is span.where)
-        self.facts.add(Abandoned, span.begin, clients, reason)
+        self.facts.add(Abandoned, span.begin, self._clients_of(span.where), reason)
         self.given_up.append(span._replace(end=self.facts[-1].at))
 
     def end(self, where, what):
@@ -373,6 +375,10 @@ class Shards(Servers):
         if self.is_up and not self._is_serving:
             self._is_serving = True
             self.facts.add(Up, self.options)
+
+    def stop_node(self, node, down_s):
+        self.facts.add(Stopping, self._clients_of(node))
+        super().stop_node(node, down_s)
 
     def _stop_serving(self):
         if not self._is_serving:  # some shards may have served with these options
