@@ -467,6 +467,8 @@ class _Pruning:
             entries = dict(zip(kept, block.index_entries(kept), strict=True))
             for filter_state, positions in ahead.items():
                 removal.add_to_index(filter_state, [entries[at] for at in positions if at in kept])
+        elif ahead:
+            removal.index_again(block, ahead, kept)
         if not cleans:
             return True
         if len(kept) < block.count:

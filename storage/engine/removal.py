@@ -67,6 +67,7 @@ class Removal:
         self._in_flight_offline: dict[int, set[int]] = {}
         self._marks: marks.Marks = {}
         self._to_index: dict[FilterState, list[IndexEntry]] = defaultdict(list)
+        self._to_index_again: dict[FilterState, set[IndexEntry]] = defaultdict(set)
         self._to_unindex: dict[FilterState, list[int]] = defaultdict(list)
         self._is_index_damaged = False
         self.latest = LatestOffsets(txn)
@@ -78,10 +79,11 @@ class Removal:
         self._raise_floor()
         marks.add(self._txn, self._ends, self._marks)
         self.latest.close()
-        for filter_state in self._to_index | self._to_unindex:
+        for filter_state in self._to_index | self._to_index_again | self._to_unindex:
             with self.repairing(filter_state):
                 changed = FilterIndex(self._txn, filter_state)
                 changed.add(self._to_index.get(filter_state, ()))
+                changed.add(sorted(self._to_index_again.get(filter_state, ())))
                 changed.remove(self._to_unindex.get(filter_state, ()))
                 changed.save()
         if self._is_index_damaged:
@@ -99,6 +101,17 @@ class Removal:
     def add_to_index(self, filter_state: FilterState, entries: Iterable[IndexEntry]) -> None:
         """Index entries. Their offsets ascend from one call to the next."""
         self._to_index[filter_state] += entries
+
+    def index_again(self, block: Block, ahead: Matches, kept: Container[int]) -> None:
+        """Index the entries of an indexed block that stay for dropped backlogs. They may have been
+        unneeded until a further backlog was dropped, and nothing else would free them."""
+        for filter_state, positions in ahead.items():
+            through, offsets = filter_state.dropped_through, block.offsets
+            if through < block.first:
+                continue
+            through = min(through, filter_state.slowest_reader(self._txn))
+            if theirs := [at for at in positions if at in kept and offsets[at] <= through]:
+                self._to_index_again[filter_state].update(block.index_entries(theirs))
 
     # ------------------------------------------------------------------------- who needs what
 

@@ -3,7 +3,8 @@
 Rule 1. A dropped backlog needs nothing that was published after it was dropped.
 Rule 2. Only a session needs QoS 0, above its ``qos0_after``.
 
-Such entries are not indexed, or leave the index when they become unneeded.
+Such entries are not indexed, or leave the index when they become unneeded. A filter knows only the
+end of its last dropped backlog, so a further one may bring them back (``Removal.index_again``).
 """
 
 from __future__ import annotations
