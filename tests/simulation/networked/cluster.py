@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from tests.simulation import swarm
 from tests.simulation.deployment import Node
 from tests.simulation.facts import Down, Stopping, Up
+from tests.simulation.judge.manual import cite
 from tests.simulation.networked import blocking, nats
 from tests.simulation.networked.servers import Servers, ServersScript, restart_process
 
@@ -17,6 +18,9 @@ FAULTS = {"failovers": 0.7, "pauses": 0.4, "partitions": 0.4, "log_faults": 0.3,
 FAILOVER_S = 2.2
 NOTICE_S = 5.0
 """A node that is connected again finds out within this that it is no longer the owner."""
+REPLACED = "is not the owner any more"
+
+FORMER_OWNER = cite("former owner", "cluster", "It closes its connections after several seconds")
 
 
 class _NoSockets:
@@ -125,7 +129,7 @@ class Cluster(Servers):
             self._is_down = True
             self.facts.add(Down, how)
         if node is not self.owner:
-            self.end(node, "is not the owner any more")
+            self.end(node, REPLACED)
 
     def serves(self, node):
         old = self.owner
@@ -144,7 +148,21 @@ class Cluster(Servers):
         since = max(min(begins, default=now), last_up) + 1e-8
         insort(self.facts, Down(since, "killed"), key=lambda fact: fact.at)
         self.facts.add(Down, "killed")
-        self.begin(old, "is not the owner any more")
+        self.begin(old, REPLACED)
+
+    def excuse(self, finding, evidence):
+        """Until it knows of its successor, an owner passes its own clients' messages on."""
+        if finding.rule != "not-subscribed":
+            return None
+        message = finding.message
+        (link,) = (one.link for one in message.arrivals if one.at == finding.at)
+        has_asked = any(one.link is link and one.takes(message) for one in evidence.subscriptions)
+        are_left_behind = any(
+            max(link.opened, message.link.opened) < one.begin < finding.at
+            for one in self.spans
+            if one.what == REPLACED
+        )
+        return FORMER_OWNER if has_asked and are_left_behind else None
 
     def heal(self):
         super().heal()
