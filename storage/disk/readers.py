@@ -3,8 +3,9 @@
 While one pass runs, the next one fills. So a lone read waits for nobody, and the more sessions
 return at once, the more of them share each block.
 
-Rule 1. Reads are served in the order in which they came.
-Rule 2. The thread that reads has one pass at a time, so its other jobs wait for one at most.
+Rule 1. Reads are served in the order in which they came. But in a crowd each lane
+        (storage.engine.lanes) has its own order and passes, so a fleet holds up only itself.
+Rule 2. The thread that reads has one pass of a lane at a time, so its other jobs wait for no more.
 Rule 3. An error fails only the reads that meet it alone.
 Rule 4. Answers are handed out a few for each commit. Sessions claim, send and settle what they have
         read, and live messages share the loop and the commits with that work.
@@ -15,9 +16,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from storage.api import HistoryRange, settle
+from storage.engine.lanes import Lane
 from storage.engine.passes import Answer
 from storage.engine.reading import Query
 from storage.system.tasks import spawn
@@ -26,8 +28,10 @@ READS_MAX: Final = 256
 FILTERS_MAX: Final = 2048
 """Reads in one pass, and their filters: each filter keeps a cursor of the database open. Twice as
 many reads share blocks better, and lose that again in the processor's caches."""
+CROWD_MIN: Final = 32
+"""Fewer reads hold each other up too little to be worth sorting into lanes."""
 TURN_ENTRIES_MAX: Final = 100
-"""Entries that are handed out after a commit: about a millisecond of work."""
+"""Entries of a lane that are handed out after a commit: about a millisecond of work."""
 TURN_S_MAX: Final = 0.002
 TURNS_WITHOUT_COMMIT: Final = 2
 """If no commit comes in this time, so many turns are due at once. A slow disk thus gets larger
@@ -39,33 +43,98 @@ class _WaitingRead(NamedTuple):
     answer: asyncio.Future[HistoryRange]
 
 
+_OnePass: TypeAlias = Callable[[Sequence[Query]], Awaitable[list[Answer]]]
+
+
 class WaitingReaders:
     """The reads of one store that have no answer yet.
 
     one_pass: answers queries in one transaction.
+    lanes_of: returns the lane of each query.
     """
 
-    def __init__(self, one_pass: Callable[[Sequence[Query]], Awaitable[list[Answer]]]) -> None:
-        self._one_pass = one_pass
-        self._waiting: deque[_WaitingRead] = deque()
-        self._serving: asyncio.Task[None] | None = None
-        self._turn: asyncio.Future[int] | None = None
+    def __init__(
+        self, one_pass: _OnePass, lanes_of: Callable[[Sequence[Query]], Awaitable[list[Lane]]]
+    ) -> None:
+        self._lanes_of = lanes_of
+        self._lanes = {lane: _Passes(one_pass) for lane in Lane}
+        self._unsorted = _Queue(self._sort)
+        self._queues = (self._unsorted, *self._lanes.values())
 
     def read(self, query: Query) -> asyncio.Future[HistoryRange]:
         """Return the future answer to a query. Cancel it to withdraw the query."""
         answer: asyncio.Future[HistoryRange] = asyncio.get_running_loop().create_future()
-        self._waiting.append(_WaitingRead(query, answer))
-        if self._serving is None or self._serving.done():
-            self._serving = spawn(self._serve())
+        is_crowded = sum(queue.count for queue in self._queues) >= CROWD_MIN
+        (self._unsorted if is_crowded else self._lanes[Lane.FLEET]).add(_WaitingRead(query, answer))
         return answer
 
     async def wait_answered(self) -> None:
         """Wait until no read waits. Those of a closed store fail at once."""
-        if self._serving is not None and not self._serving.done():
-            await asyncio.wait([self._serving])
+        for queue in self._queues:
+            await queue.wait_empty()
 
     def committed(self) -> None:
         """Note a commit, after which the next answers are due (rule 4)."""
+        for passes in self._lanes.values():
+            passes.committed()
+
+    async def _sort(self, readers: list[_WaitingRead]) -> None:
+        try:
+            lanes = await self._lanes_of([reader.query for reader in readers])
+        except Exception:  # noqa: BLE001 - a pass finds the reads that meet the error (rule 3)
+            lanes = [Lane.FLEET] * len(readers)
+        for reader, lane in zip(readers, lanes, strict=True):
+            self._lanes[lane].add(reader)
+
+
+class _Queue:
+    """Reads that are served in order, as many at a time as a pass takes.
+
+    count: those that wait or are being served.
+    """
+
+    def __init__(self, serve: Callable[[list[_WaitingRead]], Awaitable[None]]) -> None:
+        self._serve_some = serve
+        self._waiting: deque[_WaitingRead] = deque()
+        self._serving: asyncio.Task[None] | None = None
+        self.count = 0
+
+    def add(self, reader: _WaitingRead) -> None:
+        self._waiting.append(reader)
+        self.count += 1
+        if self._serving is None or self._serving.done():
+            self._serving = spawn(self._serve())
+
+    async def wait_empty(self) -> None:
+        if self._serving is not None and not self._serving.done():
+            await asyncio.wait([self._serving])
+
+    async def _serve(self) -> None:
+        while readers := self._next_readers():
+            await self._serve_some(readers)
+            self.count = len(self._waiting)
+        self.count = 0
+
+    def _next_readers(self) -> list[_WaitingRead]:
+        readers: list[_WaitingRead] = []
+        filters = 0
+        while self._waiting and len(readers) < READS_MAX and filters < FILTERS_MAX:
+            reader = self._waiting.popleft()
+            if not reader.answer.cancelled():
+                readers.append(reader)
+                filters += len(reader.query.filters)
+        return readers
+
+
+class _Passes(_Queue):
+    """The reads of one lane."""
+
+    def __init__(self, one_pass: _OnePass) -> None:
+        super().__init__(self._answer)
+        self._one_pass = one_pass
+        self._turn: asyncio.Future[int] | None = None
+
+    def committed(self) -> None:
         if self._turn is not None:
             settle(self._turn, TURN_ENTRIES_MAX)
 
@@ -80,20 +149,6 @@ class WaitingReaders:
         finally:
             timer.cancel()
             self._turn = None
-
-    async def _serve(self) -> None:
-        while readers := self._next_readers():
-            await self._answer(readers)
-
-    def _next_readers(self) -> list[_WaitingRead]:
-        readers: list[_WaitingRead] = []
-        filters = 0
-        while self._waiting and len(readers) < READS_MAX and filters < FILTERS_MAX:
-            reader = self._waiting.popleft()
-            if not reader.answer.cancelled():
-                readers.append(reader)
-                filters += len(reader.query.filters)
-        return readers
 
     async def _answer(self, readers: list[_WaitingRead]) -> None:
         try:

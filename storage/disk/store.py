@@ -56,6 +56,7 @@ from storage.engine.check import findings
 from storage.engine.consumers import take_all_offline
 from storage.engine.history import WriterState
 from storage.engine.journal import Journal
+from storage.engine.lanes import Lane, lanes_of
 from storage.outbox.reads import Reads
 from storage.rows.kv import Database, ReadTxn, WriteTxn
 from storage.rows.meta import (
@@ -155,7 +156,7 @@ class DurableStore(ABC):
         self._is_replica = False
         self._writer: StoreThread | None = None
         self._reader: StoreThread | None = None
-        self._readers = WaitingReaders(self._pass)
+        self._readers = WaitingReaders(self._pass, self._lanes_of)
         self.outbox: OutboxReads = Reads(self._read)
 
     # -------------------------------------------------------------------------------- threads
@@ -594,6 +595,9 @@ class DurableStore(ABC):
 
     async def _pass(self, queries: Sequence[reading.Query]) -> list[passes.Answer]:
         return await self._read(partial(passes.read, queries=queries, unindexed=self._unindexed))
+
+    async def _lanes_of(self, queries: Sequence[reading.Query]) -> list[Lane]:
+        return await self._read(partial(lanes_of, queries=queries))
 
     def _current_journal(self, txn: ReadTxn) -> Journal:
         return self._journal.follow(txn, read_ends(txn))

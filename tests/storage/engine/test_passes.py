@@ -9,7 +9,7 @@ import pytest
 
 from storage.api.errors import EntryDamaged, StoreUnavailable
 from storage.disk import readers
-from storage.engine import passes
+from storage.engine import lanes, passes
 from storage.engine.block_ranges import UnindexedBlocks
 from tests.storage.engine.raw import Files
 from tests.storage.engine.test_reading import Counting, as_subscriber, damaged, query, two_topics
@@ -19,13 +19,15 @@ DEVICES = [b"d/%d" % n for n in range(40)]
 ROUNDS = 12
 
 
-async def after_an_outage(files: Files) -> Database:
+async def after_an_outage(files: Files, before=None) -> Database:
     """Each block has one message for each device. The last two blocks are not indexed."""
     db = files.database()
     await db.open()
     for topic in DEVICES:
         await db.subscriber(topic, topic)
     await db.subscriber(b"backend", b"d/+", b"d/#")
+    if before is not None:
+        await before(db)
     for turn in range(ROUNDS + 2):
         if turn == ROUNDS:
             await db.prune(topics_max=10**6)
@@ -142,6 +144,35 @@ async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) 
             monkeypatch.setattr(readers, "TURN_S_MAX", 0.001)
         await db.append(message(b"live"))
     await asyncio.gather(*reads)
+    await db.stop()
+
+
+@pytest.mark.parametrize(
+    ("after", "name"),
+    [
+        pytest.param(0, b"late", id="one old message"),
+        pytest.param(0, b"d/#", id="a backend with a backlog"),
+        pytest.param(ROUNDS * len(DEVICES) + 1, b"d/#", id="live traffic"),
+    ],
+)
+async def test_a_fleet_holds_up_only_itself(files, monkeypatch, after, name) -> None:
+    async def with_a_late_device(db):
+        await db.subscriber(b"late", b"late")
+        await db.append(message(b"late"))
+
+    db = await after_an_outage(files, with_a_late_device)
+    monkeypatch.setattr(lanes, "FEW_ENTRIES", 4)
+    monkeypatch.setattr(lanes, "FLEET_MIN", 8)
+    monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 1)
+    monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
+    fleet = [asyncio.ensure_future(as_subscriber(db, 0, topic)) for topic in DEVICES]
+    await fleet[0]
+    for _ in range(3):
+        assert await asyncio.wait_for(as_subscriber(db, after, name), 20)
+    assert sum(read.done() for read in fleet) == 1
+    monkeypatch.setattr(readers, "TURN_S_MAX", 0)
+    await db.append(message(b"live"))
+    assert {len(entries) for entries in await asyncio.gather(*fleet)} == {ROUNDS + 2}
     await db.stop()
 
 
