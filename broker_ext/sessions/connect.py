@@ -4,9 +4,9 @@ Rule 1. CONNECTs for one client id take turns in the order of their arrival, aft
         and before anything is read or deleted.
 Rule 2. A newer CONNECT takes over. The older session saves, ends and closes. Its last write is
         committed before the newer CONNECT acquires the record.
-Rule 3. The time from authentication to CONNACK is at most ``takeover_timeout_s``, whatever hangs. A
-        CONNECT that gives up keeps its place in the line until the one before it is done. So no
-        other passes a session that is still loading.
+Rule 3. The time from authentication to CONNACK is at most ``takeover_timeout_s``, whatever hangs,
+        unless the process is paused. A CONNECT that gives up keeps its place in the line until the
+        one before it is done. So no other passes a session that is still loading.
 Rule 4. If its client leaves, a CONNECT stops after the current step and takes nothing over. What it
         has made is undone. One with messages behind it continues, unless the client has
         reconnected.
@@ -277,7 +277,7 @@ class Registry:
     def _too_late(self, connection: Peer) -> None:
         """Refuse a CONNECT that takes too long. It stops after its current step."""
         if not _is_gone(connection):
-            connection.refuse(Reason.SERVER_BUSY, b"the session is not free in time")
+            connection.refuse(Reason.SERVER_BUSY, b"an older connection or the store is too slow")
 
     async def _check_owner(self, client_id: bytes, user: bytes) -> None:
         """Raise NotOwner if a client id belongs to another user."""

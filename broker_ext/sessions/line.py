@@ -10,9 +10,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from itertools import takewhile
+from typing import Final
 
 from broker_ext.sessions.peer import Peer
 from storage.api import UNCLAIMED
+
+TICK_S: Final = 0.5
+"""A timer that is later than this was held up by a pause."""
 
 
 class GaveUpError(Exception):
@@ -67,7 +71,11 @@ class ConnectTurn:
 
 
 class Deadlines:
-    """Calls ``too_late`` for each connection that is not discarded within ``timeout_s``."""
+    """Calls ``too_late`` for each connection that is not discarded within ``timeout_s``.
+
+    A pause of the process does not count: neither the store nor an older connection could have
+    answered in it. It shows as a timer that is late, so the timer runs every TICK_S.
+    """
 
     def __init__(self, timeout_s: float, too_late: Callable[[Peer], None]) -> None:
         self._timeout_s = timeout_s
@@ -76,12 +84,16 @@ class Deadlines:
         self._due_s: dict[Peer, float] = {}
         """The earliest is the first, because all have the same time."""
         self._timer: asyncio.TimerHandle | None = None
+        self._tick_s = 0.0
+        """When the timer is due. Like ``_due_s``, it is a time without the pauses."""
+        self._paused_s = 0.0
 
     def add(self, connection: Peer) -> None:
         """Start the time of a connection."""
-        due_s = self._due_s[connection] = self._loop.time() + self._timeout_s
+        now_s = self._now_s()
+        self._due_s[connection] = now_s + self._timeout_s
         if self._timer is None:
-            self._timer = self._loop.call_at(due_s, self._expire, due_s)
+            self._wait(now_s)
 
     def discard(self, connection: Peer) -> None:
         """Stop the time of a connection, if it still runs."""
@@ -90,13 +102,24 @@ class Deadlines:
             self._timer.cancel()
             self._timer = None
 
-    def _expire(self, through_s: float) -> None:
+    def _now_s(self) -> float:
+        now_s = self._loop.time() - self._paused_s
+        if self._timer is None or now_s < self._tick_s + TICK_S:
+            return now_s
+        self._paused_s += now_s - self._tick_s
+        return self._tick_s
+
+    def _wait(self, now_s: float) -> None:
+        self._tick_s = min(next(iter(self._due_s.values())), now_s + TICK_S)
+        self._timer = self._loop.call_at(self._tick_s + self._paused_s, self._expire)
+
+    def _expire(self) -> None:
+        now_s = max(self._tick_s, self._now_s())  # a timer may be early by its resolution
         self._timer = None
-        through_s = max(through_s, self._loop.time())  # a timer may be early by its resolution
-        late = list(takewhile(lambda one: self._due_s[one] <= through_s, self._due_s))
+        late = list(takewhile(lambda one: self._due_s[one] <= now_s, self._due_s))
         for connection in late:
             del self._due_s[connection]
-        if (due_s := next(iter(self._due_s.values()), None)) is not None:
-            self._timer = self._loop.call_at(due_s, self._expire, due_s)
+        if self._due_s:
+            self._wait(now_s)
         for connection in late:
             self._too_late(connection)

@@ -9,6 +9,8 @@ import pytest
 
 from broker_ext.access.rate_limits import BURST_S, RateLimit
 from broker_ext.config.settings import Settings
+from broker_ext.connections.admission import COUNTED_S
+from broker_ext.sessions.line import TICK_S, Deadlines
 from tests.exploration.choices import Usual
 from tests.exploration.world import World
 
@@ -81,8 +83,8 @@ def test_a_client_id_in_a_tight_loop_waits_in_its_own_line() -> None:
         assert sum(link.accepted for link in flapping) == burst, "its burst, at once"
         other = world.link("other/1")
         arrive(other)
-        run(world, seconds=0.0)
-        assert other.accepted, "nobody else waits"
+        run(world, seconds=2 * COUNTED_S)
+        assert other.accepted, "nobody else waits for that line"
         run(world, seconds=1.0)
         assert abs(sum(link.accepted for link in flapping) - burst - 10) <= 1
         run(world)
@@ -122,6 +124,23 @@ def test_the_allowance_is_a_bucket_of_two_seconds() -> None:
     assert allowance.take(b"dev", 5.0) == pytest.approx(0.01)
     assert allowance.take(b"dev", 5.0) == pytest.approx(0.02)
     assert allowance.take(b"dev", 6.0) == 0.0
+
+
+@pytest.mark.parametrize("pause_s", [9.9, 12.0])
+def test_a_pause_of_the_process_does_not_count_against_a_connect(pause_s: float) -> None:
+    loop = World(Usual()).loop
+    refused_at = {}
+    with loop.running():
+        deadlines = Deadlines(10.0, lambda name: refused_at.update({name: loop.time()}))
+        deadlines.add("before")
+        loop.pass_time(pause_s)
+        deadlines.add("after")
+        while loop.ready or loop.next_timer_s is not None:
+            if loop.ready:
+                loop.run_next()
+            else:
+                loop.fire_timer()
+    assert refused_at == pytest.approx({"before": pause_s + 10 - TICK_S, "after": pause_s + 10})
 
 
 def test_a_connect_is_answered_when_the_store_hangs() -> None:
