@@ -194,6 +194,7 @@ class Reader:
             lost = ResumeHistoryUnavailable(after, error.offset, error.topic)
             lost.__cause__ = error
             return MatchedRange([], error.offset, lost)
+        self._committer.reads += 1
         entries = [entry for entry, _ in history_range.entries]
         if (router := self._router) is not None:
             await router.rules.look_up(store, entries, self._filters)

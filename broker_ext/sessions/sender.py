@@ -5,9 +5,10 @@ Rule 1. A delivery enters its queue when it is claimed. It is sent when it is fi
 Rule 2. QoS 0 takes its place in the same queue, so messages keep their order across QoS. While the
         session reads a backlog, live QoS 0 is *deferred* until the cursor has passed everything
         that was published before it.
-Rule 3. QoS 0 overtakes if the queue has not moved for STALL_S, the store cannot write (P11), or
-        ``max_queued_bytes`` of it wait. It is dropped if the socket is full. Behind a slow
-        plugin it does not overtake, which would starve QoS 1; the excess is dropped instead.
+Rule 3. QoS 0 overtakes if the client or the store has held up a live message for STALL_S, the store
+        cannot write (P11), or ``max_queued_bytes`` of it wait. To wait for its turn at a working
+        store is no stall. It is dropped if the socket is full. Behind a slow plugin it does not
+        overtake, which would starve QoS 1; the excess is dropped instead.
 Rule 4. Shared subscriptions have a queue of their own, which goes first. But the retransmissions of
         both queues go before the new messages of either (P6).
 Rule 5. A message that was published with QoS 2 waits in its place for the commit of its publisher's
@@ -47,6 +48,9 @@ log = logging.getLogger("amqtt_durable.session")
 
 STALL_S: Final = 1.0
 """Well above a commit, and above the round trip of a mobile network."""
+STALL_TURNS: Final = 8
+"""A stall also lasts so many turns of the loop. A busy loop may need all of STALL_S for one, and
+has then seen neither the commit nor the acknowledgement that waits for it."""
 DEAD_BYTES_MAX: Final = 16 << 20
 """Payloads in the dead letters of one connection. A client that takes only small packets could have
 every message stored twice. Beyond this size dead letters have no payload."""
@@ -264,6 +268,7 @@ class Sender:
             self._client.committer.commit_with_next()
 
     def pubrel(self, packet_id: int) -> None:
+        self._has_moved = True
         self._client.peer.write(PUBREL_HEAD + PACKET_ID[packet_id])
 
     # ------------------------------------------------------------------------------ QoS 0
@@ -330,8 +335,6 @@ class Sender:
         if behind:
             behind.extend(self.deferred or ())
             self.deferred = behind
-            if self._stall_timer is None:
-                self._watch_for_stall()
 
     def answered(self) -> None:
         """Watch for a stall again, if a question of the authorizer has interrupted that."""
@@ -340,18 +343,34 @@ class Sender:
 
     def _watch_for_stall(self) -> None:
         self._has_moved = self._watches_after_answer = False
-        self._stall_timer = asyncio.get_running_loop().call_later(STALL_S, self._check_stall)
+        committer = self._client.committer
+        self._stall_timer = asyncio.get_running_loop().call_later(
+            STALL_S, self._check_stall, committer.batches, committer.reads, STALL_TURNS
+        )
 
-    def _check_stall(self) -> None:
+    def _check_stall(self, batches: int, reads: int, turns_left: int) -> None:
         self._stall_timer = None
         if not self._window.qos0_bytes:
             return
         if self._is_asking:  # behind a slow plugin, overtaking starves QoS 1
             self._watches_after_answer = True
-        elif self._has_moved:
+        elif self._has_moved or self._waits_for_its_turn(batches, reads):
             self._watch_for_stall()
+        elif turns_left:
+            self._stall_timer = asyncio.get_running_loop().call_later(
+                0, self._check_stall, batches, reads, turns_left - 1
+            )
         else:
             self._overtake()
+
+    def _waits_for_its_turn(self, batches: int, reads: int) -> bool:
+        """Whether the client would take more, and the store has worked since these counts."""
+        window, client = self._window, self._client
+        if window.sent >= window.size or client.peer.congested or client.record is None:
+            return False
+        if client.record.cursor is not None and client.record.cursor.reading is not None:
+            return client.committer.reads > reads
+        return client.committer.batches > batches
 
     def _overtake(self) -> None:
         """Move all QoS 0 messages ahead of the other deliveries."""

@@ -199,7 +199,8 @@ class Committer:
         """Highest assigned offset."""
         self.bytes_max = bytes_max
         self.is_crowded = False
-        self.batches = 0
+        self.batches = self.reads = 0
+        """Commits, and answered reads of the history: they show that the store works."""
         self.failing_since: float | None = None
         self._reported_since: float | None = None
         """When the failure began that the log has reported, and not its end."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 
 import pytest
@@ -113,6 +114,75 @@ async def test_qos_0_overtakes_while_the_store_hangs(broker, monkeypatch):
     assert await client.payloads(2) == [b"a", b"b"]
     gate.release()
     assert await client.payloads(1) == [b"stored"]
+
+
+def time_passes(broker, client_id):
+    """Let the stall timer of a session run out."""
+    timer = broker.session(client_id).subscriber.sender._stall_timer
+    callback, arguments = timer._callback, timer._args
+    timer.cancel()
+    callback(*arguments)
+
+
+async def test_a_turn_of_the_loop_that_takes_long_is_no_stall():
+    async with running(max_inflight=1) as broker:
+        client = await broker.subscriber(b"c", b"t", clean=True)
+        publisher = await broker.connect(clean=True)
+        await publisher.deliver(b"t", b"in flight", b"queued")
+        (first,) = await client.publishes(1, ack=False)
+        publisher.publish(b"t", b"live", 0)
+        await publisher.quiet()
+        client.send(Puback(first.packet_id))
+        time_passes(broker, b"c")  # before the broker has read that PUBACK
+        assert await client.payloads(2) == [b"queued", b"live"]
+
+
+@pytest.mark.parametrize("others_are_served", [True, False])
+async def test_to_wait_for_its_turn_to_read_is_no_stall(disk, others_are_served):
+    async with running(disk, queue_qos0=False) as broker:
+        for name in (b"c", b"other"):
+            await broker.sleeper(name, b"t")
+        await (await broker.connect(clean=True)).deliver(b"t", b"queued")
+        await broker.restart()
+        read, turn = broker.store.read, asyncio.Event()
+
+        async def in_its_turn(*arguments, **options):
+            broker.store.read = read
+            await turn.wait()
+            return await read(*arguments, **options)
+
+        broker.store.read = in_its_turn
+        client = await broker.connect(b"c")
+        publisher = await broker.connect(clean=True)
+        publisher.publish(b"t", b"live", 0)
+        await publisher.quiet()
+        if others_are_served:
+            await (await broker.connect(b"other")).payloads(1)
+        time_passes(broker, b"c")
+        for _ in range(2 * sender.STALL_TURNS):
+            await asyncio.sleep(0)
+        turn.set()
+        expected = [b"queued", b"live"] if others_are_served else [b"live", b"queued"]
+        assert await client.payloads(2) == expected
+
+
+async def test_queued_qos_0_keeps_its_place_when_claims_are_given_back(monkeypatch):
+    async with running(max_inflight=1) as broker:
+        await broker.sleeper(b"c", b"t")
+        publisher = await broker.connect(clean=True)
+        for n, qos in enumerate((1, 1, 0)):
+            await publisher.deliver(b"t", b"%d" % n, qos=qos)
+        client = await broker.connect(b"c")
+        await client.publishes(1, ack=False)
+        session = broker.session(b"c").subscriber
+        session.window.ahead = 8
+        session.send_more()
+        await broker.core.router.committer.barrier()
+        assert session.window.qos0_bytes
+        monkeypatch.setattr(sender, "STALL_S", 0)
+        session.give_back()
+        await client.quiet()
+        await client.quiet()
 
 
 @pytest.mark.promise("P12")
