@@ -597,7 +597,7 @@ class DurableStore(ABC):
         return await self._read(partial(passes.read, queries=queries, unindexed=self._unindexed))
 
     async def _lanes_of(self, queries: Sequence[reading.Query]) -> list[Lane]:
-        return await self._read(partial(lanes_of, queries=queries))
+        return await self._read(partial(lanes_of, queries=queries, unindexed=self._unindexed))
 
     def _current_journal(self, txn: ReadTxn) -> Journal:
         return self._journal.follow(txn, read_ends(txn))

@@ -1,7 +1,8 @@
 """Tells the reads of a returning fleet from those that must not wait behind it.
 
 The lane of a read decides only when it is served (storage.disk.readers), never what it finds. So it
-is estimated, from the first entries of the index and without a block.
+is estimated from the first few entries. The index names them without a block; what it does not
+have yet takes a small pass.
 """
 
 from __future__ import annotations
@@ -11,14 +12,16 @@ from enum import Enum, auto
 from itertools import islice
 from typing import Final
 
-from storage.engine import index
-from storage.engine.filter_state import read_filter_state
+from storage.api import HistoryRange
+from storage.engine import index, passes
+from storage.engine.block_ranges import UnindexedBlocks
+from storage.engine.filter_state import FilterState, read_filter_state
 from storage.engine.reading import MANY_FILTERS, Query
 from storage.rows.index import IndexDamaged
 from storage.rows.kv import ReadTxn
-from storage.rows.meta import read_ends
+from storage.topics.filters import covers
 
-FEW_ENTRIES: Final = 16
+FEW_ENTRIES: Final = 8
 FLEET_MIN: Final = 64
 """A filter is a backend's if it has fewer subscribers, and one in so many entries or more."""
 
@@ -27,31 +30,52 @@ class Lane(Enum):
     """Reads that wait for each other."""
 
     SHORT = auto()
-    """The read has few entries, or only the newest ones."""
+    """The read has few entries."""
     BACKEND = auto()
     """The reader takes much of the history, as only few can."""
     FLEET = auto()
 
 
-def lanes_of(txn: ReadTxn, queries: Sequence[Query]) -> list[Lane]:
+def lanes_of(txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks) -> list[Lane]:
     """Return the lane of each query."""
-    indexed = read_ends(txn).indexed
-    return [Lane.SHORT if query.after >= indexed else _by_index(txn, query) for query in queries]
+    lanes = [_by_index(txn, query) for query in queries]
+    unknown = [
+        query._replace(entries_max=FEW_ENTRIES + 1)
+        for query, lane in zip(queries, lanes, strict=True)
+        if lane is None
+    ]
+    answers = zip(unknown, passes.read(txn, unknown, unindexed) if unknown else (), strict=True)
+    return [lane or _by_answer(txn, *next(answers)) for lane in lanes]
 
 
-def _by_index(txn: ReadTxn, query: Query) -> Lane:
+def _by_index(txn: ReadTxn, query: Query) -> Lane | None:
+    """Return None if the index has only few entries for the query."""
     if not query.subscribed or len(query.filters) >= MANY_FILTERS:
         return Lane.BACKEND
     entries = 0
-    for name in query.filters:
-        if (state := read_filter_state(txn, name)) is None:
-            continue
+    for state in _filter_states(txn, query):
         try:
             first = list(islice(index.places(txn, state.id, query.after), FEW_ENTRIES + 1))
         except IndexDamaged:
             return Lane.FLEET
-        entries += len(first)
-        is_dense = len(first) > FEW_ENTRIES and first[-1][0] - first[0][0] < FEW_ENTRIES * FLEET_MIN
-        if is_dense and state.subscribers < FLEET_MIN:
+        is_many = len(first) > FEW_ENTRIES
+        if is_many and state.subscribers < FLEET_MIN and _are_dense([at for at, _ in first]):
             return Lane.BACKEND
-    return Lane.SHORT if entries <= FEW_ENTRIES else Lane.FLEET
+        entries += len(first)
+    return None if entries <= FEW_ENTRIES else Lane.FLEET
+
+
+def _by_answer(txn: ReadTxn, query: Query, answer: passes.Answer) -> Lane:
+    if not isinstance(answer, HistoryRange) or not answer.entries or answer.through >= answer.head:
+        return Lane.SHORT
+    shared = [one.filter for one in _filter_states(txn, query) if one.subscribers >= FLEET_MIN]
+    own = [e.offset for e, _ in answer.entries if not any(covers(f, e.topic) for f in shared)]
+    return Lane.BACKEND if _are_dense(own) else Lane.FLEET
+
+
+def _filter_states(txn: ReadTxn, query: Query) -> list[FilterState]:
+    return [state for name in query.filters if (state := read_filter_state(txn, name))]
+
+
+def _are_dense(offsets: Sequence[int]) -> bool:
+    return len(offsets) > FEW_ENTRIES // 2 and offsets[-1] - offsets[0] < len(offsets) * FLEET_MIN

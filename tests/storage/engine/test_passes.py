@@ -19,7 +19,7 @@ DEVICES = [b"d/%d" % n for n in range(40)]
 ROUNDS = 12
 
 
-async def after_an_outage(files: Files, before=None) -> Database:
+async def after_an_outage(files: Files, before=None, *, indexes=True) -> Database:
     """Each block has one message for each device. The last two blocks are not indexed."""
     db = files.database()
     await db.open()
@@ -29,7 +29,7 @@ async def after_an_outage(files: Files, before=None) -> Database:
     if before is not None:
         await before(db)
     for turn in range(ROUNDS + 2):
-        if turn == ROUNDS:
+        if turn == ROUNDS and indexes:
             await db.prune(topics_max=10**6)
         await db.append(*(message(topic, b"%d" % turn * 50) for topic in DEVICES))
     return db
@@ -155,12 +155,13 @@ async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) 
         pytest.param(ROUNDS * len(DEVICES) + 1, b"d/#", id="live traffic"),
     ],
 )
-async def test_a_fleet_holds_up_only_itself(files, monkeypatch, after, name) -> None:
+@pytest.mark.parametrize("indexes", [True, False])
+async def test_a_fleet_holds_up_only_itself(files, monkeypatch, after, name, indexes) -> None:
     async def with_a_late_device(db):
         await db.subscriber(b"late", b"late")
         await db.append(message(b"late"))
 
-    db = await after_an_outage(files, with_a_late_device)
+    db = await after_an_outage(files, with_a_late_device, indexes=indexes)
     monkeypatch.setattr(lanes, "FEW_ENTRIES", 4)
     monkeypatch.setattr(lanes, "FLEET_MIN", 8)
     monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 1)
