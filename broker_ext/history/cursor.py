@@ -14,7 +14,7 @@ If the broker dies instead, the store knows how far they may have been sent
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol
+from typing import Final, Protocol
 from weakref import ref
 
 from broker_ext.history.reader import MatchedRange, Reader
@@ -24,6 +24,10 @@ from storage.api import Entry
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 from storage.system.tasks import spawn
+
+BACKLOG_ENTRIES_MAX: Final = 1024
+"""Entries of backlogs that are taken from memory between two commits. The rest of a returning fleet
+reads from the store, which leaves live traffic its turn (``storage.disk.readers``)."""
 
 
 class HistoryConsumer(Protocol):
@@ -191,10 +195,22 @@ class Cursor:
                     return
             elif self._at >= self._committer.last:  # no reader is needed
                 self._reached()
-            elif (near := self.reader.near(self._at)) is None:
+            elif (near := self._near()) is None:
                 self.reading = spawn(self._read(consumer))
             else:
                 self._keep(near, self._committer.deletions.through)
+
+    def _near(self) -> MatchedRange | None:
+        """Return the next range from memory, None = it is read from the store."""
+        committer = self._committer
+        if self._was_live or self._at >= committer.head:
+            return self.reader.near(self._at)
+        if committer.backlog_entries > BACKLOG_ENTRIES_MAX:
+            return None
+        near = self.reader.near(self._at)
+        if near is not None:
+            committer.backlog_entries += len(near.entries)
+        return near
 
     def _keep(self, matched: MatchedRange, read_under: int) -> None:
         """Keep a range until all of it is taken: a consumer may take one entry at a time."""

@@ -189,6 +189,8 @@ class Committer:
 
     is_replicated = False
     """The store is that of a cluster."""
+    backlog_entries = 0
+    """What consumers that catch up have taken from ``since`` after the last commit."""
 
     def __init__(self, store: Store, clock: Clock, *, head: int, bytes_max: int = 16 << 20) -> None:
         self.store = store
@@ -224,9 +226,7 @@ class Committer:
         """Deletions that have gone before the waiting batches, on a full disk."""
         self._bytes = self.reserved_bytes = 0
         self._handle: asyncio.Handle | None = None
-        self._is_due = False
-        self._waits_for_next = False
-        self._gathers = False
+        self._is_due = self._waits_for_next = self._gathers = False
         self._sent_s = self._took_s = 0.0
         self._gap_s = 1.0
         self._retry_ms = RETRY_MS_MIN
@@ -503,6 +503,7 @@ class Committer:
             return
         self._succeeded(is_proved=bool(result or batch.entries))
         self.batches += 1
+        self.backlog_entries = 0
         self._gathers = len(batch.ops) + len(batch.after) >= GATHER_WAITERS_MIN
         self._committing = None
         self._bytes -= batch.appended_bytes

@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from broker_ext.history import cursor
 from broker_ext.sessions import sender, subscriber
 from broker_ext.wire import Puback
 from tests.broker_ext.mqtt import running, will
@@ -77,6 +78,20 @@ async def test_a_backlog_keeps_its_order_and_live_messages_follow_it(disk, monke
         client = await broker.connect(b"c")
         sent += await publish_mixed(broker, 40, first=100)
         assert await client.payloads(140) == sent
+
+
+async def test_a_fleet_takes_only_some_backlogs_from_memory_for_each_commit(broker, monkeypatch):
+    monkeypatch.setattr(cursor, "BACKLOG_ENTRIES_MAX", 10)
+    names = [b"%d" % n for n in range(8)]
+    for name in names:
+        await broker.sleeper(name, b"t")
+    sent = await publish_mixed(broker, 20)
+    committer = broker.core.router.committer
+    await (await broker.connect(names[0])).payloads(20)
+    assert committer.reads == 0
+    for client in await asyncio.gather(*map(broker.connect, names[1:])):
+        assert await client.payloads(20) == sent
+    assert committer.reads > 0
 
 
 async def test_queued_qos_0_that_waited_for_its_turn_comes_with_the_next_connection():
