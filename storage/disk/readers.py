@@ -58,7 +58,7 @@ class WaitingReaders:
     ) -> None:
         self._lanes_of = lanes_of
         self._lanes = {lane: _Passes(one_pass) for lane in Lane}
-        self._unsorted = _Queue(self._sort)
+        self._unsorted = _ReadQueue(self._sort)
         self._queues = (self._unsorted, *self._lanes.values())
 
     def read(self, query: Query) -> asyncio.Future[HistoryRange]:
@@ -87,7 +87,7 @@ class WaitingReaders:
             self._lanes[lane].add(reader)
 
 
-class _Queue:
+class _ReadQueue:
     """Reads that are served in order, as many at a time as a pass takes.
 
     count: those that wait or are being served.
@@ -126,7 +126,7 @@ class _Queue:
         return readers
 
 
-class _Passes(_Queue):
+class _Passes(_ReadQueue):
     """The reads of one lane."""
 
     def __init__(self, one_pass: _OnePass) -> None:
