@@ -184,6 +184,11 @@ class BridgeConnection(asyncio.Protocol):
         else:
             self.on_packet(packet)
 
+    @property
+    def is_downloading(self) -> bool:
+        """Whether an inbound message has come in part."""
+        return self._reader.is_in_publish
+
     def pause_writing(self) -> None:
         self.is_congested = True
         self.channel.congested()

@@ -43,7 +43,10 @@ class BridgePeer:
         self._registry = registry
         self._connection = connection
         if connection is not None:
-            connection.on_end = lambda: self.finish(LOST)
+            # an acknowledgement may wait behind a download, whose own attempts are counted
+            connection.on_end = lambda: self.finish(
+                LOST._replace(is_attempt=not connection.is_downloading)
+            )
 
     # ------------------------------------------------------------------ opening the session
 

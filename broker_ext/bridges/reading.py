@@ -87,6 +87,11 @@ class PacketReader:
             return self.download.size - self._unwanted_bytes
         return len(self._pending)
 
+    @property
+    def is_in_publish(self) -> bool:
+        """Whether the rest of a PUBLISH is missing, also of one that has come out."""
+        return self.download is not None or self._unwanted_bytes > 0
+
     def feed(self, data: bytes) -> list[Packet | RefusedPublish]:
         """Return the packets that these bytes complete."""
         packets: list[Packet | RefusedPublish] = []

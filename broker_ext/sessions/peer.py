@@ -57,6 +57,7 @@ class End(NamedTuple):
         so.
     finding: why the session is reset. None = an operator deleted it.
     was_accepted: the connection has got its CONNACK.
+    is_attempt: it counts for ``max_delivery_attempts``.
     """
 
     kind: EndKind
@@ -66,6 +67,7 @@ class End(NamedTuple):
     resets: bool = False
     finding: Finding | None = None
     was_accepted: bool = True
+    is_attempt: bool = True
 
     def cause(self, now_ms: int) -> Cause:
         """Return what the store records if this end deletes the session."""

@@ -155,7 +155,7 @@ class Session:
             self._authorizer.end()
         subscriber.end()
         unsent_qos0_after = subscriber.sender.end()
-        if client.parts.settings.max_delivery_attempts:
+        if client.parts.settings.max_delivery_attempts and end.is_attempt:
             subscriber.window.count_attempt()
         if subscriber.member is not None:
             subscriber.member.end(for_good=record is None or not keeps)
