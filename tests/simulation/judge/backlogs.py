@@ -219,7 +219,7 @@ class Backlogs:
             return found
         for one in self.most(client, at):
             message = one.what
-            if type(message) is tuple or message.accepted > at:
+            if type(message) is tuple or message.accepted > at or not message.has_id:
                 continue
             is_steady = any(
                 s.client == client and s.qos and not s.group
