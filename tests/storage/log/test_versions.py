@@ -1,5 +1,6 @@
 """Versions of records and heartbeats. RECORD_1 and HEARTBEAT_1 were encoded by version 0.1.0."""
 
+import lz4.block
 import msgspec
 import pytest
 
@@ -18,6 +19,11 @@ RECORD_1 = bytes.fromhex(
 HEARTBEAT_1 = bytes.fromhex("9aa161c4016d0703c292a16801c4016ba162a377687909")
 
 
+def decoded(fragment):
+    """Its bytes may differ: MessagePack has several headers for a map of one size."""
+    return msgspec.msgpack.decode(lz4.block.decompress(fragment))
+
+
 def test_a_released_record_is_read():
     claim = api.Claim(3, (api.Delivery(4, 5, 1),))
     ops = [api.Advance(1, b"a" * 16, cursor=2, claims=[claim]), api.DropWill(b"w")]
@@ -28,7 +34,8 @@ def test_a_released_record_is_read():
 def test_format_2_adds_only_the_store_format():
     (record,) = pack(unpack([RECORD_1]), bytes(16), b"m" * 8, 4096)
     assert record[:26] == b"\2" + RECORD_1[1:26]
-    assert record[42:] == meta.FORMAT.to_bytes(2, "big") + RECORD_1[42:]
+    assert record[42:44] == meta.FORMAT.to_bytes(2, "big")
+    assert decoded(record[44:]) == decoded(RECORD_1[42:])
 
 
 async def test_records_of_a_newer_store_format_are_refused_by_name(tmp_path, monkeypatch):
