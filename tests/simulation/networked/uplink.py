@@ -56,6 +56,7 @@ class _Side(asyncio.Protocol):
         self._name = name
         self._unread = b""
         self._pieces = deque()
+        """Each with the first byte of the packet that it completes, else 0."""
 
     def data_received(self, data):
         self._unread += data
@@ -64,7 +65,7 @@ class _Side(asyncio.Protocol):
             if self._name == "hub" and len(packet) > LONG_BYTES and not self._uplink.is_steady:
                 self._break_off(packet)
             elif self._uplink.passes(self._name, packet):
-                self._forward(packet)
+                self._forward(packet, packet[0] if self._name == "hub" else 0)
 
     def _break_off(self, packet):
         """The hub hears nothing more, so also no acknowledgement of this packet."""
@@ -72,29 +73,35 @@ class _Side(asyncio.Protocol):
         world.facts.add(Noted, f"the uplink breaks in the middle of {_described(packet)}")
         world.reached["a download breaks off"] += 1
         self._uplink.busy_s = world.loop.time()
-        self._forward(packet[: len(packet) // 2])
+        self._forward(packet[: len(packet) // 2], 0)
         self.endpoint.close()
         self.connection_lost(None)
 
-    def _forward(self, packet):
+    def _forward(self, packet, first):
         if not (self._pieces or (self._name == "hub" and self._uplink.bytes_per_s)):
-            self.other.endpoint.write(packet)
+            self._write(packet, first)
             return
         is_idle = not self._pieces
-        self._pieces += (packet[at : at + PIECE_BYTES] for at in range(0, len(packet), PIECE_BYTES))
+        *pieces, last = (packet[at : at + PIECE_BYTES] for at in range(0, len(packet), PIECE_BYTES))
+        self._pieces += [*((piece, 0) for piece in pieces), (last, first)]
         if len(packet) > 2 * self._uplink.bytes_per_s:
             self._uplink.world.reached["a download outlasts ack_timeout"] += 1
         if is_idle:
             self._trickle()
 
+    def _write(self, data, first):
+        if first and not self.other.endpoint.is_closing():
+            self._uplink.arrives(first)
+        self.other.endpoint.write(data)
+
     def _trickle(self):
-        uplink, piece = self._uplink, self._pieces[0]
+        uplink, (piece, _) = self._uplink, self._pieces[0]
         uplink.world.loop.later(len(piece) / uplink.bytes_per_s, self._write_piece)
 
     def _write_piece(self):
         if not self.other.endpoint.is_closing():
             self._uplink.busy_s = self._uplink.world.loop.time()
-            self.other.endpoint.write(self._pieces.popleft())
+            self._write(*self._pieces.popleft())
             if self._pieces:
                 self._trickle()
             elif self.endpoint.is_closing():
@@ -126,7 +133,9 @@ class Uplink:
         self.sent_up = set()
         self.last_lost = None
         self._subscribed_s = -inf
-        self._is_fetch_unknown = self._has_gateway_ended = False
+        self._cut_s = inf
+        """The first cut since the last SUBSCRIBE."""
+        self._awaits_suback = self._is_fetch_unknown = self._has_gateway_ended = False
         self._connects = {}
         """The time of each CONNECT -> whether the gateway went on after its CONNACK."""
         self._has_connack = False
@@ -159,7 +168,7 @@ class Uplink:
             return True
         self.busy_s = self.world.loop.time()
         is_lost = self._trap is not None and self._trap[0] == kind
-        self._follow_fetch(sender, kind, packet[0], is_lost=is_lost)
+        self._follow_requests(kind)
         if (sender, kind) == ("edge", "PUBLISH"):
             self.sent_up.add(_key_of(packet))
         self._follow_handshake(sender, kind)
@@ -187,20 +196,27 @@ class Uplink:
         """Return whether the connection of that time ended before the gateway had its CONNACK."""
         return not self._connects[max(one for one in self._connects if one < at)]
 
-    def _follow_fetch(self, sender, kind, first, *, is_lost):
+    def _follow_requests(self, kind):
         if kind == "SUBSCRIBE":
             self.subscribes += 1
-            self._subscribed_s, self._is_fetch_unknown = self.world.loop.time(), True
-        elif kind == "SUBACK" and not is_lost:
+            self._subscribed_s, self._awaits_suback = self.world.loop.time(), True
+            self._cut_s = inf
+        elif kind == "CONNECT":
+            self._is_fetch_unknown |= self._awaits_suback
+
+    def arrives(self, first):
+        """Note the first byte of a packet that the gateway has got whole."""
+        kind = KINDS[first >> 4]
+        if kind == "SUBACK":
             self._is_fetch_unknown = self._has_gateway_ended
-            self._has_gateway_ended = False
-        elif (sender, kind, first & 1) == ("hub", "PUBLISH", 1) and self._is_fetch_unknown:
+            self._has_gateway_ended = self._awaits_suback = False
+        elif kind == "PUBLISH" and first & 1 and self._is_fetch_unknown:
             self._is_fetch_unknown = False
             if not first & 8:
                 self.unmarked.append(self.world.facts.tick())
 
     def gateway_ends(self):
-        if self.world.loop.time() < self._subscribed_s + FETCH_S:
+        if min(self.world.loop.time(), self._cut_s) < self._subscribed_s + FETCH_S:
             self._is_fetch_unknown = self._has_gateway_ended = True
 
     def cut_at(self, kind, down_s):
@@ -210,6 +226,7 @@ class Uplink:
     def cut(self, down_s):
         """Break, and let no connection through for so long."""
         self._trap, self._up_from_s = None, self.world.loop.time() + down_s
+        self._cut_s = min(self._cut_s, self.world.loop.time())
         self.world.facts.add(Noted, f"the uplink is cut for {down_s} s")
         for side in self._sides:
             side.endpoint.close()
