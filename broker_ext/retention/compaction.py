@@ -13,7 +13,9 @@ from typing import Final
 from broker_ext.config.settings import Settings
 from broker_ext.metrics.counters import DropReason, Metrics
 from storage.api import LogState, Prune, Pruned
+from storage.api.errors import StoreError
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, Committer, Pace
+from storage.system.tasks import spawn
 
 PRUNE_BLOCKS_MAX: Final = 128
 PRUNE_TOPICS_MIN: Final = 2048
@@ -75,6 +77,7 @@ class Compaction:
         self.messages_max = settings.max_messages or 0
         self.state: LogState | None = None
         self._running = asyncio.Lock()
+        self._stepping: asyncio.Task[tuple[bool, LogState] | StoreError] | None = None
         self._admission = Admission.TO_THE_LIMIT
         self._head = committer.head
         self._ahead_at = 0
@@ -116,7 +119,7 @@ class Compaction:
                 topics_max = max(PRUNE_TOPICS_MIN, 2 * arrived)
                 is_urgent = indexes_all or forces or committer.full or committer.is_nearly_full
                 revisits = is_urgent or not self._is_fleet_returning  # it may have begun meanwhile
-                more, state = await self._step(
+                more, state = await self._whole_step(
                     replace(prune, upto=head, topics_max=topics_max, revisits=revisits)
                 )
                 self._ahead_at += STEP_BYTES_MAX
@@ -124,6 +127,24 @@ class Compaction:
                 if not more:
                     return state
                 await asyncio.sleep(min(committer.clock.monotonic() - begun_s, PAUSE_S))
+
+    async def _whole_step(self, prune: Prune) -> tuple[bool, LogState]:
+        """Take a step that goes on if its run is cancelled, by a stop or a timeout. The store
+        deletes in any case, so readers have to wait for that, and to hear of it."""
+
+        async def step() -> tuple[bool, LogState] | StoreError:
+            try:
+                return await self._step(prune)
+            except StoreError as error:
+                return error
+
+        if self._stepping is not None and not self._stepping.done():
+            await asyncio.wait([self._stepping])
+        self._stepping = spawn(step())
+        outcome = await asyncio.shield(self._stepping)
+        if isinstance(outcome, StoreError):
+            raise outcome
+        return outcome
 
     async def _step(self, prune: Prune) -> tuple[bool, LogState]:
         """Commit one operation, and return whether work is left and the state of the history.

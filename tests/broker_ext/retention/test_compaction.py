@@ -116,3 +116,23 @@ async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypat
             broker.core.retention.compaction.messages_max = 20
         await prune(broker)
         assert (await broker.store.log()).messages == (0 if ending == "caught up" else 10)
+
+
+async def test_readers_hear_of_a_deletion_although_its_run_is_cancelled(backend, monkeypatch):
+    options = {"max_age_s": 100, "receipts": ("a",), "prune_interval_s": 3600}
+    async with running(backend, on_history_pruned="skip", **options) as broker:
+        await broker.sleeper(b"device", b"a")
+        await publish(broker, b"a", 1)
+        broker.clock.advance(ms=200_000)
+        committer = broker.core.committer
+        delete = committer.delete
+
+        async def cancelled_meanwhile(op):
+            run.cancel()
+            return await delete(op)
+
+        monkeypatch.setattr(committer, "delete", cancelled_meanwhile)
+        run = asyncio.create_task(broker.core.retention.compaction.run())
+        await asyncio.wait([run])
+        await committer.deletions.wait()
+        assert committer.deletions.through == 1
