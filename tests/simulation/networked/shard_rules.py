@@ -43,7 +43,7 @@ def findings(shards, evidence):
     yield from _losses_of_groups(shards, evidence, fates)
     yield from _jobs_beside_members(evidence, fates)
     yield from _receipts_beside_gaps(shards, evidence, fates)
-    yield from _full_log(shards, evidence)
+    yield from _full_log(shards)
     yield from _wills_over_newer_messages(shards, evidence)
     for subscription in evidence.subscriptions if evidence.time.restores else ():
         if subscription.client == "reader":  # a restored shard takes those of another one
@@ -173,7 +173,7 @@ def _receipts_beside_gaps(shards, evidence, fates):
             yield finding
 
 
-def _full_log(shards, evidence):
+def _full_log(shards):
     """A shard that fills the log is given up in time, and no sooner."""
     after_s = shards.world.plan.speeds.get("give_up_after", 60)
     for span in (one for one in shards.given_up if one.what == BY_A_SHARD):
@@ -181,11 +181,11 @@ def _full_log(shards, evidence):
         is_full = any(one.what == FULL_LOG for one in faults)
         if not (after_s and is_full and any(one.where is span.where for one in faults)):
             yield Finding("needless-give-up", f"{span.where.address[0]} is given up", span.begin)
-    for full in (one for one in shards.spans if one.what == FULL_LOG and after_s):
+    for full in shards.standstills.values() if after_s else ():
         due = full.begin + after_s + 10
         others = (one for one in shards.spans if one.what != FULL_LOG)
         sick = {one.where for one in others if one.begin < due and one.end + START_S > full.begin}
-        if min(full.end, evidence.time.last) > due and len(sick) < 2 and None not in sick:
+        if full.end > due and len(sick) < 2 and None not in sick:
             yield Finding("log-stays-full", "one sick shard stops all others", due)
 
 

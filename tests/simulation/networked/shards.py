@@ -226,6 +226,7 @@ class Shards(Servers):
     given_up: the spans for which a shard was given up, and the moments at which its disk died.
     restored: the spans from the backup of a shard to its restore.
     joint_starts: when the shards began a start in which they may need each other.
+    standstills: its values are the spans in which a full log has taken no record at all.
     losses: the recorded ones of all shards, at the end.
     nodes: before a split there may be only one, which is no shard.
     """
@@ -280,6 +281,7 @@ class Shards(Servers):
         self.data = world.directory / "data"
         self.refusals, self.given_up, self.restored = [], [], []
         self.losses, self.joint_starts = [], []
+        self.standstills = {}
         self._backups = {}
         self._is_serving = False
         self._counts = []
@@ -357,6 +359,11 @@ class Shards(Servers):
     def _log_is_full(self):
         self.world.reached["log filled"] += 1
         self.begin(None, shard_rules.FULL_LOG)
+        full, now = self._open_span(None, shard_rules.FULL_LOG), self.world.loop.time()
+        place = full.begin, *(one.last for one in self.nats.streams.values())
+        self.standstills[place] = self.standstills.get(place, full._replace(begin=now))._replace(
+            end=now
+        )
         if self._has_room is not None:
             self._has_room.cancel()
         self._has_room = self.world.loop.later(FULL_S, self.end, None, shard_rules.FULL_LOG)
