@@ -116,18 +116,28 @@ def _may_miss_the_hub(bridged, evidence):
     return has_qos0 or not all(patterns) or bridged.upsets or bridged.bridge.get("clean_start")
 
 
+def _taken(write):
+    """A publisher may repeat a message long after its first PUBLISH."""
+    return write.accepted if write.accepted < inf else write.sent
+
+
+def _of_last_round(bridged, writes):
+    return [one for one in writes if _taken(one) > bridged.round_of(_taken(writes[-1]))[0]]
+
+
 def _converged(bridged, evidence, topic):
     """Both brokers have the same value. It is the newer one, if the bridge can know which."""
     writes = [one for one in evidence.messages.values() if one.topic == topic]
     if not writes or "max_retained_messages" in bridged.hub_options:
         return
     evidence.reached["retained values compared"] += 1
+    writes.sort(key=lambda one: bridged.round_of(_taken(one)))
     sure = [one for one in writes if one.accepted < inf]
     possible = [
         one
         for one in writes
         if not any(
-            other.sent > (one.sent if other.link is one.link else bridged.round_of(one.sent)[1])
+            other.sent > (one.sent if other.link is one.link else bridged.round_of(_taken(one))[1])
             for other in sure
         )
     ]
@@ -152,7 +162,7 @@ def _converged(bridged, evidence, topic):
 
 def _is_contested(bridged, writes, value):
     """Whether both sides have written in the last round of a topic, and this value is of it."""
-    last = [one for one in writes if one.sent > bridged.round_of(writes[-1].sent)[0]]
+    last = _of_last_round(bridged, writes)
     values = [one if one.has_id else None for one in last]
     return len(set(map(_is_outbound, last))) == 2 and value in values
 
@@ -164,7 +174,7 @@ def _unseen(bridged, evidence, possible, edge, hub):
         return None
     if hub is None and _is_own(bridged, edge) and _may_miss_the_hub(bridged, evidence):
         return STAYS_HERE
-    begin, end = bridged.round_of(possible[-1].sent)
+    begin, end = bridged.round_of(_taken(possible[-1]))
     if hub is None and bridged.version < 5 and any(begin < at < end for at in bridged.upgrades):
         return UPGRADE if _may_miss_the_hub(bridged, evidence) else None
     return COUNT_AS_LOST if _may_lack_its_session(bridged) and hub in (None, edge) else None
@@ -178,10 +188,9 @@ def _may_lack_its_session(bridged):
 def _forgotten(bridged, writes, edge, hub):
     """Return why a value may be missing or old, because a broker has lost its store."""
     span, last = bridged.forgotten, writes[-1]
-    taken = max(one.accepted if one.accepted < inf else one.sent for one in writes)
-    if span is None or taken < span.begin:
+    if span is None or _taken(last) < span.begin:
         return None
-    is_ours = all(_is_outbound(one) for one in writes if one.sent > bridged.round_of(last.sent)[0])
+    is_ours = all(map(_is_outbound, _of_last_round(bridged, writes)))
     if span.where is bridged.edge:
         return _forgotten_here(bridged, last, edge, hub, is_ours=is_ours)
     if span.what == "is wiped":
