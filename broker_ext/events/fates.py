@@ -115,13 +115,15 @@ class Fates:
             self.receipts.dropped(name, command, NO_SUBSCRIBER, in_flight=True)
 
     def passed_over(self, name: bytes, offset: int, reason: DropReason) -> None:
-        """Note a drop whose receipt is not made here, if it has one."""
-        self._metrics.drop(reason)
+        """Note a drop whose receipt is not made here, if it has one. It may be known already: a
+        cursor goes back, and after a restart a group finds deleted what the store reports."""
+        if (name, offset) not in self.drops:
+            self._metrics.drop(reason)
         self.remember(name, offset, reason.name.lower())
 
     def passed_stale(self, name: bytes, offset: int, reason: DropReason) -> None:
-        """Note that a reader passes over a stale message, perhaps not for the first time."""
-        if (name, offset) not in self.drops and (b"", offset) not in self.drops:
+        """Note that a reader passes over a stale message (rule 4)."""
+        if (b"", offset) not in self.drops:
             self.passed_over(name, offset, reason)
             self._passed[offset] = None
             if len(self._passed) > DROPS_MAX:

@@ -180,13 +180,18 @@ class Fates:
     def _keeps_latest(self, message):
         return all("keep" in rule for rule in self.time.rules(message.topic, 0, inf))
 
+    def _is_on_disk(self, message, group):
+        """Whether a group has only persistent members, and one of them QoS 1 or 2 for a message."""
+        links = (link for name in self.members(group) for link in self.evidence.links[name])
+        return all(link.expiry_s for link in links) and any(
+            one.group == group and self.is_certain(one, message) for one in self.owed(message)
+        )
+
     def _may_overflow(self, message, subscription, links):
         if not subscription.group and all(link.expiry_s for link in links):
             return False
         clients = self.members(subscription.group) or {subscription.client}
-        if subscription.group and all(
-            one.expiry_s for name in clients for one in self.evidence.links[name]
-        ):
+        if subscription.group and self._is_on_disk(message, subscription.group):
             return False
         before = [
             other
