@@ -391,6 +391,8 @@ class Subscriptions:
             self._uncount(filters)
         # one for each: to know their sizes, the UNSUBACK would have to wait for a scan
         self._client.metrics.drop(DropReason.SESSION_ENDED, backlogs)
+        if counted and self._client.fates.receipts is not None:
+            await asyncio.sleep(0)  # the dropped backlog gets its end before the next PUBLISH
         return codes
 
     def _has_backlog(self, topic_filter: bytes) -> bool:

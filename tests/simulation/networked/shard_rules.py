@@ -294,14 +294,15 @@ def _lost_with_shard(shards, finding, evidence):
     """A message may be lost with a shard that is given up, if somebody is told."""
     consumer = finding.client
     spans = _passed_over(shards, evidence, finding.message, finding.at)
-    if consumer in evidence.links:  # a restore has taken the place of the reset
-        links = evidence.links[consumer]
-        begins = (one.begin for one in spans if _is_at_home(shards, one, consumer))
-        since = min(begins, default=inf)
+    if consumer in evidence.links:  # a restored shard joins at the end, and resets no session
+        own = [one for one in spans if _is_at_home(shards, one, consumer)]
+        since = min((one.begin for one in own), default=inf)
+        restores = [one.at for one in evidence.of(Copied) if one.at > since]
+        restores += (one.end for one in own if one in shards.restored)
         is_told = any(
-            one.opened > copied.at > since and (one.version < 5 or one.resume.startswith("409"))
-            for copied in evidence.of(Copied)
-            for one in links
+            one.opened > at and (one.version < 5 or one.resume.startswith("409"))
+            for at in restores
+            for one in evidence.links[consumer]
         )
         return manual.UNCHECKED if is_told else None
     if consumer == SINK and any(_is_first_disk(shards, one) for one in spans):
