@@ -34,6 +34,7 @@ from storage.api import (
     PassQos0,
     Snapshot,
     Subscription,
+    is_client,
 )
 from storage.api.errors import ResumeHistoryUnavailable, StoreError
 from storage.rows.kv import MAX_OFFSET
@@ -202,6 +203,9 @@ class Subscriber:
             return  # the subscription that is being saved will read it
         if self.durable and not self._has_announced_all:
             self._announce_live_qos0()
+        if entry.flags & RETAINED and not is_client(self.client.id):
+            # after a crash, a bridge would not know that the remote broker has this value
+            waits = waits or self.client.committer.failing_since is None  # P11
         is_lagging = self.durable and not self.cursor.live
         if waits or is_lagging or not sender.send_at_once(entry, 0, options):
             inflight = InFlightMessage(None, 0, entry, 0, SENT, options, is_due=not waits)

@@ -6,11 +6,14 @@ from math import inf
 
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.manual import cite
+from tests.simulation.machine import Disk
 from tests.simulation.networked.bridge_script import AT_EDGE, STATE
 from tests.simulation.networked.remote import is_disliked
 from tests.simulation.networked.uplink import LONG_BYTES
 
 PACKET_OVERHEAD_BYTES = 40
+RETRY_S = 2
+"""Within this time a broker commits again when its disk works."""
 
 DEAD_LETTER = cite("dead letter of a bridge", "bridges", "becomes a dead letter")
 LOST_SESSION = cite(
@@ -43,6 +46,7 @@ LEFT_OVER = cite(
 NEXT_FETCH = cite("next fetch", "bridges", "which delivers them again after a lost session")
 SENT_AGAIN = cite("values sent again", "bridges", "own values are sent again")
 STAYS_HERE = cite("own value stays", "bridges", "was deleted remotely without a queued message")
+UNSTORED = cite("value that was not stored", "bridges", "may leave a QoS 0 value only there")
 UPGRADE = cite("upgraded bridge", "bridges", "Before MQTT 5, a deleted one may stay here.")
 NO_SESSION_PRESENT = cite("MQTT 3.1", "bridges", "Nor is any lost session with MQTT 3.1")
 
@@ -155,6 +159,8 @@ def _converged(bridged, evidence, topic):
         and _is_contested(bridged, writes, edge)
     ):
         unknown = BOTH_CHANGE
+    if any(_is_unstored(bridged, one) and hub is (one if one.has_id else None) for one in possible):
+        unknown = UNSTORED
     if not evidence.grants(unknown):
         rule = "retained-outdated" if edge is hub else "retained-differs"
         yield Finding(rule, text, evidence.time.ended, "", writes[-1])
@@ -168,7 +174,9 @@ def _is_contested(bridged, writes, value):
 
 
 def _unseen(bridged, evidence, possible, edge, hub):
-    """Return why the gateway may keep a value that the hub has deleted."""
+    """Return why the gateway may keep a value that the hub has deleted, or never stored."""
+    if edge in possible and _is_lost_with_the_hub(bridged, edge) and hub is None:
+        return COUNT_AS_LOST if _may_lack_its_session(bridged) else None
     is_deleted = any(not (one.has_id or _is_outbound(one)) for one in possible)
     if edge is None or not is_deleted:
         return None
@@ -178,6 +186,31 @@ def _unseen(bridged, evidence, possible, edge, hub):
     if hub is None and bridged.version < 5 and any(begin < at < end for at in bridged.upgrades):
         return UPGRADE if _may_miss_the_hub(bridged, evidence) else None
     return COUNT_AS_LOST if _may_lack_its_session(bridged) and hub in (None, edge) else None
+
+
+def _is_lost_with_the_hub(bridged, write):
+    """Whether the hub was killed in the round of a write that it has not acknowledged."""
+    kills = (
+        one for one in bridged.spans if one.what == "is killed" and one.where is not bridged.edge
+    )
+    is_killed = any(write.sent < one.begin < bridged.round_of(write.sent)[1] for one in kills)
+    return is_killed and write.accepted == inf and not _is_outbound(write)
+
+
+def _is_unstored(bridged, write):
+    """Whether the gateway has taken a write with QoS 0 while its commits failed, and then ended."""
+    spans = [one for one in bridged.spans if one.where is bridged.edge]
+    faults = [f"has a disk that {disk.value}" for disk in (Disk.FULL, Disk.FAILING)]
+    ends = [one.begin for one in spans if one.what in ("is killed", "is stopped")]
+    return (
+        _is_outbound(write)
+        and not write.qos
+        and any(
+            one.what in faults and one.begin < write.sent < at < one.end + RETRY_S
+            for one in spans
+            for at in ends
+        )
+    )
 
 
 def _may_lack_its_session(bridged):
