@@ -1,7 +1,6 @@
 """Publishes the receipts of one report, a page at a time.
 
 A page and the progress past it are in one batch, so a crash neither loses nor repeats a receipt.
-Nothing of a report stays in memory between two pages.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker_ext.events.fates import Fates
+from broker_ext.events.kept import KeptReports
 from broker_ext.events.receipts import Receipts
 from broker_ext.history.reader import Reader, began
 from broker_ext.history.stale import StaleMessages
@@ -89,7 +89,10 @@ class Pages:
     size: how many messages were looked at since the last commit.
     """
 
-    def __init__(self, receipts: Receipts, fates: Fates, has_room: Callable[[], bool]) -> None:
+    def __init__(
+        self, receipts: Receipts, fates: Fates, kept: KeptReports, has_room: Callable[[], bool]
+    ) -> None:
+        self._kept = kept
         self._fates = fates
         self._receipts = receipts
         self._committer = receipts.publisher.committer
@@ -119,7 +122,9 @@ class Pages:
                     continue
                 if self.is_full and entry.offset:  # copies have no offset to go on from
                     debts = [_from(entry.offset, debt), *report.debts[done + 1 :]]
-                    self._committer.submit(REPORTS.put(replace(report, debts=debts), key))
+                    rest = replace(report, debts=debts)
+                    self._committer.submit(REPORTS.put(rest, key))
+                    self._kept.keep(key, rest)
                     return False
                 # only a limit ends a delivery in flight, stale or not
                 why = "retention" if in_flight and reason in _COUNTED else reason

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from broker_ext.events.fates import Fates
+from broker_ext.events.kept import KeptReports
 from broker_ext.events.pages import PAGE, Pages, ignore
 from broker_ext.events.publisher import DISK_FULL, PREFIX
 from broker_ext.events.receipts import Receipts
@@ -90,9 +91,10 @@ class Reports:
         self._room_until = Room(0, 0)
         """In terms of the publisher's counts."""
         self.fates = fates
-        self._pages = Pages(receipts, fates, self._has_room)
         self._publisher = receipts.publisher
         self._committer = receipts.publisher.committer
+        self._kept = KeptReports(self._committer.store)
+        self._pages = Pages(receipts, fates, self._kept, self._has_room)
         self._has_events = has_events
         self._due: deque[bytes | DroppedBacklog] = deque()
         """Dropped backlogs, and the keys of reports of deleted messages."""
@@ -128,7 +130,7 @@ class Reports:
         Raises StoreError.
         """
         for key in REPORTS.among(states):
-            if (report := await self._read(key)) is not None:
+            if (report := await self._kept.take(key)) is not None:
                 self.add([StoredReport(key, report)])
         self._is_running = True  # only now: the receipts of a backlog follow its event
         if self._due:
@@ -207,6 +209,7 @@ class Reports:
                 self._session_deleted(one.report)
                 self._committer.submit(DropState(one.key))
             else:
+                self._kept.keep(one.key, one.report)
                 self._due.append(one.key)
                 self._start()
         if backlogs:
@@ -289,7 +292,7 @@ class Reports:
         try:
             if isinstance(due, DroppedBacklog):
                 return await self._pages.of_backlog(due)
-            report = await self._read(due)
+            report = await self._kept.take(due)
         except RecordDamaged as error:
             log.error("receipts are lost: %s; see amqtt-durable check", error)  # noqa: TRY400
             return True
@@ -368,7 +371,5 @@ class Reports:
             with suppress(Fenced, RecordDamaged):  # it is gone already, or check reports it
                 await self._committer.delete(Discard(due.consumer_id, DROPPED_INCARNATION))
         else:
+            self._kept.forget(due)
             await self._committer.apply(DropState(due))
-
-    async def _read(self, key: bytes) -> SessionDeleted | MessagesDeleted | None:
-        return await REPORTS.read(self._committer.store, key)

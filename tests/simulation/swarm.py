@@ -154,6 +154,7 @@ CONSTANTS = {
     "broker_ext.connections.channel.WRITE_HIGH_BYTES": [100, 1000],
     "broker_ext.delivery.ledger.ROW_MAX": [1, 3],
     "broker_ext.delivery.window.QOS0_AHEAD_MAX": [1, 3],
+    "broker_ext.events.kept.BYTES_MAX": [0, 1000],
     "broker_ext.events.presence.ROWS_MIN": [1, 3],
     "broker_ext.events.publisher.NEARLY_FULL_BYTES_MAX": [500],
     "broker_ext.events.pages.PAGE": [1, 3],

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from broker_ext.events import publisher, reports
+from broker_ext.events import kept, pages, publisher, reports
 from broker_ext.wire import Publish
-from storage.api.reports import DROPPED_PREFIX
+from storage.api.reports import DROPPED_PREFIX, REPORTS
 from tests.broker_ext.events.backend import OPTIONS, heard, listen, send, settled
 from tests.broker_ext.events.test_receipts import compact, numbers
 from tests.broker_ext.mqtt import running
@@ -47,6 +47,25 @@ async def test_receipts_do_not_reset_the_backend_that_is_to_hear_of_them(files, 
         assert len({event["correlation_data"] for event in events}) == 45
         await settled(broker)
         await backend.quiet()
+
+
+@pytest.mark.parametrize("has_memory", [True, False])
+async def test_receipts_of_expired_messages_wait_for_no_read(files, monkeypatch, has_memory):
+    monkeypatch.setattr(pages, "PAGE", 2)
+    monkeypatch.setattr(kept, "BYTES_MAX", 2000 * has_memory)  # less than all rounds together
+    async with running(files, **RECEIPTS) as broker:
+        await listen(broker)
+        await broker.sleeper(b"dev", b"cmd/dev")
+        backend = await broker.connect(b"backend")
+        reads, read_report = [], REPORTS.read
+        monkeypatch.setattr(REPORTS, "read", lambda *args: reads.append(1) or read_report(*args))
+        for _ in range(8):
+            await send(broker, b"cmd/dev", *numbers(5), expiry=5)
+            await compact(broker, 6)
+            assert len({event["correlation_data"] for event in await read(backend, 5)}) == 5
+        await settled(broker)
+        await backend.quiet()
+        assert bool(reads) != has_memory
 
 
 @pytest.mark.parametrize("waits_s", [0, 6])
