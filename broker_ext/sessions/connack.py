@@ -20,9 +20,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker_ext.delivery.window import Window
 from broker_ext.sessions.client import Client
 from broker_ext.sessions.publisher import Publisher
+from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import (
     Connect,
     Disconnect,
@@ -55,12 +55,12 @@ class ConnackWatch:
     """
 
     def __init__(
-        self, client: Client, publisher: Publisher, window: Window, keep_alive_s: int
+        self, client: Client, publisher: Publisher, subscriber: Subscriber, keep_alive_s: int
     ) -> None:
         self.is_read = False
         self._client = client
         self._inbound = publisher.inbound
-        self._window = window
+        self._subscriber = subscriber
         is_reset = client.record is not None and not client.record.is_known
         self._earlier_ids = set(publisher.inbound) if is_reset else set()
         self._has_published = False
@@ -105,7 +105,7 @@ class ConnackWatch:
     def _shows_reading(self, packet: Packet) -> bool:
         match packet:
             case Puback() | Pubrec() | Pubcomp():
-                inflight = self._window.inflights.get(packet.packet_id)
+                inflight = self._subscriber.window.inflights.get(packet.packet_id)
                 return inflight is not None and (inflight.sent or inflight.dup)
             case Pubrel() if packet.packet_id in self._earlier_ids:
                 self._earlier_ids.discard(packet.packet_id)
@@ -139,6 +139,7 @@ class ConnackWatch:
             self._release(self._earlier_ids.pop())
         if client.record is not None:
             client.record.notify(None)
+            self._subscriber.bind()
         if client.record is not None and not client.record.is_known:
             client.record.is_known = True
             client.record.save_position(lazy=True)

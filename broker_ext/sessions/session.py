@@ -126,7 +126,7 @@ class Session:
     def watch_connack(self, keep_alive_s: int) -> None:
         """Watch whether the client reads its CONNACK, which has something to tell."""
         self.connack_watch = ConnackWatch(
-            self.client, self.publisher, self.subscriber.window, keep_alive_s
+            self.client, self.publisher, self.subscriber, keep_alive_s
         )
 
     def checkpoint(self) -> None:

@@ -380,8 +380,13 @@ class Subscriber:
         if client.record is not None and not self._is_verified:
             self._is_verified = True
             client.metrics.verified += 1
-            if self._needs_bind:  # only now is it a position of this generation
-                client.record.bind()
+            self.bind()
+
+    def bind(self) -> None:
+        """End an unchecked resume: the session has caught up, or its client has read the report."""
+        if self._needs_bind and self.client.record is not None:
+            self._needs_bind = False
+            self.client.record.bind()
 
     def failed(self, error: BaseException) -> None:
         """Close the connection: the history could not be read. The client returns and resumes."""

@@ -9,6 +9,7 @@ from broker_ext.history.missing_sessions import LASTS_MS
 from broker_ext.sessions.connack import PUBLISHER_CONNACKS
 from broker_ext.wire import (
     Connack,
+    Properties,
     Puback,
     Pubcomp,
     Publish,
@@ -205,3 +206,24 @@ async def test_a_session_that_a_backup_lacks_is_absent_until_its_client_has_read
         broker.clock.advance(ms=LASTS_MS)
         await broker.sleeper(b"later", b"cmd")
         assert (await broker.connect(b"later")).connack.session_present
+
+
+async def test_an_unchecked_resume_ends_with_an_acknowledgement_in_a_long_backlog(tmp_path):
+    payloads = [b"%d" % number for number in range(20)]
+    one_at_a_time = Properties(((Property.RECEIVE_MAXIMUM, 1),))
+    async with running(BACKENDS["sqlite"](tmp_path)) as broker:
+        await broker.sleeper(b"c", b"cmd")
+        await publish(broker, *payloads)
+        await broker.stop()
+        broker.backend.back_up()
+        broker.backend.restore()
+        await broker.start()
+        client = await broker.connect(b"c", version=5, properties=one_at_a_time)
+        assert report(client.connack) == b"409 generation-changed"
+        await client.publishes(1)
+        await client.publishes(1, ack=False)
+        await client.disconnect()
+        await broker.crash_and_restart()
+        client = await broker.connect(b"c", version=5)
+        assert (client.connack.session_present, report(client.connack)) == (True, None)
+        assert await client.payloads(19) == payloads[1:]
