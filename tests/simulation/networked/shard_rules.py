@@ -32,7 +32,9 @@ DEAD_DISK = cite("dead disk of a shard", "shards", "Devices whose sessions were 
 CRASH = cite("crash of a shard", "events", "`crash`")
 LOSS_OF_GROUP = cite("loss of a group", "shards", "`history` lists a loss for each group")
 UNKNOWN = cite("shard unknown", "shards", "a `gap` with the reason `shard-unknown`")
-JOINT_START = cite("joint start", "shards", "after a split or a restore, they wait for each other")
+JOINT_START = cite(
+    "joint start", "shards", "after a split or a restore, shards wait for each other"
+)
 GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset")
 
 
@@ -253,6 +255,15 @@ def _has_had(shards, client, what, begin=0.0, end=inf):
     )
 
 
+def _has_crashed(shards, client, since):
+    """Whether the home of a client has been killed, or stopped while it could not write."""
+    return _has_had(shards, client, ["killed"], since) or any(
+        _has_had(shards, client, ["disk"], one.begin - GRACE_S, one.end)
+        for one in shards.spans
+        if one.what == "is stopped" and one.end > since and _is_at_home(shards, one, client)
+    )
+
+
 def _is_first_disk(shards, span):
     return (span.where, span.what) == (shards.nodes[0], DISK_LOST)
 
@@ -335,7 +346,7 @@ def _excuse_at_home(shards, finding, client, evidence):
     if rule == "false-crash" and _has_had(shards, client, ["killed", "disk", "NATS"]):
         return CRASH
     is_clean = not all(link.expiry_s for link in evidence.links.get(client, ()))
-    if rule == "no-receipt" and is_clean and _has_had(shards, client, ["killed"], message.sent):
+    if rule == "no-receipt" and is_clean and _has_crashed(shards, client, message.sent):
         return manual.CLEAN_CRASH
     return None
 
