@@ -444,7 +444,7 @@ def _of_retained_messages() -> Iterator[Mutation]:
     yield Mutation(
         "retained: they do not wait until older entries are sent",
         "a_retained_message_behind_a_backlog",
-        source(RetainedBacklog, "claim", "or self._window.has_unsent", ""),
+        source(RetainedBacklog, "claim", "window.has_unsent or ", ""),
     )
     yield Mutation(
         "retained: those that were never sent are not marked",
