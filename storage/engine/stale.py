@@ -17,6 +17,7 @@ Such reports are states of the kinds AWAITED and UNRESOLVED. The broker never se
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -64,14 +65,16 @@ def end_stale(txn: WriteTxn, history: WriterState, op: EndStale) -> None:
     """See storage.api.EndStale."""
     reports, ends = DeletionReports(txn, history), history.ends
     reasons = dict.fromkeys(op.expired, "expired") | dict.fromkeys(op.superseded, "superseded")
-    done = ends.floor
+    done, offsets = ends.floor, sorted(reasons)
     for offset in sorted(reasons.keys() - history.asked_to_end):
         history.asked_to_end.add(offset)
         if done < offset <= ends.head:
-            _, done, _, block = block_range_at(txn, ends, offset)
+            # each device of a fleet asks for its own entry of the same blocks
+            _, done, _, block = block_range_at(txn, ends, offset, is_shared=True)
             if block is not None:
+                inside = offsets[bisect_left(offsets, block.first) : bisect_right(offsets, done)]
                 theirs = {
-                    at: reasons[one] for at, one in enumerate(block.offsets) if one in reasons
+                    at: reasons[one] for one in inside if (at := block.position_of(one)) is not None
                 }
                 reports.end(block, theirs, staying=theirs)
 
