@@ -14,7 +14,7 @@ If the broker dies instead, the store knows how far they may have been sent
 from __future__ import annotations
 
 import asyncio
-from typing import Final, Protocol
+from typing import Protocol
 from weakref import ref
 
 from broker_ext.history.reader import MatchedRange, Reader
@@ -24,10 +24,6 @@ from storage.api import Entry
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 from storage.system.tasks import spawn
-
-BACKLOG_ENTRIES_MAX: Final = 1024
-"""Entries of backlogs that are taken from memory between two commits. The rest of a returning fleet
-reads from the store, which leaves live traffic its turn (``storage.disk.readers``)."""
 
 
 class HistoryConsumer(Protocol):
@@ -74,6 +70,7 @@ class Cursor:
         "_at",
         "_changes",
         "_committer",
+        "_has_read",
         "_lost_through",
         "_pauses",
         "_read_under",
@@ -113,6 +110,7 @@ class Cursor:
         """``Deletions.through`` when they were read."""
         self.live = False
         self._was_live = False
+        self._has_read = False
         self.retained = retained
         self.catches_up = qos0_after is not None
         self.qos0_after = qos0_after or 0
@@ -195,28 +193,18 @@ class Cursor:
                     return
             elif self._at >= self._committer.last:  # no reader is needed
                 self._reached()
-            elif (near := self._near()) is None:
+            elif (near := self.reader.near(self._at)) is None:
                 self.reading = spawn(self._read(consumer))
             else:
                 self._keep(near, self._committer.deletions.through)
-
-    def _near(self) -> MatchedRange | None:
-        """Return the next range from memory, None = it is read from the store."""
-        committer = self._committer
-        if self._was_live or self._at >= committer.head:
-            return self.reader.near(self._at)
-        if committer.backlog_entries > BACKLOG_ENTRIES_MAX:
-            return None
-        near = self.reader.near(self._at)
-        if near is not None:
-            committer.backlog_entries += len(near.entries)
-        return near
 
     def _keep(self, matched: MatchedRange, read_under: int) -> None:
         """Keep a range until all of it is taken: a consumer may take one entry at a time."""
         self._read_under = read_under
         self._unoffered, self._unoffered_through = matched.entries[::-1], matched.through
-        if not matched.entries:
+        if matched.entries:
+            self._has_read = True
+        else:
             self._at = matched.through
 
     async def _read(self, consumer: HistoryConsumer) -> None:
@@ -224,7 +212,8 @@ class Cursor:
         changes = self._changes
         read_under = self._committer.deletions.through
         try:
-            matched = await self.reader.next(self._at)
+            is_first = not (self._has_read or self._was_live)
+            matched = await self.reader.next(self._at, is_first=is_first)
             if changes == self._changes and consumer.has_quota:
                 if matched.lost is not None and not self.pass_gap(matched.lost):
                     return

@@ -171,14 +171,17 @@ class Reader:
                 return MatchedRange(entries, entry.offset)
         return MatchedRange(entries, committer.last)
 
-    async def next(self, after: int) -> MatchedRange:
-        """Read the range that follows ``after``. Raises StoreUnavailable."""
-        matched = await self._read(after)
+    async def next(self, after: int, *, is_first: bool = False) -> MatchedRange:
+        """Read the range that follows ``after``. Raises StoreUnavailable.
+
+        is_first: see ``storage.api.Store.read``.
+        """
+        matched = await self._read(after, is_first=is_first)
         if self.newest is not None and any(map(self.newest.may_be_deleted, matched.entries)):
-            return await self._read(after)
+            return await self._read(after, is_first=is_first)
         return matched
 
-    async def _read(self, after: int) -> MatchedRange:
+    async def _read(self, after: int, *, is_first: bool) -> MatchedRange:
         store = self._committer.store
         try:
             history_range = await store.read(
@@ -189,6 +192,7 @@ class Reader:
                 entries_max=READ_ENTRIES_MAX,
                 bytes_max=READ_BYTES_MAX,
                 missed=self._missed,
+                is_first=is_first,
             )
         except EntryDamaged as error:  # the first matching one
             lost = ResumeHistoryUnavailable(after, error.offset, error.topic)

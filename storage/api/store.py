@@ -196,6 +196,7 @@ class Store(StateReads, Protocol):
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
+        is_first: bool = False,
     ) -> HistoryRange:
         """Read the entries after an offset that ``accept`` takes, in order.
 
@@ -204,6 +205,7 @@ class Store(StateReads, Protocol):
         subscribed: the filters are stored subscriptions of a consumer, which reads at or above its
             stored position. Then the read costs only what is queued for these filters, and may
             leave out entries that no subscriber of them needs.
+        is_first: the reader has had no entry yet. Among many reads it gets only a few, but soon.
         entries_max: the most entries of the range.
         bytes_max: the most bytes of the range. It has at least one entry if there is one.
         Raises EntryDamaged if an entry is damaged that matches, or may match. The sound entries

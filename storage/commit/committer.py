@@ -189,8 +189,6 @@ class Committer:
 
     is_replicated = False
     """The store is that of a cluster."""
-    backlog_entries = 0
-    """What consumers that catch up have taken from ``since`` after the last commit."""
 
     def __init__(self, store: Store, clock: Clock, *, head: int, bytes_max: int = 16 << 20) -> None:
         self.store = store
@@ -503,7 +501,6 @@ class Committer:
             return
         self._succeeded(is_proved=bool(result or batch.entries))
         self.batches += 1
-        self.backlog_entries = 0
         self._gathers = len(batch.ops) + len(batch.after) >= GATHER_WAITERS_MIN
         self._committing = None
         self._bytes -= batch.appended_bytes

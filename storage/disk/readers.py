@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from storage.api import HistoryRange, settle
-from storage.engine.lanes import Lane
+from storage.engine.lanes import FEW_ENTRIES, Lane
 from storage.engine.passes import Answer
 from storage.engine.reading import Query
 from storage.system.tasks import spawn
@@ -61,11 +61,16 @@ class WaitingReaders:
         self._unsorted = _ReadQueue(self._sort)
         self._queues = (self._unsorted, *self._lanes.values())
 
-    def read(self, query: Query) -> asyncio.Future[HistoryRange]:
+    def read(self, query: Query, *, is_first: bool) -> asyncio.Future[HistoryRange]:
         """Return the future answer to a query. Cancel it to withdraw the query."""
         answer: asyncio.Future[HistoryRange] = asyncio.get_running_loop().create_future()
-        is_crowded = sum(queue.count for queue in self._queues) >= CROWD_MIN
-        (self._unsorted if is_crowded else self._lanes[Lane.FLEET]).add(_WaitingRead(query, answer))
+        if sum(queue.count for queue in self._queues) < CROWD_MIN:
+            self._lanes[Lane.FLEET].add(_WaitingRead(query, answer))
+        elif is_first:
+            few = query._replace(entries_max=min(query.entries_max, FEW_ENTRIES))
+            self._lanes[Lane.FIRST].add(_WaitingRead(few, answer))
+        else:
+            self._unsorted.add(_WaitingRead(query, answer))
         return answer
 
     async def wait_answered(self) -> None:

@@ -580,13 +580,14 @@ class DurableStore(ABC):
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
+        is_first: bool = False,
     ) -> HistoryRange:
         """See storage.api.Store. If one transaction finds nothing, the read continues in the
         next."""
         query = reading.Query(after, accept, filters, entries_max, bytes_max, missed, subscribed)
         lost: list[Loss] = []
         while True:
-            history_range = await self._readers.read(query)
+            history_range = await self._readers.read(query, is_first=is_first)
             if history_range.loss is not None:
                 lost.append(history_range.loss)
             if history_range.entries or history_range.through >= history_range.head:

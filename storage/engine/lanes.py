@@ -29,6 +29,8 @@ FLEET_MIN: Final = 64
 class Lane(Enum):
     """Reads that wait for each other."""
 
+    FIRST = auto()
+    """The reader has had no entry yet, and its read is cut to a few. This needs no estimate."""
     SHORT = auto()
     """The read has few entries."""
     BACKEND = auto()

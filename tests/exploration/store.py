@@ -221,6 +221,7 @@ class ControlledStore:
         bytes_max: int,
         missed: Callable[[bytes, int], bool] | None = None,
         subscribed: bool = False,
+        is_first: bool = False,
     ) -> HistoryRange:
         def make() -> Coroutine[Any, Any, Any]:
             return self.memory.read(
@@ -231,6 +232,7 @@ class ControlledStore:
                 bytes_max=bytes_max,
                 missed=missed,
                 subscribed=subscribed,
+                is_first=is_first,
             )
 
         chunk: HistoryRange = await self._ask(f"read after {after}", make)

@@ -158,7 +158,6 @@ CONSTANTS = {
     "broker_ext.events.presence.ROWS_MIN": [1, 3],
     "broker_ext.events.publisher.NEARLY_FULL_BYTES_MAX": [500],
     "broker_ext.events.pages.PAGE": [1, 3],
-    "broker_ext.history.cursor.BACKLOG_ENTRIES_MAX": [0],
     "broker_ext.history.losses.UNTOLD_MAX": [1, 2],
     "broker_ext.history.reader.READ_ENTRIES_MAX": [1, 4],
     "broker_ext.history.record.FETCH_MAX": [1, 3],

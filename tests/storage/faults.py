@@ -239,6 +239,7 @@ class FaultyStore:
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
+        is_first: bool = False,
     ) -> HistoryRange:
         """As Store.read, unless it was told to fail or to hang."""
         return await self._read(
@@ -250,6 +251,7 @@ class FaultyStore:
                 bytes_max=bytes_max,
                 missed=missed,
                 subscribed=subscribed,
+                is_first=is_first,
             )
         )
 

@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from broker_ext.history import cursor
 from broker_ext.sessions import sender, subscriber
 from broker_ext.wire import Puback
+from storage.disk import readers
 from tests.broker_ext.mqtt import running, will
 
 
@@ -80,18 +80,32 @@ async def test_a_backlog_keeps_its_order_and_live_messages_follow_it(disk, monke
         assert await client.payloads(140) == sent
 
 
-async def test_a_fleet_takes_only_some_backlogs_from_memory_for_each_commit(broker, monkeypatch):
-    monkeypatch.setattr(cursor, "BACKLOG_ENTRIES_MAX", 10)
+async def test_a_fleet_reads_nothing_from_the_store_that_is_in_memory(broker):
     names = [b"%d" % n for n in range(8)]
     for name in names:
         await broker.sleeper(name, b"t")
-    sent = await publish_mixed(broker, 20)
-    committer = broker.core.router.committer
-    await (await broker.connect(names[0])).payloads(20)
-    assert committer.reads == 0
-    for client in await asyncio.gather(*map(broker.connect, names[1:])):
-        assert await client.payloads(20) == sent
-    assert committer.reads > 0
+    sent = await publish_mixed(broker, 300)
+    for client in await asyncio.gather(*map(broker.connect, names)):
+        assert await client.payloads(300) == sent
+    assert broker.core.router.committer.reads == 0
+
+
+async def test_only_the_first_read_of_a_connection_in_a_crowd_is_small(disk, monkeypatch):
+    monkeypatch.setattr(readers, "CROWD_MIN", 0)
+    firsts, read = [], readers.WaitingReaders.read
+
+    def noting(self, query, *, is_first):
+        firsts.append(is_first)
+        return read(self, query, is_first=is_first)
+
+    async with running(disk) as broker:
+        await broker.sleeper(b"c", b"t")
+        sent = await publish_mixed(broker, 30)
+        await broker.restart()
+        monkeypatch.setattr(readers.WaitingReaders, "read", noting)
+        assert await (await broker.connect(b"c")).payloads(30) == sent
+        assert firsts[:2] == [True, False]
+        assert sum(firsts) == 1
 
 
 async def test_queued_qos_0_that_waited_for_its_turn_comes_with_the_next_connection():

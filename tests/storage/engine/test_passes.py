@@ -177,6 +177,30 @@ async def test_a_fleet_holds_up_only_itself(files, monkeypatch, after, name, ind
     await db.stop()
 
 
+async def test_each_of_a_crowd_has_its_first_entries_before_the_fleet_has_all(files, monkeypatch):
+    db = await after_an_outage(files)
+    monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 1)
+    monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
+
+    def first_read(topic):
+        limits = {"entries_max": 99, "bytes_max": 1 << 20, "subscribed": True, "is_first": True}
+        return db.store.read(0, matching(topic), filters=[topic], **limits)
+
+    whole = (await first_read(DEVICES[0])).entries
+    assert len(whole) == ROUNDS + 2  # alone
+    fleet = [asyncio.ensure_future(as_subscriber(db, 0, topic)) for topic in DEVICES]
+    await fleet[0]
+    for _ in range(3):  # it reconnects
+        first = await asyncio.wait_for(first_read(DEVICES[0]), 20)
+        assert first.entries == whole[: lanes.FEW_ENTRIES]
+        assert first.through == whole[lanes.FEW_ENTRIES][0].offset - 1
+    assert sum(read.done() for read in fleet) < len(DEVICES) // 3
+    monkeypatch.setattr(readers, "TURN_S_MAX", 0)
+    await db.append(message(b"live"))
+    await asyncio.gather(*fleet)
+    await db.stop()
+
+
 async def test_damage_and_errors_fail_only_the_reads_that_meet_them(files: Files) -> None:
     await two_topics(files)
     files.flip_block(4, -3)  # in the payload of 5, whose topic is b

@@ -859,6 +859,7 @@ class MemoryStore:
         bytes_max: int,
         missed: Missed | None = None,
         subscribed: bool = False,
+        is_first: bool = False,  # noqa: ARG002 - no read waits for another
     ) -> HistoryRange:
         """Scan from ``after`` on; entry bytes are counted as topic and payload."""
         self._must_be_open()
