@@ -61,8 +61,11 @@ class WaitingReaders:
         self._unsorted = _ReadQueue(self._sort)
         self._queues = (self._unsorted, *self._lanes.values())
 
-    def read(self, query: Query, *, is_first: bool) -> asyncio.Future[HistoryRange]:
-        """Return the future answer to a query. Cancel it to withdraw the query."""
+    def read(self, query: Query, *, is_first: bool = False) -> asyncio.Future[HistoryRange]:
+        """Return the future answer to a query. Cancel it to withdraw the query.
+
+        is_first: see ``storage.api.Store.read``.
+        """
         answer: asyncio.Future[HistoryRange] = asyncio.get_running_loop().create_future()
         if sum(queue.count for queue in self._queues) < CROWD_MIN:
             self._lanes[Lane.FLEET].add(_WaitingRead(query, answer))
