@@ -111,7 +111,8 @@ def _published(evidence, link, witness):
         unanswered = [one for one in later if not one.is_accepted]
         is_replaced = any(one.will is None or one.will.arrivals for one in unanswered)
         is_calm = not time.has_trouble(link.alive, later[-1].will.routed if later[-1].will else inf)
-        last = unanswered[-1].will.routed if unanswered and not is_replaced else 0
+        # one that has vanished may outlast the later ones
+        last = 0 if is_replaced else max((one.will.routed for one in unanswered), default=0)
         is_back = any(
             link.opened < one.opened < max(last, due) and one.is_accepted
             for one in evidence.links[link.client]
