@@ -45,6 +45,7 @@ T = TypeVar("T")
 SIDECAR_VERSION: Final = 2
 """Version 1 had neither "version" nor "live_head"."""
 
+CREATED: Final = "created"
 WITNESS_MS: Final = 10_000
 """How often the sidecar gets the head: nobody restores a backup that is younger than this."""
 
@@ -137,8 +138,12 @@ class Witness:
             self._damage = "sidecar damaged"
 
     def compare(self, identity: Identity, head: int) -> str:
-        """Take steps 1 and 2. Returns why a new generation is due, "" = none is. Raises OSError."""
+        """Take steps 1 and 2. Returns why a new generation is due, "" = none is, CREATED = the
+        database has never been open, and keeps its first one. Raises OSError."""
         now = Sidecar.of(identity, head, self._database)
+        if not identity.boot:
+            now.write(self._path)
+            return CREATED
         finding = self._damage or changed(self._found, now)
         if not finding:
             now.write(self._path)

@@ -39,7 +39,7 @@ from storage.api.errors import (
     StoreUnusable,
 )
 from storage.api.outbox import OutboxReads
-from storage.disk.identity import Witness, mint, new_identity
+from storage.disk.identity import CREATED, Witness, mint, new_identity
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.readers import WaitingReaders
@@ -327,8 +327,8 @@ class DurableStore(ABC):
                 " go on by itself, with `amqtt-durable backup` and `restore`"
             )
             raise StoreUnusable(str(self.directory), reason)
-        minted = "created" if is_new else self._witness.compare(identity, ends.head)
-        is_other = bool(minted) and not is_new
+        minted = self._witness.compare(identity, ends.head)
+        is_other = minted not in {"", CREATED}
         identity = mint(identity) if is_other else replace(identity, boot=identity.boot + 1)
         timeline = database.read(read_timeline)
         if clocks is not None:

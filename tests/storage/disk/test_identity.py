@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from storage.api.errors import StoreFull
+from storage.api.generations import is_later_generation
 from storage.disk import identity
 from storage.disk.identity import Sidecar, changed
 from storage.rows.meta import read_identity
@@ -128,6 +129,28 @@ async def test_a_copy_of_the_directory_is_another_generation(files: Files) -> No
     opened = await db.reopen()
     assert opened.minted.startswith("copied")
     assert opened.log.db_id == first.db_id
+    await db.stop()
+
+
+@pytest.mark.parametrize("boot", [0, 1])
+async def test_a_crash_in_the_first_opening_does_not_look_like_a_restore(
+    files: Files, monkeypatch: pytest.MonkeyPatch, boot: int
+) -> None:
+    write = Sidecar.write
+
+    def write_unless_of_boot(self: Sidecar, path: Path) -> None:
+        if self.boot == boot:
+            raise OSError(ENOSPC, "died", str(path))
+        write(self, path)
+
+    db = files.database()
+    with monkeypatch.context() as patch:
+        patch.setattr(Sidecar, "write", write_unless_of_boot)
+        with pytest.raises(StoreFull):
+            await db.backend.start().open(now_ms=NOW_MS)
+    opened = await db.open()
+    assert opened.minted == ("" if boot else "created")
+    assert not is_later_generation(opened.log.generation)
     await db.stop()
 
 
