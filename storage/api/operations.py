@@ -366,7 +366,7 @@ class Prune(Operation["Pruned"]):
     fit_bytes: while the history is larger than this, neither time counts; 0 means no such size.
     fit_messages: the same for the number of entries.
     revisits: False = within those two sizes, blocks that have survived and their index are left to
-        a later call, and the newest blocks are young whatever their age.
+        a later call, and the newest blocks are young whatever their age, unless there are receipts.
 
     Needed entries are deleted from the old end, if one of these says so (0 = it does not):
 

@@ -434,8 +434,9 @@ class _Pruning:
         op, behind = self._op, self._ends.head - block.last
         bytes_max = min(YOUNG_BYTES_MAX, op.fit_bytes // 4 or YOUNG_BYTES_MAX)
         entries_max = min(YOUNG_ENTRIES_MAX, op.fit_messages // 4 or YOUNG_ENTRIES_MAX)
-        # unless its expiry has to be watched, a block stays young while its readers are at work
-        is_new = self._young_ms <= block.stored_ms or not (op.revisits or block.deadlines())
+        # a block stays young while its readers are at work, but not if there are receipts: it would
+        # keep the sweep from the later blocks, whose expiry has to be watched
+        is_new = self._young_ms <= block.stored_ms or not (op.revisits or self.reports.are_wanted)
         return (
             self._young_ms > 0
             and is_new

@@ -104,6 +104,11 @@ class DeletionReports:
         """Whether the operation has looked at as many subscribers as it may."""
         return len(self._debts) >= DEBTS_MAX
 
+    @property
+    def are_wanted(self) -> bool:
+        """Whether any messages get receipts."""
+        return bool(self._filters)
+
     @cached_property
     def _filters(self) -> list[bytes]:
         return receipt_filters(self._txn)

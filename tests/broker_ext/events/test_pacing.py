@@ -5,9 +5,11 @@ import json
 import pytest
 
 from broker_ext.events import kept, pages, publisher, reports
+from broker_ext.retention import compaction
+from broker_ext.sessions import subscriber
 from broker_ext.wire import Publish
 from storage.api.reports import DROPPED_PREFIX, REPORTS
-from tests.broker_ext.events.backend import OPTIONS, heard, listen, send, settled
+from tests.broker_ext.events.backend import OPTIONS, heard, listen, receipts, send, settled
 from tests.broker_ext.events.test_receipts import compact, numbers
 from tests.broker_ext.mqtt import running
 
@@ -66,6 +68,21 @@ async def test_receipts_of_expired_messages_wait_for_no_read(files, monkeypatch,
         await settled(broker)
         await backend.quiet()
         assert bool(reads) != has_memory
+
+
+async def test_a_message_expires_behind_the_backlog_of_a_returning_fleet(files, monkeypatch):
+    monkeypatch.setattr(compaction, "RETURNING_MIN", 1)
+    monkeypatch.setattr(subscriber, "AHEAD_MIN", 1)
+    async with running(files, **RECEIPTS, max_inflight=2) as broker:
+        await listen(broker)
+        await broker.sleeper(b"slow", b"news")
+        await broker.sleeper(b"dev", b"cmd/dev")
+        await send(broker, b"news", *numbers(20))
+        await send(broker, b"cmd/dev", b"1", expiry=5)
+        slow = await broker.connect(b"slow")
+        await slow.publishes(2, ack=False)
+        await compact(broker, 6)
+        assert await receipts(broker) == [("dev", b"1", "expired")]
 
 
 @pytest.mark.parametrize("waits_s", [0, 6])
