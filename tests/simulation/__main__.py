@@ -16,6 +16,8 @@ from tests.simulation import campaign, seams
 from tests.simulation.plan import Plan
 from tests.simulation.story import story
 
+TRIES_MAX = 5000
+
 
 def arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
@@ -71,9 +73,20 @@ def replay(given):
     return 1 if problems else 0
 
 
+def having(features, plans):
+    """Yield the plans that have these features. Exit if none of the first ones has."""
+    has_found = False
+    for number, plan in enumerate(plans):
+        if features.issubset(plan.features):
+            has_found = True
+            yield plan
+        elif number == TRIES_MAX and not has_found:
+            sys.exit(f"none of {TRIES_MAX} seeds of this kind has {', '.join(sorted(features))}")
+
+
 def run_seeds(given):
     plans = (campaign.plan_of(given.kind, seed) for seed in seeds_of(given.seeds))
-    plans = (plan for plan in plans if given.having.issubset(plan.features))
+    plans = having(given.having, plans)
     reach, failures = campaign.Reach(), 0
     for plan in [Plan.from_json(given.plan.read_text())] if given.plan else plans:
         world = campaign.run(plan)
