@@ -133,6 +133,7 @@ async def test_a_pass_has_a_limit_of_reads_and_of_filters(files, monkeypatch, pa
 
 async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) -> None:
     db = await after_an_outage(files)
+    monkeypatch.setattr(readers, "CROWD_MIN", len(DEVICES))  # one lane: each has its own turns
     monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 4 * (ROUNDS + 2))
     monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
     reads = [asyncio.ensure_future(as_subscriber(db, 0, topic)) for topic in DEVICES]
