@@ -302,7 +302,7 @@ class Ledger:
             self._touch(inflight.row)
 
     def settle(self, inflight: InFlightMessage) -> None:
-        if inflight.state & RETAINED_COPY:
+        if inflight.state & RETAINED_COPY and self._copies.pop(inflight, None) is None:
             self._dropped_copies.append(inflight.offset)
         inflight.state |= SETTLED
         self.ended += 1

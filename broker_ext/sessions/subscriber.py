@@ -222,10 +222,11 @@ class Subscriber:
 
     def take_over(
         self, of_group: InFlightMessage, entry: Entry, qos: int, options: Options
-    ) -> None:
+    ) -> InFlightMessage:
         """Go on with a delivery that a group has in memory only. The session is persistent."""
         copy = self._add_copy(entry, qos, options, GROUP_COPY)
         copy.was_returned = of_group.was_returned
+        return copy
 
     def _add_copy(
         self, entry: Entry, qos: int, options: Options, state: int = SENT

@@ -185,8 +185,8 @@ class ShardGroups:
         seats[:] = [*(one for one in seats if one[0] != name), (name, seat)]
 
     def keeps(self, group: Group) -> bool:
-        if self._groups.groups.get(group.name) is not group:
-            # it has ended here, and a former member has returned deliveries: others may take them
+        if group.has_ended:
+            # a former member has returned deliveries: others may take them
             self._pass_on_from_memory([group])
             return False
         is_kept = self._is_kept(group)

@@ -103,7 +103,12 @@ class Group:
     @property
     def wanted(self) -> int:
         """How many durable sessions are members with QoS >= 1, online or offline."""
-        return self.groups.counts.get(self.name, 0)
+        return 0 if self.has_ended else self.groups.counts.get(self.name, 0)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether only former members know the group. Another one may have its name."""
+        return self.groups.groups.get(self.name) is not self
 
     @property
     def is_needed(self) -> bool:
@@ -267,6 +272,10 @@ class Group:
                 self.cursor.go_back(self.cursor.at)
                 if self.durable:
                     self.record.save_position(lazy=True)
+        if self.members and not self.is_stopping:  # else a copy is safer in the member's session
+            for inflight in member.release_copies(self):
+                self._wait_for_commit(inflight)  # of the copy's deletion
+                self.unassigned.put(inflight)
         if not self.members and not self.is_needed:
             self.end_if_unused()
         else:
@@ -407,9 +416,12 @@ class Group:
         """
         inflight = self._delivery_from_memory(entry)
         if waits:
-            inflight.is_due = False
-            self.committer.after(partial(self._committed, inflight))
+            self._wait_for_commit(inflight)
         return inflight
+
+    def _wait_for_commit(self, inflight: GroupDelivery) -> None:
+        inflight.is_due = False
+        self.committer.after(partial(self._committed, inflight))
 
     def _committed(self, inflight: GroupDelivery) -> None:
         inflight.is_due = True
@@ -453,10 +465,7 @@ class Group:
         if inflight.kept_for:
             self.groups.reassigned(inflight)
         if inflight.offset < 0 and qos and member.session.durable:
-            # a durable session stores its deliveries (P2), and the group has no record of this one:
-            # so the session stores a copy of the message, and the group is done with it
-            member.session.take_over(inflight, entry, qos, options)
-            self.settle(inflight)
+            member.add_copy(inflight, entry, qos, options)
         elif qos or inflight.offset > 0 or self.fates.has_receipt(entry):
             inflight.qos, inflight.state = qos or 1, SENT if qos else AT_MOST_ONCE
             member.add(inflight, options)

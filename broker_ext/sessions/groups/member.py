@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker_ext.delivery.ledger import ClaimRow, InFlightMessage
+from broker_ext.delivery.ledger import SETTLED, ClaimRow, InFlightMessage
 from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS
 from broker_ext.history.record import Record
 from broker_ext.metrics.counters import Metrics
@@ -114,6 +114,8 @@ class Member:
         self.count = 0
         self.ready: deque[InFlightMessage] = deque()
         self.sender.shared = self.ready
+        self._copies: dict[InFlightMessage, GroupDelivery] = {}
+        """The session's deliveries from ``add_copy``, each with the one that it stands for."""
 
     def __repr__(self) -> str:
         return f"<member {self.session.client_id!r}>"
@@ -134,6 +136,9 @@ class Member:
         granted: the QoS of its subscription.
         """
         client, window, count = self.client, self.window, self.count
+        if self._copies:
+            self._forget_settled_copies()
+            count += len(self._copies)
         if not granted:
             has_room = len(window.inflights) < PACKET_IDS and count < UNACKNOWLEDGED_MAX
             unsent_bytes = window.unsent_bytes - window.qos0_bytes
@@ -167,6 +172,28 @@ class Member:
         self.ready.append(inflight)
         inflight.member = self
         self.count += 1
+
+    def add_copy(self, inflight: GroupDelivery, entry: Entry, qos: int, options: Options) -> None:
+        """Assign a message from memory to a durable session, which has to store its deliveries
+        (P2). So it stores a copy of the message, and ends that as one of its own."""
+        self._copies[self.session.take_over(inflight, entry, qos, options)] = inflight
+
+    def release_copies(self, group: Group) -> list[GroupDelivery]:
+        """Undo ``add_copy`` for the messages that go to another member when this one leaves."""
+        self._forget_settled_copies()
+        released = []
+        for copy, inflight in list(self._copies.items()):
+            if inflight.group is group and (
+                not copy.sent or (copy.qos == 1 and self.client.state is ENDED)
+            ):
+                inflight.was_returned = copy.may_be_sent
+                del self._copies[copy]
+                self.window.discard(copy)
+                released.append(inflight)
+        return released
+
+    def _forget_settled_copies(self) -> None:
+        self._copies = {copy: one for copy, one in self._copies.items() if not copy.state & SETTLED}
 
     def take_back(self, inflight: GroupDelivery) -> bool:
         """Take a delivery of an earlier connection back, with its packet id.
@@ -226,7 +253,8 @@ class Member:
         """
         inflights = self.inflights
         self.ready.clear()
-        groups = dict.fromkeys([*self.groups, *(f.group for f in inflights)])
+        assigned = [*inflights, *self._copies.values()]
+        groups = dict.fromkeys([*self.groups, *(f.group for f in assigned)])
         for inflight in inflights:
             self.release(inflight)
             inflight.group.return_delivery(inflight, 0 if for_good else self.consumer_id)

@@ -825,6 +825,30 @@ async def test_what_waited_in_memory_is_stored_before_it_goes_to_a_durable_membe
     assert again == [packet._replace(flags=packet.flags | 8) for packet in sent]  # DUP
 
 
+@pytest.mark.parametrize(("qos", "handed_on"), [(1, [b"1", b"2", b"3"]), (2, [b"2", b"3"])])
+async def test_a_durable_member_takes_from_memory_and_hands_on_like_any_other(
+    broker: Broker, qos: int, handed_on: list[bytes]
+) -> None:
+    window = Properties(((Property.RECEIVE_MAXIMUM, 1),))
+    first = await broker.connect(b"first", version=5, clean=True, properties=window)
+    await first.subscribe((JOBS, qos))
+    publisher = await broker.connect(b"pub", clean=True)
+    await publisher.deliver(b"t", *numbered(4), qos=qos)
+    (held,) = await first.publishes(1, ack=False)
+    durable = await broker.connect(b"durable", version=5, expiry=100, properties=window)
+    await durable.subscribe((JOBS, qos))
+    await durable.publishes(1, ack=False)
+    assert len(broker.core.groups.groups[JOBS].unassigned) == 2
+    await durable.disconnect()
+    first.send(Puback(held.packet_id) if qos == 1 else Pubrec(held.packet_id))
+    async with taking(first) as recipients:
+        await recipients.have(*handed_on)
+    await broker.restart()
+    durable = await broker.connect(b"durable", version=5, expiry=100)
+    assert await durable.payloads(qos - 1) == [b"1"][: qos - 1]
+    await durable.quiet()
+
+
 @pytest.mark.parametrize("ends", ["unsubscribes", "starts clean", "expires", "asks for QoS 0"])
 async def test_the_record_goes_with_the_last_durable_member(broker: Broker, ends: str) -> None:
     client = await broker.connect(b"dev", version=5, expiry=10)
