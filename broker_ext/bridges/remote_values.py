@@ -296,10 +296,12 @@ class RemoteValues:
         is_no_answer = packet.dup or fetch is not None or is_changed
         is_older = checksum in older or (is_replaced and is_no_answer)
         may_be_older = bool(older) and fetch is self.fetch and (is_changed or UNKNOWN in older)
+        value = self._store.get(topic)
+        if value is not None and self._local.is_remote(value):  # it has won a conflict
+            may_be_older &= self._local.has_just_sent(topic, checksum)
         if not (is_older or may_be_older):
             return False
         # A new message may have the payload of an old one. A repair would repeat QoS 2, though.
-        value = self._store.get(topic)
         if not (is_older and (packet.dup or (value is not None and value.qos == 2))):
             self._local.contest(topic)
         return True

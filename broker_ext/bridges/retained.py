@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Container, Iterable
-from typing import Final
+from typing import Final, TypeAlias
 
 from broker_ext.bridges.notes import BridgeNotes, checksum_of
 from broker_ext.bridges.topics import TopicMap
@@ -42,6 +42,8 @@ _AS_PUBLISHED: Final = Options(retain=True)
 _ORPHAN: Final = b"/orphan"
 UNKNOWN: Final = 0
 """In place of the checksum of a replaced value."""
+_Sent: TypeAlias = dict[bytes, set[int]]
+"""Topic -> the checksums of its values."""
 
 
 class MirroredRetained:
@@ -70,8 +72,8 @@ class MirroredRetained:
         """Each with the checksum of the remote value."""
         self._rejected: set[bytes] = set()
         """Topics whose present value is a dead letter."""
-        self._just_sent: tuple[set[bytes], set[bytes]] = set(), set()
-        """Topics that come in, too, and were sent in this second and in the one before."""
+        self._just_sent: tuple[_Sent, _Sent] = {}, {}
+        """Of topics that come in, too: what was sent in this second, and in the one before."""
         self._is_full = False
 
     def payload_of(self, topic: bytes) -> bytes:
@@ -153,16 +155,20 @@ class MirroredRetained:
             self._confirm(topic)
             if not value:
                 self._notes.put_deleted(topic)
-        self.applied(topic)
+        self.applied(message)
 
-    def applied(self, topic: bytes) -> None:
-        """Note that the remote broker may have applied a value only now."""
-        if self._topics.is_mirrored(topic):
-            self._just_sent[0].add(topic)
+    def applied(self, message: Entry) -> None:
+        """Note that the remote broker may apply a value about now."""
+        if self._topics.is_mirrored(message.topic):
+            self._just_sent[0].setdefault(message.topic, set()).add(checksum_of(message.payload))
+
+    def has_just_sent(self, topic: bytes, checksum: int) -> bool:
+        """Return whether a value has just been sent, so that a fetch may bring it back."""
+        return any(checksum in sent.get(topic, ()) for sent in self._just_sent)
 
     def next_second(self) -> None:
         """Forget what was sent a while ago (rule 2)."""
-        self._just_sent = set(), self._just_sent[0]
+        self._just_sent = {}, self._just_sent[0]
 
     def contest(self, topic: bytes) -> None:
         """Apply rule 3."""

@@ -256,6 +256,8 @@ class BridgeSender:
     def _write(self, message: _Outbound) -> None:
         packet, message.packet = message.packet, b""
         message.may_overtake = self._may_overtake(message)
+        if message.first & _RETAIN and message.entry is not None:
+            self._parts.retained.applied(message.entry)
         if message.packet_id:
             if message.retained is not None:
                 self._retained_qos.add(message.first & _QOS)
@@ -457,7 +459,7 @@ class BridgeSender:
         if inflight is not None and inflight.state & RECEIVED:
             self._window.pubcomp(packet_id)
             if message is not None and message.retained is not None:
-                self._parts.retained.applied(message.retained.topic)
+                self._parts.retained.applied(message.retained)
             message = None  # it has crossed at its PUBREC, and a later one may have since
         elif inflight is not None and message is not None and message.is_received:  # rule 5
             self._note_success(Pubrec(packet_id), is_sent=True)

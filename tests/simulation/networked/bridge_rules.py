@@ -296,7 +296,8 @@ def _why_value_twice(bridged, message):
     last = message.arrivals[-1].at
     if bridged.clears_retain and any(message.sent < one.begin < last for one in bridged.upsets):
         return NEXT_FETCH
-    return LEFT_OVER if any(message.sent < at < last for at in bridged.uplink.unmarked) else None
+    is_unmarked = any(message.sent < at < last for at in bridged.uplink.unmarked)
+    return LEFT_OVER if is_unmarked or message.key in bridged.uplink.left_over else None
 
 
 def _why_not_once(bridged, message):

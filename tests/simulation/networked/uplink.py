@@ -35,15 +35,24 @@ def _key_of(publish):
     return f"m{number.decode()}" if b"conf" in publish else "m?"
 
 
+def _body(packet):
+    return packet[2 + (len(packet) > 129) :]
+
+
+def _topic_and_id(publish):
+    body = _body(publish)
+    end = 2 + int.from_bytes(body[:2])
+    return body[2:end].decode(), int.from_bytes(body[end : end + 2])
+
+
 def _described(packet):
     kind = KINDS[packet[0] >> 4]
-    body = packet[2 + (len(packet) > 129) :]
     if kind == "PUBLISH":
-        end, qos = 2 + int.from_bytes(body[:2]), packet[0] >> 1 & 3
+        (topic, packet_id), qos = _topic_and_id(packet), packet[0] >> 1 & 3
         flags = [f"QoS {qos}", *["DUP"] * (packet[0] >> 3 & 1), *["RETAIN"] * (packet[0] & 1)]
-        flags += [f"id {int.from_bytes(body[end : end + 2])}"] * bool(qos)
-        return f"PUBLISH {_key_of(body)} {body[2:end].decode()!r} ({', '.join(flags)})"
-    return kind if kind == "CONNECT" else f"{kind} {body[:4].hex(' ')}"
+        flags += [f"id {packet_id}"] * bool(qos)
+        return f"PUBLISH {_key_of(packet)} {topic!r} ({', '.join(flags)})"
+    return kind if kind == "CONNECT" else f"{kind} {_body(packet)[:4].hex(' ')}"
 
 
 class _Side(asyncio.Protocol):
@@ -119,6 +128,7 @@ class Uplink:
     busy_s: when it last carried anything but a ping.
     subscribes, pings: how many such packets it has seen.
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
+    left_over: the keys of the retained messages that a cut fetch has left with their copy.
     sent_up: the keys of the messages that the gateway has sent, also of those sent back.
     last_lost: the sender and the kind of the last packet that it has lost.
     """
@@ -130,11 +140,14 @@ class Uplink:
         self.busy_s = 0.0
         self.subscribes = self.pings = 0
         self.unmarked = []
+        self.left_over = set()
         self.sent_up = set()
         self.last_lost = None
         self._subscribed_s = -inf
         self._cut_s = inf
         """The first cut since the last SUBSCRIBE."""
+        self._behind_cut = {}
+        """The key of each retained message that has begun behind a cut fetch -> its packet id."""
         self._awaits_suback = self._is_fetch_unknown = self._has_gateway_ended = False
         self._connects = {}
         """The time of each CONNECT -> whether the gateway went on after its CONNACK."""
@@ -171,6 +184,8 @@ class Uplink:
         self._follow_requests(kind)
         if (sender, kind) == ("edge", "PUBLISH"):
             self.sent_up.add(_key_of(packet))
+        if (sender, kind) == ("hub", "PUBLISH") and packet[0] & 1:
+            self._follow_value(packet)
         self._follow_handshake(sender, kind)
         said = f"{sender} sends {_described(packet)}{', which is lost' * is_lost}"
         is_sweep = kind in ("PUBREL", "PUBCOMP") and getattr(facts[-1], "text", "").startswith(
@@ -200,9 +215,17 @@ class Uplink:
         if kind == "SUBSCRIBE":
             self.subscribes += 1
             self._subscribed_s, self._awaits_suback = self.world.loop.time(), True
-            self._cut_s = inf
+            self._cut_s, self._behind_cut = inf, {}
         elif kind == "CONNECT":
             self._is_fetch_unknown |= self._awaits_suback
+
+    def _follow_value(self, publish):
+        """A message without DUP and its copy look like two new messages."""
+        key, (_, packet_id) = _key_of(publish), _topic_and_id(publish)
+        if self._cut_s < self._subscribed_s + FETCH_S and not publish[0] & 8:
+            self._behind_cut.setdefault(key, packet_id)
+        if self._behind_cut.get(key, packet_id) != packet_id:
+            self.left_over.add(key)
 
     def arrives(self, first):
         """Note the first byte of a packet that the gateway has got whole."""
