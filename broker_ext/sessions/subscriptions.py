@@ -17,6 +17,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from broker_ext.history.reader import Reader
 from broker_ext.history.record import Record
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.client import ENDED, ONLINE
@@ -379,9 +380,10 @@ class Subscriptions:
             self._forget(filters)
             return codes
         counted = self._counted.intersection(filters)
+        unread = [name for name in sorted(counted) if await self._has_unread_message(name)]
         if counted and self._client.state is not ENDED and self._subscriber.window.has_unsent:
             self._subscriber.give_back()  # so the store drops all that was not sent, in one step
-        backlogs = sum(map(self._has_backlog, counted))
+        backlogs = sum(map(self._has_backlog, unread))
         with self._subscriber.paused():
             record.collect()  # what was sent is not part of the backlog that is dropped
             op = Unsubscribe(record.consumer_id, record.incarnation, tuple(filters))
@@ -397,11 +399,28 @@ class Subscriptions:
 
     def _has_backlog(self, topic_filter: bytes) -> bool:
         """Whether messages may be queued for a subscription that are not sent yet."""
+        return self._client.router.last_logged([topic_filter]) > self._sent_through(topic_filter)
+
+    def _sent_through(self, topic_filter: bytes) -> int:
         subscription = self._subscriber.subscriptions[topic_filter]
         at = 0 if subscription.denied_ms else self._subscriber.cursor.at
         if (unsent_after := self._subscriber.window.unsent_after) is not None:
             at = min(at, unsent_after)
-        return self._client.router.last_logged([topic_filter]) > max(at, subscription.from_offset)
+        return max(at, subscription.from_offset)
+
+    async def _has_unread_message(self, topic_filter: bytes) -> bool:
+        """Whether one read finds a backlog. The router cannot tell what an earlier run has logged,
+        nor what No Local leaves out."""
+        if not self._has_backlog(topic_filter):
+            return False
+        subscription = self._subscriber.subscriptions[topic_filter]._replace(denied_ms=0)
+        reader = Reader(self._client.committer, [subscription], client_id=self._client.id)
+        after = self._sent_through(topic_filter)
+        try:
+            found = reader.near(after) or await reader.next(after, is_first=True)
+        except StoreError:
+            return True
+        return any(reader.granted(entry) >= 0 for entry in found.entries)
 
     def _forget(self, filters: Sequence[bytes]) -> None:
         """Remove subscriptions that are saved as removed."""
