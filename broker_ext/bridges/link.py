@@ -269,6 +269,12 @@ class BridgeLink:
 
     # --------------------------------------------------------------------------- each second
 
+    @property
+    def _may_lag_inbound(self) -> bool:
+        """Whether inbound messages may be much older than what is being sent."""
+        is_unanswered = self.receiver.is_stalled or self._committer.failing_since is not None
+        return is_unanswered or self.parts.remote_values.awaits_backlog
+
     def _check(self) -> None:
         timeout_s = self.options.ack_timeout
         if self._subscribe_deadline.is_over(self.subscriptions.oldest, timeout_s):
@@ -283,7 +289,7 @@ class BridgeLink:
         self.sender.check()
         self.session.subscriber.send_more()
         self.repair()
-        if not self.parts.remote_values.awaits_backlog:
+        if not self._may_lag_inbound:
             self.parts.retained.next_second()
         self.fetcher.next_second()
         age_s = self.connection.now_s - self._begun_s

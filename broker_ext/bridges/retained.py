@@ -42,8 +42,9 @@ _AS_PUBLISHED: Final = Options(retain=True)
 _ORPHAN: Final = b"/orphan"
 UNKNOWN: Final = 0
 """In place of the checksum of a replaced value."""
-_Sent: TypeAlias = dict[bytes, set[int]]
-"""Topic -> the checksums of its values."""
+JUST_SENT_MAX: Final = 128
+_Sent: TypeAlias = dict[bytes, tuple[int, ...]]
+"""Topic -> the checksums of its last values, JUST_SENT_MAX at most."""
 
 
 class MirroredRetained:
@@ -160,7 +161,9 @@ class MirroredRetained:
     def applied(self, message: Entry) -> None:
         """Note that the remote broker may apply a value about now."""
         if self._topics.is_mirrored(message.topic):
-            self._just_sent[0].setdefault(message.topic, set()).add(checksum_of(message.payload))
+            sent = self._just_sent[0]
+            checksums = (*sent.get(message.topic, ()), checksum_of(message.payload))
+            sent[message.topic] = checksums[-JUST_SENT_MAX:]
 
     def has_just_sent(self, topic: bytes, checksum: int) -> bool:
         """Return whether a value has just been sent, so that a fetch may bring it back."""
