@@ -37,7 +37,7 @@ from broker_ext.sessions.reissued import ReissuedLetters
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.wills import Wills
 from broker_ext.sinks.sinks import Sinks
-from storage.api import Cause, Expire, Headroom, Store
+from storage.api import CREATED, Cause, Expire, Headroom, Store
 from storage.api.errors import RecordDamaged, StoreError
 from storage.commit.committer import Committer
 from storage.commit.timekeeper import continue_time, follow_wall_clock, save_time
@@ -122,7 +122,7 @@ class Broker:
             opened = replace(opened, bytes_max=opened.bytes_max // self.settings.shards.count)
         log_state = opened.log
         if opened.minted:
-            level = logging.INFO if opened.minted == "created" else logging.WARNING
+            level = logging.INFO if opened.minted == CREATED else logging.WARNING
             log.log(level, "database generation %s minted: %s", log_state.generation, opened.minted)
         if opened.headroom is not None:
             self._raise_limits(opened.headroom)

@@ -59,7 +59,7 @@ from broker_ext.shards.seats import Seats
 from broker_ext.shards.stream import RESTORE_IT, SharedStream, SharedStreamState
 from broker_ext.shards.subjects import SharedSubjects
 from broker_ext.shards.writer import STUCK_S
-from storage.api import is_client
+from storage.api import CREATED, is_client
 from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable, StoreUnusable
 from storage.log.login import Login
 from storage.system.tasks import Tasks, spawn
@@ -199,7 +199,7 @@ class LogMembership:
     def _is_restored(self) -> bool:
         stored, opened = self._stored, self._broker.opened
         if stored is None:  # a backup from before its first start, or a repair
-            return opened.minted not in {"", "created"}
+            return opened.minted not in {"", CREATED}
         return stored.generation != opened.log.generation
 
     @property

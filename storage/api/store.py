@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from storage.api.entry import Entry
 from storage.api.operations import Op, Outcome, Snapshot
@@ -99,6 +99,10 @@ class HistoryRange(NamedTuple):
     head: int
     loss: Loss | None
     ended: frozenset[int] = frozenset()
+
+
+CREATED: Final = "created"
+"""``Opened.minted`` of a new store."""
 
 
 @dataclass(frozen=True, slots=True)

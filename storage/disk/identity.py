@@ -33,6 +33,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from storage.api import CREATED
 from storage.api.errors import StoreUnusable
 from storage.api.generations import later_generation
 from storage.disk import live_head
@@ -45,7 +46,6 @@ T = TypeVar("T")
 SIDECAR_VERSION: Final = 2
 """Version 1 had neither "version" nor "live_head"."""
 
-CREATED: Final = "created"
 WITNESS_MS: Final = 10_000
 """How often the sidecar gets the head: nobody restores a backup that is younger than this."""
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Concatenate, Final, Literal, ParamSpec, TypeVar, cast
 
 from storage.api import (
+    CREATED,
     Accept,
     Batch,
     ConsumerBacklog,
@@ -39,7 +40,7 @@ from storage.api.errors import (
     StoreUnusable,
 )
 from storage.api.outbox import OutboxReads
-from storage.disk.identity import CREATED, Witness, mint, new_identity
+from storage.disk.identity import Witness, mint, new_identity
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.readers import WaitingReaders

@@ -38,7 +38,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from storage.api import Batch, Opened, Outcome, SaveTimeline, TakeOver
+from storage.api import CREATED, Batch, Opened, Outcome, SaveTimeline, TakeOver
 from storage.api.errors import (
     Ousted,
     StoreError,
@@ -310,7 +310,7 @@ class ReplicatedStore:
                     "it is empty; the node with the store or `bootstrap` begins it"
                 )
             generation = later_generation() if state.boot else uuid.uuid4().hex
-            minted = "a log begins with this store" if state.boot else "created"
+            minted = "a log begins with this store" if state.boot else CREATED
         clocks = ClockReading.of(self._clock, self._downtime_ms_max)
         # so that nothing expires because the clocks of two nodes differ
         known_ms = self._owner_ms + clocks.monotonic_ms if self._owner_ms else 0
