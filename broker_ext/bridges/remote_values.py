@@ -114,8 +114,8 @@ class RemoteValues:
 
     def _has_changed(self, topic: bytes, replaced: int) -> None:
         self.adopted.discard(topic)
-        if self.fetch is not None:
-            self.fetch.ours.setdefault(topic, (replaced,))
+        if (fetch := self.unfinished_fetch) is not None:
+            fetch.ours.setdefault(topic, (replaced,))
 
     def will_retain(self, message: Entry) -> None:
         """Note whether this broker has room for a value that a fetch may bring."""
@@ -268,7 +268,8 @@ class RemoteValues:
         if fetch is self._cut_fetch:
             fetch.has_repetition |= packet.dup
             has_arrived = fetch.is_answered or fetch.has_repetition
-            if not (packet.qos and has_arrived) or (value and self._is_hidden(value)):
+            was_hidden = value and self._is_hidden(value) and topic not in fetch.ours
+            if not (packet.qos and has_arrived) or was_hidden:
                 return None
         elif topic in self.adopted and fetch.has_no_local and value is not None:
             self.adopted.remove(topic)
