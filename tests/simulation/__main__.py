@@ -8,6 +8,7 @@ import argparse
 import gc
 import itertools
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -19,20 +20,59 @@ from tests.simulation.story import story
 TRIES_MAX = 5000
 
 
+BAD_INPUT = 2
+"""The exit code for it. 1 means that a world has failed."""
+
+
+def seed_range(word):
+    first, dash, last = word.partition("-")
+    if dash and not last:
+        return itertools.count(int(first))
+    if not (seeds := range(int(first), int(last or first) + 1)):
+        raise ValueError(word)
+    return seeds
+
+
+def positive(word):
+    if not float(word) > 0:
+        raise ValueError(word)
+    return float(word)
+
+
+def plan_in(name):
+    try:
+        plan = Plan.from_json(Path(name).read_text(encoding="utf-8-sig"))
+    except (OSError, TypeError, ValueError) as error:
+        raise argparse.ArgumentTypeError(f"cannot read a plan from {name}: {error}") from None
+    if plan.kind not in campaign.KINDS:
+        raise argparse.ArgumentTypeError(f"{name} has the unknown kind {plan.kind!r}")
+    return plan
+
+
+def refuse(why):
+    print(why, file=sys.stderr)
+    sys.exit(BAD_INPUT)
+
+
 def arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     add = parser.add_argument
-    add("seeds", nargs="*", help="such as 7, 100-199 or 1000- (default: from a random one on)")
-    add("--kind", default="single", help="of the deployment")
+    add(
+        "seeds",
+        nargs="*",
+        type=seed_range,
+        help="such as 7, 100-199 or 1000- (default: from a random one on)",
+    )
+    add("--kind", default="single", choices=campaign.KINDS, help="of the deployment")
     add(
         "--having",
         type=lambda text: set(text.split(",")),
         default=set(),
         metavar="FEATURES",
-        help="skip the seeds that lack one of these, such as receipts,groups",
+        help="skip the seeds that lack one of these, such as receipts,groups (--reach names them all)",
     )
-    add("--minutes", type=float, help="stop after so much CPU time")
-    add("--plan", type=Path, help="run this plan instead of a seed")
+    add("--minutes", type=positive, help="stop after so much CPU time")
+    add("--plan", type=plan_in, help="run this plan instead of a seed")
     add("--story", action="store_true", help="tell what happened")
     add("--log", action="store_true", help="with the broker's log")
     add(
@@ -47,22 +87,17 @@ def arguments():
         "--find", nargs="+", metavar="MUTATION", help="search seeds for these, and keep their plans"
     )
     add("--digests", action="store_true", help="print a hash of each world")
-    return parser.parse_args()
-
-
-def seeds_of(words):
-    for word in words or [f"{int(time.time())}-"]:
-        first, dash, last = word.partition("-")
-        yield from (
-            itertools.count(int(first))
-            if dash and not last
-            else range(int(first), int(last or first) + 1)
-        )
+    given = parser.parse_args()
+    if given.save and given.shrink is None:
+        parser.error("--save needs --shrink")
+    return given
 
 
 def replay(given):
     from tests.simulation import replays  # noqa: PLC0415 - it imports pytest and the exploration
 
+    if unknown := set(given.find or ()) - replays.MUTATIONS.keys():
+        refuse(f"mutations.py has no {', '.join(sorted(unknown))}")
     problems = [] if given.find else list(replays.problems())
     for name in given.find or ():
         if seed := replays.find(name, given.minutes or 2):
@@ -81,14 +116,27 @@ def having(features, plans):
             has_found = True
             yield plan
         elif number == TRIES_MAX and not has_found:
-            sys.exit(f"none of {TRIES_MAX} seeds of this kind has {', '.join(sorted(features))}")
+            break
+    if not has_found:
+        refuse(f"none of these seeds of this kind has {', '.join(sorted(features))}")
+
+
+def until_interrupted(plans):
+    """Yield plans. Ctrl-C ends that behind the present world, and a second one at once."""
+    interrupts = []
+
+    def interrupt(*_):
+        interrupts.append(signal.signal(signal.SIGINT, signal.SIG_DFL))
+
+    signal.signal(signal.SIGINT, interrupt)
+    return itertools.takewhile(lambda _: not interrupts, plans)
 
 
 def run_seeds(given):
-    plans = (campaign.plan_of(given.kind, seed) for seed in seeds_of(given.seeds))
-    plans = having(given.having, plans)
+    seeds = itertools.chain(*given.seeds or [itertools.count(int(time.time()))])
+    plans = having(given.having, (campaign.plan_of(given.kind, seed) for seed in seeds))
     reach, failures = campaign.Reach(), 0
-    for plan in [Plan.from_json(given.plan.read_text())] if given.plan else plans:
+    for plan in until_interrupted([given.plan] if given.plan else plans):
         world = campaign.run(plan)
         reach.add(world)
         failures += bool(world.findings)
@@ -110,6 +158,8 @@ def run_seeds(given):
     if given.reach:
         print(reach.report(given.kind))
     print(f"{failures} of {reach.worlds} worlds failed, in {time.process_time():.0f} s of CPU time")
+    if given.save and not failures:
+        print("nothing is saved")
     if missed:
         print(f"never reached: {', '.join(missed)}")
     return 1 if failures or missed else 0

@@ -67,6 +67,7 @@ class Reach:
         names = sorted({*self.states, *KINDS[kind].states})
         lines = [f"states, in {self.worlds} worlds:"]
         lines += (f"{self.states[name]:7}  {name}" for name in names)
+        lines.append(f"features: {', '.join(sorted(self.features))}")
         pairs = sorted(itertools.combinations(sorted(self.features), 2), key=self.pairs.__getitem__)
         met = sum(bool(self.pairs[pair]) for pair in pairs)
         lines.append(f"{met} of {len(pairs)} pairs of features met; the rarest:")
