@@ -42,6 +42,7 @@ TRAITS = {
     "will": None,  # topic, qos, retain and delay_s
     "reuses_ids": False,  # it takes the lowest free packet id, not the next one
     "pace": "prompt",
+    "is_hasty": False,  # it sends one packet, and its DISCONNECT, before it has read the CONNACK
     "token_s": 0,  # it logs in with a token that is valid for so long, and not with its password
 }
 
@@ -55,6 +56,7 @@ class Link(asyncio.Protocol):
     """One connection of a client.
 
     limits: the properties of the CONNACK, None = it has not come.
+    early: the packets that the client has sent before that.
     withheld: the acknowledgements that the client has not sent yet.
     """
 
@@ -66,6 +68,7 @@ class Link(asyncio.Protocol):
         self.version = traits["version"]
         self.pace = "prompt"
         self.limits = None
+        self.early = []
         self.withheld = deque()
         self.is_open = True
         self.busy_s = client.world.loop.time()
@@ -222,7 +225,7 @@ class Client:
         self._rejects = count
 
     def disconnect(self, *, with_will=False, ends_session=False):
-        if self.is_online:
+        if self.is_online or (self.is_connecting and self.link.traits["is_hasty"]):
             link, packet = self.link, Disconnect()
             if link.version == 5:
                 no_expiry = Properties(((Property.SESSION_EXPIRY_INTERVAL, 0),))
@@ -276,8 +279,9 @@ class Client:
 
     def _publish(self, link, topic, qos, size, expiry_s, retain, empty):
         key = b"m%d" % next(self.world.serials)
-        qos = min(qos, link.limits.get(Property.MAXIMUM_QOS, 2))
-        retain = retain and bool(link.limits.get(Property.RETAIN_AVAILABLE, 1))
+        limits = link.limits or Properties(())
+        qos = min(qos, limits.get(Property.MAXIMUM_QOS, 2))
+        retain = retain and bool(limits.get(Property.RETAIN_AVAILABLE, 1))
         payload = b"" if empty else (key + b" " + SECRET).ljust(size)
         properties = _properties(correlation_data=key, message_expiry_interval=expiry_s)
         return Publish(
@@ -297,17 +301,20 @@ class Client:
 
     def _send_more(self):
         link = self.link
+        if link.traits["is_hasty"] and not (self.is_online or link.early or self._in_flight):
+            link.early.append(self._take_unsent(link))
+            link.send(link.early[0])
         while (self._repeats or self._unsent) and self.is_online:
             sent = len(self._in_flight) - len(self._repeats)
             if sent >= link.limits.get(Property.RECEIVE_MAXIMUM, 65_535):
                 return
-            if self._repeats:
-                link.send(self._repeats.popleft())
-                continue
-            packet = self._unsent.popleft()(link)
-            if packet.packet_id:
-                self._in_flight[packet.packet_id] = packet
-            link.send(packet)
+            link.send(self._repeats.popleft() if self._repeats else self._take_unsent(link))
+
+    def _take_unsent(self, link):
+        packet = self._unsent.popleft()(link)
+        if packet.packet_id:
+            self._in_flight[packet.packet_id] = packet
+        return packet
 
     # --------------------------------------------------------------------------------- receiving
 
@@ -335,10 +342,10 @@ class Client:
             self._unsent.clear()
             return
         link.limits = connack.properties or Properties(())
-        if not connack.session_present:
+        if not (connack.session_present or link.early):
             self._in_flight.clear()
         self._repeats.clear()
-        for packet_id, packet in list(self._in_flight.items()):
+        for packet_id, packet in [] if link.early else list(self._in_flight.items()):
             if type(packet) is Publish:
                 properties = packet.properties if link.version == 5 else None
                 self._repeats.append(packet._replace(flags=packet.flags | 8, properties=properties))

@@ -31,6 +31,8 @@ from tests.simulation.facts import (
     Trouble,
     Up,
 )
+from tests.simulation.judge import manual
+from tests.simulation.judge.accounts import SESSIONS
 from tests.simulation.logins import PASSWORD, LoginFiles, token_of
 from tests.simulation.loop import Process
 from tests.simulation.machine import Disk
@@ -102,6 +104,10 @@ class Deployment:
 
     def excuse(self, finding, evidence):
         """Return the sentence of the manual (``judge.manual``) that allows a finding, or None."""
+        has_little_effort = "storage.engine.backlogs.BATCH_EFFORT" in self.world.plan.constants
+        is_about_sessions = (finding.rule, finding.client) == ("wrong-counter", SESSIONS)
+        may_estimate = has_little_effort and any(evidence.time.values("filters"))
+        return manual.ESTIMATE if is_about_sessions and may_estimate else None
 
     def findings(self, evidence):
         """Yield what only this kind of deployment can get wrong."""

@@ -109,6 +109,8 @@ class Script:
             moves[self.relieve] = 1
         if self.has("qos0"):
             moves[self.return_to_qos0] = 1
+        if self.has("haste"):
+            moves[self.rush] = 2
         if self.has("max_age"):
             moves[self.outlast] = 3
         if self.has_commander:
@@ -120,6 +122,7 @@ class Script:
         plan.clients[SENDER] = {
             "version": chance.choice([5, 5, 5, 5, 4]),
             "reuses_ids": self.maybe(0.5),
+            "is_hasty": "max_qos" not in plan.options and self.maybe(0.5, "haste"),
         }
         plan.clients |= {name: self.traits(name) for name in self.devices}
         if self.has("webhook") and self.has("stops") and self.maybe(0.5):
@@ -223,6 +226,8 @@ class Script:
             traits["keep_alive_s"] = 2
         if self.maybe(0.3):
             traits["reuses_ids"] = True
+        if "max_qos" not in self.plan.options and self.maybe(0.7, "haste"):
+            traits["is_hasty"] = True
         if self.has("logins") and self.maybe(0.6):
             traits["token_s"] = chance.choice([1, 2, 4])
         if self.maybe(0.7, "wills"):
@@ -390,6 +395,16 @@ class Script:
             self.publish(SENDER, self.within_a_commit())
         how = self.chance.choice(["closed", "reset"])
         self.add(who, "hang_up", self.within_a_commit(), how=how)
+
+    def rush(self):
+        """A device that was away does something behind its CONNECT, and may miss the CONNACK."""
+        who = self.device()
+        self.add(who, "hang_up")
+        if self.maybe(0.4):
+            self.add("operator", "ask", name="forget", client_id=who)
+        self.wait(0.1)
+        self.chance.choice([self.subscribe, self.subscribe, self.unsubscribe, self.publish])(who)
+        self.leave(who, self.chance.choice([0, self.within_a_commit(), 0.1]))
 
     def cut_off(self):
         """A message comes for a new filter while its SUBSCRIBE is saved, and the device is gone."""

@@ -11,7 +11,7 @@ FEATURES = {
     "receipts": (0.6, {"receipts": [["cmd/#"], ["cmd/#", "dash/#"]]}),
     "max_held": (
         0.2,
-        {"max_held_messages": [4, 10, 20, 30], "max_held_bytes": [None, None, None, 2000]},
+        {"max_held_messages": [4, 10, 20, 30], "max_held_bytes": [None] * 4 + [300, 2000]},
     ),
     "max_history": (0.2, {"max_messages": [10, 20, 30], "max_bytes": [None, None, None, 6000]}),
     "max_age": (0.15, {"max_age": [2, 5]}),
@@ -63,7 +63,7 @@ FEATURES = {
     ),
     "retained": (
         0.25,
-        {"max_retained_messages": [None, None, 1], "max_retained_bytes": [None] * 3 + [100]},
+        {"max_retained_messages": [None, None, 1], "max_retained_bytes": [None] * 4 + [70, 100]},
     ),
     "wills": (
         0.35,
@@ -105,6 +105,7 @@ FEATURES = {
     "no_local": (0.25, {}),
     "slow_clients": (0.6, {}),
     "clean_sessions": (0.4, {}),
+    "haste": (0.25, {}),
     "kills": (0.35, {}),
     "stops": (0.3, {}),
     "disk_faults": (0.2, {}),

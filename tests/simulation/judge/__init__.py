@@ -18,6 +18,7 @@ stores      sessions and retained messages in a store that is opened without a b
 operators   answers of the admin API, and webhooks
 accounts    drop counters, `sessions` and `trace` against receipts and arrivals
 access      logins that end, and rate limits
+limits      refusals for a quota, and backlogs that stay too large
 commands    the outcomes that a ``Commander`` reports
 """
 
@@ -33,6 +34,7 @@ from tests.simulation.judge import (
     deliveries,
     events,
     handshakes,
+    limits,
     operators,
     order,
     qos0,
@@ -57,6 +59,7 @@ RULES = (
     operators,
     accounts,
     access,
+    limits,
     commands,
 )
 

@@ -86,7 +86,7 @@ class _Counters:
             if not least[name] <= counted[name] <= most[name]:
                 text = f"{counted[name]} drops are counted as {name}; "
                 text += f"it is {least[name]} to {most[name]}"
-                yield Finding("wrong-counter", text, answer.at)
+                yield Finding("wrong-counter", text, answer.at, name)
 
     def _may_have_lost_events(self, subscription):
         if subscription.name == "$events/#":

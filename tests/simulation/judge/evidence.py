@@ -20,6 +20,7 @@ from tests.simulation.judge.spans import Spans
 from tests.simulation.judge.timeline import QUIET_S, Timeline, first_free, matches
 
 FAILED = 0x80
+WITH_WILL = 0x04
 SLACK_S = 0.05
 """A link may end at the broker so much earlier than at its client."""
 NO_PROPERTIES = Properties(())
@@ -92,6 +93,10 @@ class Link:
         return self.accepted < inf
 
     @property
+    def has_said_goodbye(self):
+        return self.disconnect is not None and self.disconnect.packet.reason != WITH_WILL
+
+    @property
     def is_silent(self):
         """Whether its client has ended no delivery. For one that has, the broker claims ahead."""
         return not any(
@@ -119,6 +124,7 @@ class Message:
     copies: how often the broker may have taken it.
     has_id: its payload or its topic says which message it is.
     has_correlation: so does its Correlation Data.
+    reason: the Reason Code of its last acknowledgement.
     """
 
     key: str
@@ -135,6 +141,7 @@ class Message:
     copies: int = 1
     accepted: float = inf
     is_refused: bool = False
+    reason: int = 0
     routed: float = inf
     last_link: Link | None = None
     arrivals: list = field(default_factory=list)
@@ -383,7 +390,7 @@ class Evidence:
     def _got_puback(self, link, at, packet):
         message = self._awaited.get((link.client, packet.packet_id))
         if type(message) is Message and message.routed == inf:
-            message.routed = at
+            message.routed, message.reason = at, packet.reason
             if packet.reason < FAILED:
                 message.accepted = min(message.accepted, at)
             else:

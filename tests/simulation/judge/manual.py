@@ -75,6 +75,7 @@ WILL_SUPERSEDED = cite("will superseded", "details", "Its topic has a newer reta
 LOWER_BOUNDS = cite(
     "lower bound", "operating", "A damaged range counts as one, and so does the unread"
 )
+ESTIMATE = cite("estimate", "retention", "and its drop counter have an estimate")
 TRACE_FORGETS = cite("trace forgets", "operating", "from before the start can be traced as")
 OTHER_SUBSCRIBER = cite(
     "pending beside another subscriber", "backend", "there is no receipt for the device"

@@ -9,9 +9,8 @@ from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import LIMITS
 from tests.simulation.judge.events import watcher
 from tests.simulation.judge.evidence import Finding
+from tests.simulation.judge.limits import retained_may_be_full
 from tests.simulation.judge.timeline import GRACE_S
-
-WITH_WILL = 0x04
 
 
 def findings(evidence, fates):
@@ -33,10 +32,6 @@ def findings(evidence, fates):
                 yield Finding("false-retain", text, arrival.at, arrival.link.client, message)
 
 
-def _has_said_goodbye(link):
-    return link.disconnect is not None and link.disconnect.packet.reason != WITH_WILL
-
-
 def _not_published(evidence, link):
     will, time = link.will, evidence.time
     if not will.arrivals or time.restores:
@@ -53,7 +48,7 @@ def _not_published(evidence, link):
     if link.is_accepted and at < link.alive - 0.05:
         problem = "while it was connected"
     elif (
-        _has_said_goodbye(link)
+        link.has_said_goodbye
         and link.how == "closed"
         and link.watched == link.left
         and not is_ended_first
@@ -92,18 +87,22 @@ def _is_in_time(time, link, following):
 def _published(evidence, link, witness):
     """The will of a link is published, or that of a later one whose CONNACK was lost."""
     time, will = evidence.time, link.will
-    if _has_said_goodbye(link) or evidence.served(witness.client, will.routed) == inf:
+    served = evidence.served(witness.client, will.routed)
+    if link.has_said_goodbye or served == inf:
         return
     later = [one for one in evidence.links[link.client] if link.opened < one.opened < will.routed]
     due = time.by(link.gone + link.will_delay_s)
     is_recovered = time.next_down(link.opened) < due or time.has_fault(link.alive, due)
     if will.arrivals:
         evidence.reached["recovered will" if is_recovered else "will"] += 1
+        if will.arrivals[0].at > served and not time.restores:
+            yield Finding("late-will", f"the will of {link} comes late", served, link.client, will)
         return
+    is_orphan = time.next_down(link.opened) < link.gone or time.has_fault(link.alive, due)
     sentence = None
     if is_recovered and later:
         sentence = manual.WILL_DELETED
-    elif is_recovered and False in time.values("publish_wills_after_crash"):
+    elif is_orphan and False in time.values("publish_wills_after_crash"):
         sentence = manual.WILL_DISCARDED
     elif is_recovered and will.retain and _may_be_superseded(evidence, will):
         sentence = manual.WILL_SUPERSEDED
@@ -124,10 +123,7 @@ def _published(evidence, link, witness):
         )
         if is_back or is_replaced or is_open or not is_calm:
             sentence = manual.WILL_DROPPED
-    has_limit = (
-        will.retain
-        and min(time.lowest("max_retained_messages"), time.lowest("max_retained_bytes")) < inf
-    )
+    has_limit = will.retain and retained_may_be_full(evidence, will.routed)
     if not evidence.grants(sentence) and not has_limit:
         yield Finding(
             "no-will", f"the will of {link} is never published", will.routed, link.client, will
@@ -149,7 +145,7 @@ def _retained(evidence, subscription):
         return
     if evidence.subscriptions_of(client) != [subscription] or subscription.retain_handling == 2:
         return
-    if min(time.lowest("max_retained_messages"), time.lowest("max_retained_bytes")) < inf:
+    if retained_may_be_full(evidence, until):
         return
     if time.lowest("max_queued_messages") < inf or link.packet_max < inf:
         return

@@ -1,0 +1,80 @@
+"""A limit refuses a client only if it is reached, and a backlog does not stay beyond one."""
+
+from __future__ import annotations
+
+from math import inf
+
+from broker_ext.wire import Connack, Reason
+from tests.simulation.facts import Got
+from tests.simulation.judge.evidence import Finding
+
+RETAINED_OVERHEAD_BYTES = 10
+"""More than the properties of a retained message take."""
+ENFORCED_S = 8.0
+"""A broker without trouble brings a backlog within its limits in this time."""
+
+
+def findings(evidence, _fates):
+    for links in evidence.links.values():
+        for link in links:
+            yield from _refused_will(evidence, link)
+    for message in evidence.messages.values():
+        is_quota = message.reason == Reason.QUOTA_EXCEEDED
+        if is_quota and not retained_may_be_full(evidence, message.routed):
+            text = f"{message} is refused, and there is room to retain it"
+            yield Finding("needless-refusal", text, message.routed, message.publisher, message)
+    for answer in evidence.answers:
+        if answer.name == "sessions" and answer.status == 200:
+            yield from _beyond_held(evidence, answer)
+
+
+def _refused_will(evidence, link):
+    """The limits of delayed wills are drawn so that one will fits."""
+    answers = (one for one in link.packets if type(one) is Got and type(one.packet) is Connack)
+    at = next((one.at for one in answers if one.packet.reason == Reason.QUOTA_EXCEEDED), None)
+    if at is None or evidence.time.restores_in(0, at):
+        return
+    evidence.reached["will refused"] += 1
+    others = (one for links in evidence.links.values() for one in links if one is not link)
+    if not any(
+        one.will_delay_s and one.opened < at and _will_ended(evidence, one) > link.opened
+        for one in others
+    ):
+        text = f"{link} is refused for its will, and no other one with a delay is left"
+        yield Finding("needless-refusal", text, at, link.client)
+
+
+def _will_ended(evidence, link):
+    """Return by when the will of a link is certainly published or deleted."""
+    time = evidence.time
+    is_over = link.is_refused or (link.has_said_goodbye and link.watched == link.left)
+    is_calm = not time.has_trouble(link.opened, time.by(link.left))
+    return time.by(link.left) if is_over and is_calm else link.will.routed
+
+
+def retained_may_be_full(evidence, until):
+    """Whether a limit of retained messages may have been reached up to a time."""
+    time, sizes = evidence.time, {}
+    for one in evidence.messages.values():
+        if one.retain and one.link.opened < until:
+            size = len(one.topic) + one.size + RETAINED_OVERHEAD_BYTES
+            sizes[one.topic] = max(size, sizes.get(one.topic, 0))
+    has_too_many = len(sizes) > time.lowest("max_retained_messages")
+    return has_too_many or sum(sizes.values()) > time.lowest("max_retained_bytes")
+
+
+def _beyond_held(evidence, answer):
+    time, since = evidence.time, answer.since - ENFORCED_S
+    is_quiet = all(one.routed < since or one.sent > answer.at for one in evidence.messages.values())
+    if not is_quiet or time.has_trouble(since, answer.at):
+        return
+    readers = {one.client for one in evidence.subscriptions if one.name.startswith("$events/")}
+    options = time.options(since, answer.at)[-1]
+    for row in answer.result["sessions"]:
+        client = row["client_id"]
+        if client in readers or evidence.links_in(client, since, answer.at):
+            continue
+        for option, key in (("max_held_messages", "waits"), ("max_held_bytes", "holds")):
+            if row.get(key, 0) > options.get(option, inf):
+                text = f"the backlog of {client} stays at {row[key]}, beyond {option}"
+                yield Finding("beyond-limit", text, answer.at, client)
