@@ -69,7 +69,7 @@ def arguments():
         type=lambda text: set(text.split(",")),
         default=set(),
         metavar="FEATURES",
-        help="skip the seeds that lack one of these, such as receipts,groups (--reach names them all)",
+        help="skip the seeds that lack one of these, such as receipts,groups (see --reach)",
     )
     add("--minutes", type=positive, help="stop after so much CPU time")
     add("--plan", type=plan_in, help="run this plan instead of a seed")

@@ -25,7 +25,7 @@ def simulate():
             text=True,
             check=False,
         )
-        assert not done.stderr, done.stderr
-        return done.returncode, done.stdout
+        assert not done.stderr or done.returncode == 2, done.stderr
+        return done.returncode, done.stdout + done.stderr
 
     return run

@@ -34,6 +34,8 @@ from broker_ext.retention import history_limit, skipping
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.history_limit import HistoryLimit
 from broker_ext.retention.report_pace import ReportPace
+from broker_ext.retention.session_limits import SessionLimits
+from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Newest, Rules
 from broker_ext.sessions import connack, subscriptions
@@ -42,6 +44,7 @@ from broker_ext.sessions.groups import Group
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
+from broker_ext.sessions.wills import Wills
 from broker_ext.shards import backups, seats
 from broker_ext.shards.ahead import LookAhead
 from broker_ext.shards.delivery import LogDelivery
@@ -93,6 +96,35 @@ async def _skip_if_it_runs(consumers, losses, counted, *more):
 
 
 MUTATIONS = {
+    # ------------------------------------------------------------------------------------ limits
+    "delayed-wills-are-never-uncounted": Mutation(
+        source(Wills, "_delete", "self._count(will, -1)", "pass"),
+        "needless-refusal",
+        "wills,refusals",
+    ),
+    "bytes-of-a-backlog-have-no-limit": Mutation(
+        source(SessionLimits, "_exceeded", '"max_held_bytes" if', '"" if'),
+        "beyond-limit",
+        "max_held",
+    ),
+    "deleted-retained-message-keeps-its-room": Mutation(
+        source(RetainedStore, "_drop", "self.bytes -= old.size", "pass"),
+        "needless-refusal lost-retained",
+        "retained",
+    ),
+    "early-packet-confirms-a-reset": Mutation(
+        together(
+            source(
+                connack.ConnackWatch,
+                "_shows_reading",
+                "return False\n    return",
+                "return True\n    return",
+            ),
+            source(connack.ConnackWatch, "observe", "not are_early and ", ""),
+        ),
+        "false-session-present lost",
+        "haste",
+    ),
     # ---------------------------------------------------------------------------------- backlogs
     "cursor-passes-what-has-no-room": Mutation(
         source(Cursor, "fall_behind", "entry.offset - 1", "entry.offset"), "lost"

@@ -109,6 +109,8 @@ class Script:
             moves[self.relieve] = 1
         if self.has("qos0"):
             moves[self.return_to_qos0] = 1
+        if "max_retained_bytes" in self.plan.options:
+            moves[self.churn] = 1
         if self.has("haste"):
             moves[self.rush] = 2
         if self.has("max_age"):
@@ -395,6 +397,11 @@ class Script:
             self.publish(SENDER, self.within_a_commit())
         how = self.chance.choice(["closed", "reset"])
         self.add(who, "hang_up", self.within_a_commit(), how=how)
+
+    def churn(self):
+        """A topic is retained and deleted, so its room is needed again and again."""
+        for number in range(self.chance.choice([5, 7])):
+            self.add(SENDER, "publish", topic=self.topic, retain=True, empty=number % 2 == 1)
 
     def rush(self):
         """A device that was away does something behind its CONNECT, and may miss the CONNACK."""

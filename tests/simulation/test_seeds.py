@@ -15,6 +15,13 @@ def test_a_seed_replays_exactly_whatever_ran_before(simulate):
     assert alone.splitlines()[0] in together.splitlines()
 
 
+@pytest.mark.parametrize("words", ["9-3", "1-5 --having reciepts", "--plan README.md"])
+def test_bad_input_neither_passes_nor_looks_like_a_failed_world(simulate, words):
+    code, printed = simulate(*words.split())
+    assert code == 2
+    assert words.split()[-1] in printed
+
+
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
 @pytest.mark.promise("P1", "P2", "P5", "P6", "P9", "P10", "P11", "P13", "P15", "P17", "P18")
