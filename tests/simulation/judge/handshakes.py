@@ -35,9 +35,13 @@ class _Session:
     def problems(self):
         time, since = self._evidence.time, 0.0
         for link in (one for one in self._evidence.links[self._client] if one.is_accepted):
-            # a clean start may have taken effect although its CONNACK was lost
+            # the CONNACK that began a new session may have been lost
             starts = self._evidence.links_in(self._client, since, link.opened)
-            is_new = any(one.clean_start and one.opened > since for one in starts)
+            is_new = any(
+                (one.clean_start and one.opened > since)
+                or (one is not link and one.opened >= since and not one.last_expiry_s)
+                for one in starts
+            )
             if is_new or not link.is_present or time.restores_in(since, link.accepted):
                 self._open.clear()
                 self._turns.clear()
