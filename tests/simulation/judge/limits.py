@@ -6,7 +6,9 @@ from math import inf
 
 from broker_ext.wire import Connack, Reason
 from tests.simulation.facts import Got
+from tests.simulation.judge import manual
 from tests.simulation.judge.evidence import Finding
+from tests.simulation.judge.timeline import GRACE_S
 
 RETAINED_OVERHEAD_BYTES = 10
 """More than the properties of a retained message take."""
@@ -19,13 +21,21 @@ def findings(evidence, _fates):
         for link in links:
             yield from _refused_will(evidence, link)
     for message in evidence.messages.values():
-        is_quota = message.reason == Reason.QUOTA_EXCEEDED
-        if is_quota and not retained_may_be_full(evidence, message.routed):
-            text = f"{message} is refused, and there is room to retain it"
-            yield Finding("needless-refusal", text, message.routed, message.publisher, message)
+        if message.reason == Reason.QUOTA_EXCEEDED:
+            yield from _refused_message(evidence, message)
     for answer in evidence.answers:
         if answer.name == "sessions" and answer.status == 200:
             yield from _beyond_held(evidence, answer)
+
+
+def _refused_message(evidence, message):
+    at = message.routed
+    may_lack_space = evidence.time.has_fault(message.sent - GRACE_S, at)
+    if message.retain and retained_may_be_full(evidence, at):
+        evidence.reached["retained refused"] += 1
+    elif not evidence.grants(manual.DISK_FULL if may_lack_space else None):
+        text = f"{message} is refused, and there is room for it"
+        yield Finding("needless-refusal", text, at, message.publisher, message)
 
 
 def _refused_will(evidence, link):

@@ -49,6 +49,9 @@ QOS0_ABOUT_TO_BE_SENT = cite(
     "QoS 0 about to be sent", "sessions", "A kill loses only those that were about to be sent"
 )
 
+# Why a publisher is refused
+DISK_FULL = cite("refused for a full disk", "mqtt5", "or commits fail for lack of disk space")
+
 # Why something comes again
 QOS0_SUPERSEDES = cite(
     "QoS 0 behind the latest", "retention", "it supersedes only others with QoS 0"

@@ -48,7 +48,6 @@ SENT_AGAIN = cite("values sent again", "bridges", "own values are sent again")
 STAYS_HERE = cite("own value stays", "bridges", "was deleted remotely without a queued message")
 UNSTORED = cite("value that was not stored", "bridges", "may leave a QoS 0 value only there")
 UPGRADE = cite("upgraded bridge", "bridges", "Before MQTT 5, a deleted one may stay here.")
-HUB_FULL = cite("no room at the hub", "configuration", "PUBACK 0x97, and nobody gets the message")
 NO_SESSION_PRESENT = cite("MQTT 3.1", "bridges", "Nor is any lost session with MQTT 3.1")
 
 
@@ -253,8 +252,6 @@ def excuse(bridged, finding, evidence):
     rule, message, habits = finding.rule, finding.message, bridged.hub_options
     if rule == "lost" and not message.arrivals:
         return _why_lost(bridged, message)
-    if rule == "needless-refusal":
-        return HUB_FULL if "max_retained_messages" in habits and not _is_outbound(message) else None
     qos = message and min(message.qos, bridged.bridge["topics"][0]["qos"])
     if rule == "twice":
         return PATTERN_QOS if qos == 1 else _why_twice(bridged, message)

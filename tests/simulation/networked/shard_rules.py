@@ -130,7 +130,7 @@ def _present_after_giving_up(shards, evidence):
 
 def _losses_of_groups(shards, evidence, fates):
     """A group that a give-up has taken a member from is listed among the losses."""
-    for member in (one for one in evidence.subscriptions if one.group):
+    for member in (one for one in evidence.subscriptions if one.group and one.qos):
         for link in evidence.links[member.client]:
             if not (link.resume.endswith(RESET) and member.granted < link.opened < member.changed):
                 continue
