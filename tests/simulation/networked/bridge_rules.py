@@ -226,6 +226,7 @@ def _forgotten(bridged, writes, edge, hub):
     is_ours = all(map(_is_outbound, _of_last_round(bridged, writes)))
     if span.where is bridged.edge:
         return _forgotten_here(bridged, last, edge, hub, is_ours=is_ours)
+    is_ours &= edge is None or _is_outbound(edge)  # else the last write has died with the gateway
     if span.what == "is wiped":
         return (None if bridged.version == 5 else LOST_CONNACK) if is_ours else COUNT_AS_LOST
     is_told = bridged.version == 5 and not bridged.bridge.get("clean_start")
@@ -242,6 +243,8 @@ def _forgotten_here(bridged, last, edge, hub, *, is_ours):
         return None
     if _may_lack_its_session(bridged):
         return COUNT_AS_LOST
+    if hub is None and bridged.version < 5 and any(edge.sent < at for at in bridged.upgrades):
+        return UPGRADE
     return STAYS_HERE if hub is None and _is_own(bridged, edge) else None
 
 
