@@ -213,7 +213,8 @@ class ShardGroups:
         assignment = self._table.assignment(group.name)
         if assignment is None or self._index in assignment.slots or group.is_abandoned:
             return False
-        if self.is_stalled:  # its own members may fetch the backlog sooner than offline ones
+        if self.is_stalled and (group.members or group.wanted):
+            # its own members may fetch the backlog sooner than offline ones
             return bool(self._table.seat(group.name, assignment.slots[0]).takers)
         return not self._seat(group).takers
 
