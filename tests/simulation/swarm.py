@@ -287,6 +287,8 @@ def draw(plan, without=()):
         chance = plan.chance(constant)
         if chance.random() < share:
             plan.constants[constant] = chance.choice(values)
+    if "webhook" in plan.features:  # a world does not wait a minute for the next probe
+        plan.constants["broker_ext.sinks.dispatcher.PAUSE_MS"] = [1000, 16_000]
     chance = plan.chance("speeds")
     plan.speeds = {
         "commit_s": chance.choice([0.0005, 0.002, 0.002, 0.01]),
