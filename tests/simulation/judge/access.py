@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import takewhile
 from math import inf
 
-from tests.simulation.facts import Admitted, Got, TokenExpired, Trouble
+from tests.simulation.facts import Admitted, Got, Stopping, TokenExpired, Trouble
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.timeline import BURST_S
 
@@ -57,7 +57,8 @@ def _within_rate(evidence, link):
     answers = (fact for one in links for fact in one.packets if type(fact) is Got)
     answered = [fact.at for fact in answers if type(fact.packet).__name__ in ("Puback", "Pubrec")]
     of_shards = "is stopped", "is killed"
-    stops = (one.at for one in evidence.of(Trouble) if one.what.endswith(of_shards))
+    stops = [one.at for one in evidence.of(Trouble) if one.what.endswith(of_shards)]
+    stops += (one.at for one in evidence.of(Stopping) if link.client in one.clients)
     ends = [time.next_down(link.opened), *(at for at in stops if at > link.opened)]
     lifted = min([*ends, *(one.since for one in evidence.answers)])
     for earlier, at in enumerate(answered):
