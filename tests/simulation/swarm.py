@@ -251,6 +251,7 @@ STATES = (
     "posted",
     "recovered will",
     "retained",
+    "retained refused",
     "retransmitted",
     "sent twice",
     "throttled",

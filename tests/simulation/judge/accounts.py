@@ -81,6 +81,10 @@ class _Counters:
                 least.update(self._least(message))
         removed = {one for takers in self._fates.takers.values() for one in takers}
         most[SESSIONS] += sum(one.removed < answer.at for one in removed)  # see LOWER_BOUNDS
+        arrivals = (
+            one for links in evidence.links.values() for link in links for one in link.arrivals
+        )
+        most["rejected"] += sum(one.is_rejected and not one.packet.payload for one in arrivals)
         evidence.reached["drop counted"] += bool(least)
         for name in dict.fromkeys(COUNTERS.values()):
             if not least[name] <= counted[name] <= most[name]:
