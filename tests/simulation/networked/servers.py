@@ -88,6 +88,7 @@ class Servers(Deployment):
         self.nats = nats.Server(world)
         self.facts = world.facts
         self._starts = {}
+        self._is_ending_all = False
 
     @classmethod
     def live(cls, plan):
@@ -100,6 +101,9 @@ class Servers(Deployment):
     def add_node(self, node):
         node.machine.nats = self.nats
         node.machine.replace_process = lambda process: self._replace(node, process)
+        if self.nodes:
+            node.acl_file.write_text(self.nodes[0].acl_file.read_text())
+            node.endpoint.answer = self.nodes[0].endpoint.answer
         self.nodes.append(node)
 
     # ---------------------------------------------------------------------------------- troubles
@@ -133,7 +137,8 @@ class Servers(Deployment):
 
     def start_after(self, node, seconds):
         self.begin(node, "is not running")
-        self._starts[node] = self.world.loop.later(seconds, self.start_node, node)
+        if not self._is_ending_all:
+            self._starts[node] = self.world.loop.later(seconds, self.start_node, node)
 
     def cancel_start(self, node):
         if node in self._starts:
@@ -168,17 +173,19 @@ class Servers(Deployment):
     def end_all(self, how):
         """Have all brokers "stopped" or "killed", until ``start``."""
         loop, end_s = self.world.loop, self.world.loop.time() + (10 if how == "stopped" else 0)
+        self._is_ending_all = True
+        for node in self.nodes:
+            self.cancel_start(node)
         while loop.time() < end_s and any(node.is_alive for node in self.nodes):
             for node in self.nodes:
-                self.cancel_start(node)
                 if node.is_up and not node.process.is_paused:
                     self.stop_node(node, down_s=30)
             loop.run(0.1)
         for node in self.nodes:
-            self.cancel_start(node)
             if node.is_alive:
                 self.kill_node(node)
         loop.run(0.05)
+        self._is_ending_all = False
 
     def stop_node(self, node, down_s):
         self.ends(node, "stopped")
