@@ -82,12 +82,14 @@ class PendingWill(NamedTuple):
     orphan: the connection died with the broker.
     outage: retained messages with a higher number are newer than this recovered will. None = the
         will is not recovered.
+    is_postponed: a shard that is behind cannot tell yet whether the will is superseded.
     """
 
     due_ms: int
     will: WillHeader
     orphan: bool = False
     outage: int | None = None
+    is_postponed: bool = False
 
 
 class _UndecidedWill(NamedTuple):
@@ -297,7 +299,7 @@ class Wills:
                 outcome = "damaged"
             elif outage is not None and will.message.flags & RETAINED and self._is_behind:
                 due_ms = self.committer.clock.now_ms() + BEHIND_AGAIN_MS
-                self._wait(PendingWill(due_ms, header, outage=outage))
+                self._wait(PendingWill(due_ms, header, outage=outage, is_postponed=True))
                 return
             elif answer := await self._is_permitted(will, session):
                 await self._has_capacity_to_write()
@@ -552,11 +554,12 @@ class Wills:
     async def _all_published(self, client_id: bytes) -> list[PendingWill]:
         """Wait until the wills of a client that are due are published.
 
-        Removes and returns those that stay undecided. Raises StoreUnavailable.
+        Removes and returns those that stay undecided or postponed. Raises StoreUnavailable.
         """
         while client_id in self._publishing:
             await asyncio.wait([self._publishing[client_id]])
-        if any(w.will.incarnation not in self._undecided for w in self._waiting.get(client_id, ())):
+        left = self._waiting.get(client_id, ())
+        if not all(one.is_postponed or one.will.incarnation in self._undecided for one in left):
             raise StoreUnavailable("a will that is due cannot be read")
         return self._take(client_id)
 
