@@ -215,6 +215,8 @@ class RemoteValues:
         fetch = self._fetch_of(packet, topic, value)
         if payload and self._skips_value(packet, topic, fetch):
             return True
+        if self._replaced is not None:  # the change has lost, so what it had replaced is not older
+            self._replaced.pop(topic, None)
         if payload and fetch is not None and self._is_before_copy(packet, value, fetch):
             fetch.seen[topic] -= 1
         return False
