@@ -7,7 +7,8 @@ Rule 1. Each connection *fetches* the remote values, by a SUBSCRIBE. MQTT does n
         then its copy is the one to skip.
 Rule 2. Any other message is routed. But a value that a change has replaced while the bridge was
         offline is skipped: a connection has ended before it was acknowledged.
-Rule 3. A message that is skipped for a change may be a new one, so its topic is contested.
+Rule 3. A message that is skipped for a change may be a new one, so its topic is contested. Once a
+        remote value has replaced the change, only an own value that comes back is skipped for it.
 Rule 4. A value that came from the remote broker is deleted if a whole fetch does not bring it. An
         own value is not, because No Local or an ACL may hide it. But after a restore of this store
         it is, if No Local hides nothing, and the fetch brings at least as many own topics as it
@@ -215,8 +216,6 @@ class RemoteValues:
         fetch = self._fetch_of(packet, topic, value)
         if payload and self._skips_value(packet, topic, fetch):
             return True
-        if self._replaced is not None:  # the change has lost, so what it had replaced is not older
-            self._replaced.pop(topic, None)
         if payload and fetch is not None and self._is_before_copy(packet, value, fetch):
             fetch.seen[topic] -= 1
         return False
@@ -300,9 +299,10 @@ class RemoteValues:
         is_older = checksum in older or (is_replaced and is_no_answer)
         may_be_older = bool(older) and fetch is self.fetch and (is_changed or UNKNOWN in older)
         value = self._store.get(topic)
-        if value is not None and self._local.is_remote(value):  # it has won a conflict
-            may_be_older &= self._local.has_just_sent(topic, checksum)
         if not (is_older or may_be_older):
+            return False
+        has_lost = value is not None and self._local.is_remote(value)
+        if has_lost and not self._local.has_just_sent(topic, checksum):
             return False
         # A new message may have the payload of an old one. A repair would repeat QoS 2, though.
         if not (is_older and (packet.dup or (value is not None and value.qos == 2))):
