@@ -133,6 +133,10 @@ def _not_too_often(evidence, fates, message):
         takers = {one.group for one in fates.takers[message] if one.client == client}
         arrivals = [one for one in message.arrivals_at(client) if not one.packet.retain]
         count = _deliveries(evidence, arrivals)
+        joined = (
+            one for one in evidence.shared(client, message) if one.asked < message.arrivals[-1].at
+        )
+        takers |= groups & {one.group for one in joined}  # a new member shares the backlog
         # a group gives what one connection has not acknowledged to the next
         handed_back = sum(a.packet.qos == 1 or a.link.left < inf for a in arrivals)
         if not evidence.shared(client, message):

@@ -38,6 +38,13 @@ class _Lag:
             links = self._evidence.links[client]
             return any(message.routed < one.opened < self._read_by(client, message.routed)
                        for one in links)  # fmt: skip
+        if rule == "lost":  # with QoS 0
+            owed = Fates(self._evidence).owed(message)
+            return any(
+                one.lowered < self._read_by(one.client, message.accepted)
+                for one in owed
+                if one.client == client
+            )
         if rule in ("no-receipt", "false-receipt"):
             return any(
                 text.endswith((f"receipt for {one}", f"but {one} had subscribed", "for a group"))

@@ -328,7 +328,9 @@ def excuse(shards, finding, evidence):
     ):
         return UNKNOWN
     if rule == "lost":
-        return _lost_with_shard(shards, finding, evidence)
+        return _lost_with_shard(shards, finding, evidence) or shard_lag.excuse(
+            shards, finding, evidence
+        )
     clients = [finding.client] if finding.client in shards.world.clients else []
     if message is not None and not clients:
         clients = [one.client for one in evidence.subscriptions if one.takes(message)]
