@@ -99,6 +99,10 @@ class Deployment:
     def wait(self):
         """Take a step that only lets time pass."""
 
+    def drain(self, seconds):
+        """Give the broker so long to delete what nobody is owed."""
+        self.world.loop.run(seconds)
+
     def inspect(self):
         """Look at what no client sees, when everything has arrived. Call ``world.fail``."""
 

@@ -170,7 +170,7 @@ class World:
         self.facts.add(Noted, "all clients return")
         if self._serve(self.clients.values(), QUIET_S + 0.5):
             self._read_retained()
-            self.loop.run(DRAIN_S)
+            self.deployment.drain(DRAIN_S)
         if self._serve(self.clients.values(), QUIET_S + 0.5):
             self.deployment.ask("history")
             self.deployment.audit()

@@ -38,19 +38,12 @@ class _Lag:
             links = self._evidence.links[client]
             return any(message.routed < one.opened < self._read_by(client, message.routed)
                        for one in links)  # fmt: skip
-        if rule == "lost":  # with QoS 0
-            owed = Fates(self._evidence).owed(message)
-            return any(
-                one.lowered < self._read_by(one.client, message.accepted)
-                for one in owed
-                if one.client == client
-            )
         if rule in ("no-receipt", "false-receipt"):
             return any(
                 text.endswith((f"receipt for {one}", f"but {one} had subscribed", "for a group"))
                 for one in self._have_left(message)
             )
-        return False
+        return rule == "lost" and self._was_lowered(client, message)
 
     def _read_by(self, client, at):
         """Return when the home of a client has certainly read what was acknowledged at a time."""
@@ -69,6 +62,13 @@ class _Lag:
             message.routed < one.asked < min(until, self._read_by(one.client, message.routed))
             for one in self._evidence.subscriptions
             if consumer in (None, one.client, one.group) and one.takes(message)
+        )
+
+    def _was_lowered(self, client, message):
+        """Whether a client may have asked for QoS 0 before its shard read a message."""
+        return any(
+            one.client == client and one.lowered < self._read_by(client, message.accepted)
+            for one in Fates(self._evidence).owed(message)
         )
 
     def _have_left(self, message):

@@ -50,6 +50,7 @@ LOG_BYTES = 1 << 20
 """Of a small log, after it was lowered."""
 NOTICE_S = 1.0
 """After a fault, a shard knows within this how far it is behind."""
+DRAINS_MAX = 12
 FULL_S = 1.5
 """A log that has refused nothing for so long has room again."""
 
@@ -392,6 +393,15 @@ class Shards(Servers):
             self.facts.add(Up, self.options)
         self._is_serving = False
         self.facts.add(Down, "stopped")
+
+    def drain(self, seconds):
+        """Receipts that are left may fill a tiny log a few more times."""
+        loop = self.world.loop
+        for _ in range(DRAINS_MAX):
+            begun_s = loop.time()
+            loop.run(seconds)
+            if all(one.end < begun_s for one in self.spans if one.what == shard_rules.FULL_LOG):
+                return
 
     def inspect(self):
         super().inspect()
