@@ -118,7 +118,7 @@ class BridgeReceiver:
             client.metrics.published += 1
             self._parts.metrics.received += 1
         elif packet.dup:
-            self._parts.remote_values.repeated()
+            self._parts.remote_values.repeated(packet, topic)
         self._route(packet, topic)
 
     def _skip(self, packet: Publish) -> None:

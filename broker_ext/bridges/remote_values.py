@@ -100,6 +100,8 @@ class RemoteValues:
         self._local = local
         self._replaced: dict[bytes, int] | None = None
         """The changed topics at the CONNACK, until the remote backlog has arrived (rule 2)."""
+        self._set_back: set[bytes] = set()
+        """The topics whose value is of a QoS 1 message with DUP, until the backlog has arrived."""
         self._without_room: dict[int, int] = {}
         """The checksums of values that were delivered and not retained, by the topic's hash."""
         self._cut_fetch: Fetch | None = None
@@ -151,11 +153,13 @@ class RemoteValues:
         self.fetch = None
         self._visible, self._own_visible = set(), set()
         self._replaced = dict(self._notes.topics)
+        self._set_back.clear()
         self.is_retain_cleared = options.version < 5 and not options.try_private
 
     def backlog_has_arrived(self) -> None:
         """Note that inbound messages are new ones from now on."""
         self._replaced = None
+        self._set_back.clear()
 
     def begin_fetch(
         self, filters: Iterable[bytes], on_their_way: Iterable[bytes], *, no_local: bool
@@ -195,10 +199,13 @@ class RemoteValues:
         if (fetch := self.unfinished_fetch) is not None:
             fetch.left.add(packet_id)
 
-    def repeated(self) -> None:
-        """Note a QoS 2 message with DUP that has been taken before."""
+    def repeated(self, packet: Publish, topic: bytes) -> None:
+        """Note a QoS 2 message with DUP that has been taken before. It is not routed again, but an
+        older one with QoS 1 is, which must not stay the topic's value."""
         if self._cut_fetch is not None:
             self._cut_fetch.has_repetition = True
+        if packet.retain and topic in self._set_back:
+            self._keep(Entry(0, topic, packet.payload, packet.qos, RETAINED, self._local.origin))
 
     def skips(self, packet: Publish, topic: bytes) -> bool:
         """Note an inbound message, and return whether it must not be routed.
@@ -218,6 +225,8 @@ class RemoteValues:
             return True
         if payload and fetch is not None and self._is_before_copy(packet, value, fetch):
             fetch.seen[topic] -= 1
+        if packet.dup and packet.qos == 1 and self.awaits_backlog:
+            self._set_back.add(topic)
         return False
 
     def _is_before_copy(self, packet: Publish, value: Entry | None, fetch: Fetch) -> bool:
