@@ -7,8 +7,8 @@ Rule 1. An outbound topic is *changed* from a retained message or a deletion on 
         the remote broker has confirmed the present value. The bridge's notes store that. A changed
         topic with no message on its way is *repaired*: its present value is sent, with QoS 1 at
         least, so that it is confirmed or becomes a dead letter.
-Rule 2. An inbound value may have passed one that has just been sent. Its topic is changed again, so
-        both brokers end with the remote value.
+Rule 2. An inbound value may have passed a repair, or a value that has just been sent. Its topic is
+        changed again, so both brokers end with the remote value.
 Rule 3. Only its repair confirms a *contested* topic: the remote broker may have got another value
         behind the ones that are on their way.
 Rule 4. A value is an *own* one, unless it has come from the remote broker and was not sent back.
@@ -96,7 +96,7 @@ class MirroredRetained:
             return
         self._rejected.discard(topic)
         if message.origin == self.origin:
-            is_conflict = any(topic in sent for sent in self._just_sent)
+            is_conflict = topic in self._repaired or any(topic in sent for sent in self._just_sent)
             if is_conflict and message.payload != self.payload_of(topic):
                 self._change(topic)
             elif message.payload and topic in self._notes.deleted:
