@@ -251,12 +251,8 @@ class Subscriber:
                 with suppress(ValueError):  # the ACL has parked it
                     window.ready.remove(older)
                 self.sender.drop(older, DropReason.SUPERSEDED)
-        # those that only a commit keeps out of the window do not count as queued
-        in_window = (
-            window.size if waits or (window.ready and not window.ready[0].is_due) else window.sent
-        )
-        if (
-            len(window.inflights) - in_window >= settings.max_queued_messages
+        if (  # what fits in the window is not queued, even if it waits for a commit or a read
+            len(window.inflights) - window.size >= settings.max_queued_messages
             or window.unsent_bytes - window.qos0_bytes >= settings.max_queued_bytes
             or len(window.inflights) >= PACKET_IDS - bool(self.retained)  # one is left for those
         ):
