@@ -4,7 +4,8 @@
                        and u64 offset of ``sifted``, u64 lost offset, u64 that of other origins,
                        u16 length of each of the next three: lost topic, its origin, topic of other
                        origins; filter; checksum
-    POSITION   filter id u64, position u64, consumer id u64 -> nothing, or u8 1 with No Local.
+    POSITION   filter id u64, position u64, consumer id u64 -> nothing, or u8 1 with No Local,
+                       or u64 ``own_after`` if No Local was switched off.
                        The position of a dropped backlog has the bit DROPPED, so these come last
     IN_FLIGHT  offset // BUCKET u64, consumer id u64 -> offset % BUCKET u16 of each delivery
 
@@ -48,6 +49,7 @@ NO_LOSS: Final = Loss(b"", 0)
 _FILTER_STATE: Final = Struct(">8Q3H")
 _POSITION: Final = Struct(">QQQ")
 _U16: Final = Struct(">H")
+_NO_LOCAL: Final = b"\1"
 
 
 def needs(sub: Subscription) -> bool:
@@ -111,9 +113,9 @@ class FilterState:
     dropped_through: no dropped backlog needs an entry above this offset, 0 = there was none.
     sifted: a consumer id, and the offset up to which compaction has looked for its ``OwnEntries``.
     online: its online subscribers.
-    no_local: how many of them have No Local.
+    no_local: how many of them have or have had No Local.
     offline_position: the lowest position of the others, None = it must be read.
-    is_offline_no_local: whether the subscriber at that position has No Local.
+    offline_own_through: up to which offset No Local holds for the subscriber at that position.
     is_indexed: whether the index has entries of it, None = that must be read.
     has_qos0: False = its index has no entry with QoS 0.
     first_indexed: the lowest offset in its index, 0 = that must be read.
@@ -129,7 +131,7 @@ class FilterState:
     online: dict[ConsumerProgress, Subscription] | None = None
     no_local: int = 0
     offline_position: int | None = None
-    is_offline_no_local: bool = False
+    offline_own_through: int = 0
     is_indexed: bool | None = None
     first_indexed: int = 0
     has_qos0: bool = True
@@ -190,8 +192,8 @@ class FilterState:
         """Add an online subscriber, or replace its subscription."""
         if self.online is None:
             self.online = {}
-        if self.no_local or sub.options & NO_LOCAL:
-            self.no_local += _has_no_local(sub) - _has_no_local(self.online.get(progress))
+        if self.no_local or sub.options & NO_LOCAL or sub.own_after:
+            self.no_local += _has_own(sub) - _has_own(self.online.get(progress))
         self.online[progress] = sub
 
     def leave(self, progress: ConsumerProgress) -> None:
@@ -199,7 +201,7 @@ class FilterState:
         if self.online is not None:
             sub = self.online.pop(progress, None)
             if self.no_local:
-                self.no_local -= _has_no_local(sub)
+                self.no_local -= _has_own(sub)
             self.online = self.online or None
 
     def slowest_offline(self, txn: ReadTxn) -> int:
@@ -207,21 +209,22 @@ class FilterState:
         if self.online is not None and len(self.online) == self.subscribers:
             return MAX_OFFSET
         if self.offline_position is None:
-            slowest = next(self._offline(txn), (MAX_OFFSET, 0, False))
-            self.offline_position, _, self.is_offline_no_local = slowest
+            slowest = next(self._offline(txn), (MAX_OFFSET, 0, 0))
+            self.offline_position, _, self.offline_own_through = slowest
         return self.offline_position
 
-    def _offline(self, txn: ReadTxn) -> Iterator[tuple[int, int, bool]]:
-        """Yield position, consumer id and No Local of its offline subscribers, slowest first."""
+    def _offline(self, txn: ReadTxn) -> Iterator[tuple[int, int, int]]:
+        """Yield position, id and ``_own_through`` of its offline subscribers, slowest first."""
         if not self.dropped_through:
             return self._positions(txn, 0)
         return merge(self._positions(txn, 0), self._positions(txn, DROPPED))
 
-    def _positions(self, txn: ReadTxn, bit: int) -> Iterator[tuple[int, int, bool]]:
+    def _positions(self, txn: ReadTxn, bit: int) -> Iterator[tuple[int, int, int]]:
         start, stop = U64_U64.pack(self.id, bit), U64_U64.pack(self.id, bit | MAX_OFFSET)
         for key, value in txn.scan(Space.POSITION, start, stop):
             _, position, consumer_id = _POSITION.unpack(key)
-            yield position ^ bit, consumer_id, bool(value)
+            own_through = MAX_OFFSET if value == _NO_LOCAL else int.from_bytes(value)
+            yield position ^ bit, consumer_id, own_through
 
     def offline_behind(self, txn: ReadTxn, offset: int) -> list[int]:
         """Return the ids of its offline subscribers that have not come to an offset."""
@@ -251,20 +254,31 @@ class FilterState:
     def own_entries(self, txn: ReadTxn) -> OwnEntries | None:
         """Return the exception of rule 1, None = the slowest subscriber has no No Local."""
         has_offline = self.slowest_offline(txn) < MAX_OFFSET
-        if not (self.no_local or (has_offline and self.is_offline_no_local)):
+        if not (self.no_local or (has_offline and self.offline_own_through)):
             return None
         subscribers = list(islice(self._offline(txn), 2)) if has_offline else []
         subscribers += (
-            (start_of(sub, progress.position()), progress.id, _has_no_local(sub))
+            (start_of(sub, progress.position()), progress.id, _own_through(sub))
             for progress, sub in (self.online or {}).items()
         )
-        (position, consumer_id, has_no_local), *second = nsmallest(2, subscribers)
-        through = second[0][0] if second else MAX_OFFSET
-        return OwnEntries(consumer_id, position, through) if has_no_local else None
+        (position, consumer_id, own_through), *second = nsmallest(2, subscribers)
+        through = min(second[0][0], own_through) if second else own_through
+        return OwnEntries(consumer_id, position, through) if own_through > position else None
 
 
-def _has_no_local(sub: Subscription | None) -> bool:
-    return sub is not None and bool(sub.options & NO_LOCAL)
+def _own_through(sub: Subscription) -> int:
+    """Return the offset up to which No Local holds for a subscription."""
+    return MAX_OFFSET if sub.options & NO_LOCAL else sub.own_after
+
+
+def _has_own(sub: Subscription | None) -> bool:
+    return sub is not None and _own_through(sub) > 0
+
+
+def _position_value(sub: Subscription) -> bytes:
+    if sub.options & NO_LOCAL:
+        return _NO_LOCAL
+    return U64.pack(sub.own_after) if sub.own_after else b""
 
 
 def read_filter_state(txn: ReadTxn, topic_filter: bytes) -> FilterState | None:
@@ -359,7 +373,7 @@ class FilterStates:
         rows: Rows = {}
         for filter_state, sub in self.of(subs):
             key = _POSITION.pack(filter_state.id, start_of(sub, position) | bit, progress.id)
-            rows[Space.POSITION, key] = b"\1" if sub.options & NO_LOCAL else b""
+            rows[Space.POSITION, key] = _position_value(sub)
         for offset in sorted(progress.in_flight()) if progress.claims else ():
             at = Space.IN_FLIGHT, U64_U64.pack(offset // BUCKET, progress.id)
             rows[at] = rows.get(at, b"") + _U16.pack(offset % BUCKET)
