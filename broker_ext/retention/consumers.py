@@ -38,6 +38,10 @@ class Sessions(Protocol):
         """Return the consumer ids of the online sessions with a subscription that is denied."""
         ...
 
+    def is_connecting(self, client_id: bytes) -> bool:
+        """Return whether a reset would have to wait for a CONNECT."""
+        ...
+
     def checkpoint(self) -> None:
         """Store the cursor of each online session."""
         ...

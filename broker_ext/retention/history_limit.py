@@ -11,6 +11,7 @@ The history is made to fit in this order:
 4. The oldest messages are deleted, whoever is owed them.
 
 A count only names candidates. Publishers wait while a candidate is counted again and gives way.
+They do not wait for its CONNECT, which may be slow, or wait for its last will as a publisher.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from storage.api import (
     is_client,
 )
 from storage.commit.committer import Committer
+from storage.system.tasks import spawn
 
 GRACE_S: Final = 0.25
 """How long publishers wait at a limit for an online consumer to catch up, before it gives way."""
@@ -213,6 +215,12 @@ class HistoryLimit:
         client_id = counted.client_id
         return not is_client(client_id) or client_id in self._consumers.sessions.owners
 
+    async def _admit_while_connecting(self, client_id: bytes) -> None:
+        while True:
+            await asyncio.sleep(GRACE_S)
+            if self._consumers.sessions.is_connecting(client_id):
+                self._compaction.give_up()
+
     async def _take_from(self, counted: CountedBacklog, option: str) -> bool:
         """Reset a session, or have a group or sink skip, unless its backlog has halved since it was
         counted. Returns False if that has freed nothing."""
@@ -221,7 +229,11 @@ class HistoryLimit:
             return True
         if is_client(counted.client_id):
             head = self._committer.head
-            await self._consumers.reset(counted.client_id, owed.oldest - 1, head, option)
+            admitting = spawn(self._admit_while_connecting(counted.client_id))
+            try:
+                await self._consumers.reset(counted.client_id, owed.oldest - 1, head, option)
+            finally:
+                admitting.cancel()
             return not (await self._consumers.recount(counted)).messages
         if not counted.kind.skips:
             return False

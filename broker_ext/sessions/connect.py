@@ -122,6 +122,8 @@ class Registry:
         self.owners: dict[bytes, Session] = {}
         self.rate_limit = RateLimit(self.settings.max_connects_per_second)
         self._arrivals = count()
+        self._connecting: dict[Peer, bytes] = {}
+        """The client ids of the authenticated CONNECTs that are not done."""
         self._taking: set[Peer] = set()
         """The connections whose CONNECT may have changed something, and is not answered."""
         self._none_taking = asyncio.Event()
@@ -160,6 +162,10 @@ class Registry:
         with suppress(GaveUpError):  # a CONNECT hangs: retention tries again in its next run
             if await self.forget(client_id, reset_by(finding)):
                 self.losses.reset(client_id, finding)
+
+    def is_connecting(self, client_id: bytes) -> bool:
+        """Return whether a CONNECT has the turn of a client id, or waits for it."""
+        return client_id in self._connecting.values()
 
     def checkpoint(self) -> None:
         """Store the cursor of each online session."""
@@ -227,6 +233,7 @@ class Registry:
             connection.refuse(user)
             return
         self._deadlines.add(connection)
+        self._connecting[connection] = client_id
         try:
             async with self.turn(client_id, user):
                 if not _is_gone(connection):
@@ -245,6 +252,7 @@ class Registry:
             connection.refuse(Reason.SERVER_UNAVAILABLE, b"the store does not answer")
         finally:
             self._deadlines.discard(connection)
+            del self._connecting[connection]
             self._taking.discard(connection)
             if self.stopping and not self._taking:
                 self._none_taking.set()
