@@ -24,12 +24,14 @@ SHARD_UNKNOWN: Final = "shard-unknown"
 """The reason of a ``gap`` that stands for it, if no shard can know that."""
 
 
-def granted_qos(audience: Audience) -> int | None:
+def granted_qos(audience: Audience, no_local: int = 0) -> int | None:
     """Return the highest QoS of the subscribers, None = there are only sinks, if any.
 
     An offline session counts with QoS 1.
+
+    no_local: how many of the offline subscriptions are the publisher's, and have No Local.
     """
-    if audience.has_offline:
+    if audience.offline > no_local:
         return 1
     receivers = (*audience.durable, *audience.direct)
     granted = (qos for one, qos, _ in receivers if not one.client_id.startswith(SINK_PREFIX))

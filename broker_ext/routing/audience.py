@@ -68,16 +68,16 @@ class Audience:
 
     origin: the publisher, whose No Local subscriptions are left out.
     log: a durable consumer needs the message.
-    has_offline: one of these consumers is an offline session.
+    offline: how many subscriptions of these consumers belong to offline sessions.
     durable: the online receivers that follow the history and have QoS >= 1.
     direct: the online receivers that get the message from memory.
     local: the client ids of receivers with No Local.
     """
 
-    __slots__ = ("direct", "durable", "has_offline", "local", "log")
+    __slots__ = ("direct", "durable", "local", "log", "offline")
 
     def __init__(self, matching: Iterable[FilterSubscribers], origin: bytes | None = None) -> None:
-        self.log = self.has_offline = False
+        self.log, self.offline = False, 0
         self.local: dict[bytes, None] = {}
         receivers: dict[Receiver, tuple[int, Options]] = {}
         for of_filter in matching:
@@ -94,7 +94,7 @@ class Audience:
                 else:
                     receivers[receiver] = max(qos, other[0]), joined((other[1], options))
             self.log |= of_filter.durable > 0
-            self.has_offline |= offline > 0
+            self.offline += max(offline, 0)
         self.durable: list[tuple[Receiver, int, Options]] = []
         self.direct: list[tuple[Receiver, int, Options]] = []
         for receiver, (qos, options) in receivers.items():

@@ -426,7 +426,7 @@ class Router:
         logged while the store is busy with messages that were promised (P11).
         """
         # statistics are of the moment
-        is_for_offline = audience.has_offline and message.topic[:1] != b"$"
+        is_for_offline = audience.offline > 0 and message.topic[:1] != b"$"
         logged = self.queues_qos0 and (
             is_for_offline or any(r.catches_up for r, _, _ in audience.durable)
         )

@@ -58,6 +58,10 @@ class RecordEffects:
     on_moved: Callable[[bool], None] = field(init=False)
     on_fatal: Callable[[str], None] = field(init=False)
 
+    async def prepare(self, header: RecordHeader, contents: Contents) -> None:
+        if contents.polled and header.shard == self.codec.shard:
+            await self.polls.prepare(contents)
+
     def take(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
         with self._applying(number):
             is_own = header.shard == self.codec.shard

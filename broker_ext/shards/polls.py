@@ -9,12 +9,15 @@ Rule 1. Answers are stored rows (``outgoing``), and so are open polls. Both chan
 Rule 2. A poll waits for a shard that is down: its sessions may still get the message.
 Rule 3. A ``gap`` with the fields of a receipt ends a message if the answer cannot be had: a shard
         is given up or has passed over the record, the log is another one, or too many are open.
+Rule 4. A publisher may have left before its message is routed. The router does not know the No
+        Local of an offline session, so that is read from the store.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -26,8 +29,10 @@ from broker_ext.shards.outgoing import OutgoingRow, OutgoingRows
 from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, Contents, PollAnswer, RecordCodec
 from broker_ext.shards.seats import SeatTable
 from broker_ext.shards.writer import MESSAGE_BYTES
-from storage.api import DropState, Entry, StateKind
+from storage.api import NO_LOCAL, DropState, Entry, StateKind
+from storage.api.errors import StoreError
 from storage.rows.kv import U64
+from storage.topics.filters import matches
 
 OPEN_BYTES_MAX: Final = 32 << 20
 """The memory of open polls: some 100,000 messages. Beyond it the oldest poll ends."""
@@ -76,6 +81,7 @@ class Polls:
         count: int,
     ) -> None:
         self._router = broker.router
+        self._online = broker.online
         self._committer = broker.committer
         self._receipts = broker.announcer.fates.receipts
         self._codec = codec
@@ -92,6 +98,8 @@ class Polls:
         self._answers: list[PollAnswer] = []
         self._changed: set[int] = set()
         self._stored: set[int] = set()
+        self._no_local: dict[bytes, list[bytes]] = {}
+        """The publishers of the next record that have left, with their filters (rule 4)."""
 
     async def load(self, keys: Iterable[bytes]) -> None:
         """Continue the stored polls. Raises StoreError.
@@ -118,10 +126,27 @@ class Polls:
                 if flags & QOS_BITS and not flags & ONLY_RETAINED and wants(topic)
             ]
 
+    async def prepare(self, contents: Contents) -> None:
+        """Apply rule 4 to a record of this shard. ``take`` follows in the same turn of the loop."""
+        messages, found = contents.messages, dict[bytes, list[bytes]]()
+        origins = {messages[place][3] for place in contents.polled} - {b""}
+        while left := sorted(one for one in origins - found.keys() if self._online(one) is None):
+            for origin in left:
+                found[origin] = await self._no_local_filters(origin)
+        self._no_local = {one: found[one] for one in found if self._online(one) is None}
+
+    async def _no_local_filters(self, client_id: bytes) -> list[bytes]:
+        snapshot = None
+        with suppress(StoreError):  # then it counts as a subscriber
+            snapshot = await self._committer.store.snapshot(client_id)
+        subscriptions = () if snapshot is None else snapshot.subscriptions
+        return [one.filter for one in subscriptions if one.qos and one.options & NO_LOCAL]
+
     def take(self, number: int, shard: int, contents: Contents) -> None:
         """Take the poll and the answers in a shard's record, before its messages are routed."""
         if shard == self._codec.shard:
             self._begin(number, contents)
+            self._no_local = {}
             return
         if contents.polled:
             self._answer(PollAnswer(number, self._subscribers(contents)))
@@ -149,7 +174,8 @@ class Polls:
             topic, _, _, origin, _, _ = contents.messages[place]
             if self._router.has_filter_for(topic):
                 audience = self._router.audience(topic, origin)
-                if audience is not None and (qos := granted_qos(audience)) is not None:
+                no_local = sum(matches(name, topic) for name in self._no_local.get(origin, ()))
+                if audience is not None and (qos := granted_qos(audience, no_local)) is not None:
                     found[place] = qos
         return found
 

@@ -47,6 +47,10 @@ class LogGap(Exception):
 class RecordHandler(Protocol):
     """What a reader hands its records to."""
 
+    async def prepare(self, header: RecordHeader, contents: Contents) -> None:
+        """Read from the store what ``take`` needs for the next record."""
+        ...
+
     def take(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
         """Apply the next record. The reader's position has moved to it already.
 
@@ -223,6 +227,7 @@ class SharedLogReader:
             self._is_paced = True
             try:
                 await self._pace.wait(contents)
+                await self._handler.prepare(header, contents)
             finally:
                 self._is_paced = False
             if self.is_halted:
