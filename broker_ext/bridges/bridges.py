@@ -3,6 +3,7 @@
 If a bridge is taken out of the configuration, the broker keeps its session for a week: it may be
 a mistake in the YAML. If another one appears at the same start and dials the same address, it is
 taken to be *renamed*. It takes the notes over, and so knows which retained values are the newer.
+It also takes the inbound packet ids.
 """
 
 from __future__ import annotations

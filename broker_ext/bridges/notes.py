@@ -186,6 +186,10 @@ class BridgeNotes:
             self.put_deleted(topic)
         for topic in former.topics:
             self._replace(former._note_of(topic))
+        for packet_id in list(self.contents):
+            self.remove_content(packet_id)
+        for packet_id, content in former.contents.items():
+            self.put_content(packet_id, content)
         names = (*former.remote.former_names, former._name)
         self._note_remote(former.remote._replace(former_names=names))
         self.is_new, self._todo = former.is_new, {*former, Todo.RENAME, Todo.RELEASE_IDS}

@@ -102,9 +102,22 @@ class BridgeSession:
             raise BridgeError(f"its session cannot be read: {error}") from None
         await self._note_what_is_new(stored, client_id)
         peer = await self._open(None, stored.consumer.login if stored else b"", window=1)
+        if Todo.RENAME in notes and stored is not None:
+            self._take_packet_ids(stored)
         peer.finish(DISCONNECTED)
         notes.done(Todo.RENAME)
         self.is_prepared = True
+
+    def _take_packet_ids(self, former: Snapshot) -> None:
+        """Take over the inbound QoS 2 messages that the remote broker may repeat."""
+        session = self.online
+        if session is None or session.record is None:
+            return
+        own, theirs = session.publisher.inbound, set(former.inbound)
+        for packet_id in own - theirs:  # it has had this name before
+            session.record.release_inbound(packet_id)
+        for packet_id in theirs - own:
+            session.record.receive_inbound(packet_id)
 
     async def _note_what_is_new(self, stored: Snapshot | None, client_id: bytes) -> None:
         """Note what follows from a new store or new options, before the record forgets them."""

@@ -262,7 +262,10 @@ def excuse(bridged, finding, evidence):
         return ONE_FAILURE if _follows_a_culprit(bridged, evidence, message) else None
     if rule == "wrong-qos":
         return PATTERN_QOS if all(one.packet.qos == qos for one in message.arrivals) else None
-    return OVERTAKEN if rule in ("lost", "out-of-order") and habits.get("dislikes") else None
+    if rule not in ("lost", "out-of-order"):
+        return None
+    is_beyond_quota = message.retain and "max_retained_messages" in habits
+    return OVERTAKEN if habits.get("dislikes") or is_beyond_quota else None
 
 
 def _follows_a_culprit(bridged, evidence, message):
@@ -307,7 +310,7 @@ def _why_not_once(bridged, message):
     if bridged.bridge.get("clean_start"):
         return CLEAN_START
     for upset in _upsets(bridged, message):
-        if upset.what == "renamed":
+        if upset.what == "renamed" and _is_outbound(message):
             return RENAMED
         if any(loss["reason"].startswith("remote-") for loss in bridged.losses):
             return LOST_SESSION
