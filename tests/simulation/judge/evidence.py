@@ -23,6 +23,8 @@ FAILED = 0x80
 WITH_WILL = 0x04
 SLACK_S = 0.05
 """A link may end at the broker so much earlier than at its client."""
+PAUSE_S = 0.5
+"""A PUBLISH whose answer takes longer has been held up."""
 NO_PROPERTIES = Properties(())
 
 
@@ -573,11 +575,21 @@ class Evidence:
                 if link not in self._served:
                     busy = [(one.at, one.at) for one in link.arrivals]
                     busy += link.spans("withholding", "deaf") + self.time.troubles
+                    busy += self._pauses(link)
                     self._served[link] = sorted(busy)
                 end = first_free(self._served[link], max(at, link.accepted), QUIET_S)
                 if end < min(link.left, self.time.last):
                     return end
         return inf
+
+    def _pauses(self, link):
+        """Return when a client was paused as a publisher. Its acknowledgements wait, too."""
+        return [
+            (one.sent, one.routed)
+            for one in self.messages.values()
+            if one.link is link and one.qos and one.sent + PAUSE_S < one.routed < link.left
+            and not one.is_will
+        ]  # fmt: skip
 
     def settled(self, arrival):
         """Return when the broker has certainly stored that a client has answered an arrival."""

@@ -7,15 +7,19 @@ from tests.simulation.judge.manual import cite
 from tests.simulation.judge.timeline import GRACE_S, first_free
 
 CATCHES_UP = "catches up"
+RESTART_S = 1.0
+"""A shard that is stopped so soon after its trouble may not have caught up."""
 _CAUSES = ("has a disk", "NATS", "is paused", CATCHES_UP)
 _OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset")
 _OF_RETAINED = ("wrong-retained", "lost-retained")
 
 LAG = cite("late on a shard", "shards", "counts as older than the messages that it has not read")
+SEAT = cite("seat of an ended group", "shards", "Messages go to shards by their online members")
 
 
 def excuse(shards, finding, evidence):
-    return LAG if _Lag(shards, evidence).explains(finding) else None
+    lag = _Lag(shards, evidence)
+    return LAG if lag.explains(finding) else SEAT if lag.is_of_ended_group(finding) else None
 
 
 class _Lag:
@@ -43,7 +47,18 @@ class _Lag:
                 text.endswith((f"receipt for {one}", f"but {one} had subscribed", "for a group"))
                 for one in self._have_left(message)
             )
-        return rule == "lost" and self._was_lowered(client, message)
+        is_lowered = rule == "lost" and self._was_lowered(client, message)
+        return is_lowered or (rule == "expired" and self._has_other_rules(client, message))
+
+    def is_of_ended_group(self, finding):
+        """Whether a further receipt is of a group whose end the other shards had not read."""
+        message = finding.message
+        return finding.rule == "receipt-twice" and any(
+            one.until < message.sent < self._read_by(one.client, one.until)
+            and finding.text.count(f"'session_ended' for {one.group}") == 1
+            for one in self._evidence.subscriptions
+            if one.group and one.takes(message)
+        )
 
     def _read_by(self, client, at):
         """Return when the home of a client has certainly read what was acknowledged at a time."""
@@ -63,6 +78,12 @@ class _Lag:
             for one in self._evidence.subscriptions
             if consumer in (None, one.client, one.group) and one.takes(message)
         )
+
+    def _has_other_rules(self, client, message):
+        """Whether the rules of a topic may have changed before a shard read a message."""
+        read = self._read_by(client, message.routed)
+        rules = self._evidence.time.rules(message.topic, message.sent, read + RESTART_S)
+        return read > message.routed and len(set(map(str, rules))) > 1
 
     def _was_lowered(self, client, message):
         """Whether a client may have asked for QoS 0 before its shard read a message."""
