@@ -524,6 +524,9 @@ MUTATIONS = {
         "small_log",
         "shards",
     ),
+    "publishers-wait-for-the-connect-of-a-session-to-be-reset": Mutation(
+        replaced(HistoryLimit, "_admit_while_connecting", _nothing), "stalled", "max_history,wills"
+    ),
     "shards-do-not-ask-for-subscribers": Mutation(
         replaced(Polls, "ask", lambda *_: None), "no-receipt", "receipts", "shards"
     ),

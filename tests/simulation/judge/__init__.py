@@ -19,6 +19,7 @@ operators   answers of the admin API, and webhooks
 accounts    drop counters, `sessions` and `trace` against receipts and arrivals
 access      logins that end, and rate limits
 limits      refusals for a quota, and backlogs that stay too large
+stalls      clients that wait too long for an answer
 commands    the outcomes that a ``Commander`` reports
 """
 
@@ -39,6 +40,7 @@ from tests.simulation.judge import (
     order,
     qos0,
     sessions,
+    stalls,
     stores,
     wills,
 )
@@ -60,6 +62,7 @@ RULES = (
     accounts,
     access,
     limits,
+    stalls,
     commands,
 )
 
