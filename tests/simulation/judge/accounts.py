@@ -123,6 +123,7 @@ class _Counters:
         fates, until = self._fates, self._answer.at
         receipts = (self._receipts or {}).get(message, [])
         yield from (COUNTERS.get(one.fields.get("reason")) for one in receipts)
+        yield from (SESSIONS for one in receipts if self._was_in_deleted_backlog(message, one))
         told = {one.fields["client_id"] for one in receipts} if message.copies == 1 else ()
         consumers = defaultdict(list)
         for one in fates.takers[message]:
@@ -142,6 +143,15 @@ class _Counters:
         if fates.backlogs.is_for_sink(message):
             yield from ["expired"] * message.copies
             yield from ["retention"] * bool(fates.backlogs.necessary(SINK, 0, until))
+
+    def _was_in_deleted_backlog(self, message, receipt):
+        """Whether a superseded message may have been counted with the end of its session."""
+        fates, name = self._fates, receipt.fields["client_id"]
+        may_be = receipt.fields.get("reason") == "superseded" and any(
+            fates.causes(client, message.sent, receipt.at)
+            for client in fates.members(name) or {name} & self._evidence.links.keys()
+        )
+        return may_be and self._evidence.grants(manual.BOTH_REASONS)
 
     def _has_arrived(self, message, client):
         """Whether a client got a message, and nothing can have dropped it nevertheless."""

@@ -78,6 +78,7 @@ WILL_SUPERSEDED = cite("will superseded", "details", "Its topic has a newer reta
 LOWER_BOUNDS = cite(
     "lower bound", "operating", "A damaged range counts as one, and so does the unread"
 )
+BOTH_REASONS = cite("counted for both reasons", "operating", "counts for both reasons")
 ESTIMATE = cite("estimate", "retention", "and its drop counter have an estimate")
 TRACE_FORGETS = cite("trace forgets", "operating", "from before the start can be traced as")
 OTHER_SUBSCRIBER = cite(
