@@ -108,7 +108,9 @@ def _published(evidence, link, witness):
         sentence = manual.WILL_SUPERSEDED
     elif link.will_delay_s and later and not (later[0].clean_start and later[0].is_accepted):
         unanswered = [one for one in later if not one.is_accepted]
-        is_replaced = any(one.will is None or one.will.arrivals for one in unanswered)
+        is_replaced = any(
+            one.will is None or one.will.arrivals or one.has_said_goodbye for one in unanswered
+        )
         is_calm = not time.has_trouble(link.alive, later[-1].will.routed if later[-1].will else inf)
         # one that has vanished may outlast the later ones
         last = 0 if is_replaced else max((one.will.routed for one in unanswered), default=0)
