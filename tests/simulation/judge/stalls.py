@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-from tests.simulation.facts import Got
+from tests.simulation.facts import Got, Trouble
 from tests.simulation.judge.evidence import Finding
+from tests.simulation.judge.timeline import first_free
 
 STALL_S = 3.0
 """A client that waits for answers gets the next one within this, also at a limit."""
+NATS_TIMEOUT_S = 5.0
+"""A request for a record is repeated after this time, in which the largest one would have come."""
+_OF_NATS = ("NATS", "is unplugged", "is paused")
+"""Faults in which a request to NATS may be lost."""
 _REQUESTS = {"Connect", "Publish", "Pubrel", "Subscribe", "Unsubscribe"}
 _ANSWERS = {"Connack", "Puback", "Pubrec", "Pubcomp", "Suback", "Unsuback"}
 
 
 def findings(evidence, _fates):
     time = evidence.time
+    ends = (one for one in evidence.of(Trouble) if not one.begins)
+    losses = (one.at for one in ends if any(word in one.what for word in _OF_NATS))
+    busy = sorted([*time.troubles, *((at, at + NATS_TIMEOUT_S) for at in losses)])
     for link in (one for links in evidence.links.values() for one in links):
         until = min(link.alive, link.replaced, time.last)
         for since, answered, request in _waits(link, until):
-            if answered - since > STALL_S and (due := time.by(since, STALL_S)) < answered:
+            if answered - since > STALL_S and (due := first_free(busy, since, STALL_S)) < answered:
                 text = f"{link} waits {answered - since:.1f} s for the answer to its {request}"
                 yield Finding("stalled", text, due, link.client)
                 break
