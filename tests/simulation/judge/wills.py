@@ -21,7 +21,7 @@ def findings(evidence, fates):
                 continue
             yield from _not_published(evidence, link)
             if witness is not None and witness.granted < link.opened and link.is_accepted:
-                yield from _published(evidence, link, witness)
+                yield from _published(evidence, fates, link, witness)
     for subscription in evidence.subscriptions:
         if not subscription.group and not evidence.time.restores:
             yield from _retained(evidence, subscription)
@@ -84,7 +84,7 @@ def _is_in_time(time, link, following):
     return link.alive == down and up < following.opened and following.accepted < due
 
 
-def _published(evidence, link, witness):
+def _published(evidence, fates, link, witness):
     """The will of a link is published, or that of a later one whose CONNACK was lost."""
     time, will = evidence.time, link.will
     served = evidence.served(witness.client, will.routed)
@@ -125,6 +125,8 @@ def _published(evidence, link, witness):
         )
         if is_back or is_replaced or is_open or not is_calm:
             sentence = manual.WILL_DROPPED
+    if sentence is None and manual.QUEUE_FULL in fates.ends(will, witness, served):
+        sentence = manual.QUEUE_FULL
     has_limit = will.retain and retained_may_be_full(evidence, will.routed)
     if not evidence.grants(sentence) and not has_limit:
         yield Finding(
