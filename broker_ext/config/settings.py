@@ -169,7 +169,10 @@ class Settings:
         2, "Highest QoS that a subscription is granted, and that an MQTT 5 client may send.", 0, 2
     )
     max_queued_messages: int = _option(
-        1000, "Messages queued in memory for one clean session. Further ones are dropped.", 1
+        1000,
+        "Messages queued in memory for one clean session, beside its window. Further ones are"
+        " dropped.",
+        1,
     )
     max_queued_bytes: Bytes = _option(
         16 << 20, "Payload bytes of these messages, and of QoS 0 messages for any one client.", 1
