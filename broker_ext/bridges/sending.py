@@ -147,9 +147,10 @@ class BridgeSender:
             for packet_id, inflight in self._window.inflights.items()
             if inflight.sent  # the session has repeated its PUBREL
         }
-        self._unconfirmed: deque[Entry] = deque()
-        """The retained messages with QoS 0 that no PINGRESP has followed yet."""
-        self._is_confirming = False
+        self._unconfirmed: dict[bytes, Entry] = {}
+        """The last retained message of each topic, if it had QoS 0 and no PINGREQ has followed."""
+        self._confirming: dict[bytes, Entry] | None = None
+        """The same for those that wait for the PINGRESP. None = none is awaited."""
         self._keeps_order = not self._suspects.timeouts
         self._retained_qos: set[int] = set()
         """The QoS bits of all retained messages that have been in flight."""
@@ -182,7 +183,8 @@ class BridgeSender:
     def retained_topics(self) -> set[bytes]:
         """Return the topics of the retained messages that are queued here, or not confirmed."""
         messages = (one.retained for one in chain(self._queue, self._in_flight.values()))
-        return {one.topic for one in chain(messages, self._unconfirmed) if one is not None}
+        topics = (one.topic for one in messages if one is not None)
+        return {*topics, *self._unconfirmed, *(self._confirming or ())}
 
     @property
     def has_mirrored_in_flight(self) -> bool:
@@ -258,14 +260,18 @@ class BridgeSender:
         message.may_overtake = self._may_overtake(message)
         if message.first & _RETAIN and message.entry is not None:
             self._parts.retained.applied(message.entry)
+        if (retained := message.retained) is not None:  # it decides what the remote broker has
+            self._unconfirmed.pop(retained.topic, None)
+            if self._confirming:
+                self._confirming.pop(retained.topic, None)
         if message.packet_id:
-            if message.retained is not None:
+            if retained is not None:
                 self._retained_qos.add(message.first & _QOS)
             self._in_flight[message.packet_id] = message
         else:
             self._metrics.sent += 1
-            if (retained := message.retained) is not None and not message.may_overtake:
-                self._unconfirmed.append(retained)
+            if retained is not None and not message.may_overtake:
+                self._unconfirmed[retained.topic] = retained
         self._connection.channel.write_message((packet,), len(packet))
 
     def _has_to_wait(self, message: _Outbound) -> bool:
@@ -543,15 +549,15 @@ class BridgeSender:
     def check(self) -> None:
         """Apply rule 2, and continue after a pause. Raises BridgeError."""
         self._check_deadline()
-        if self._unconfirmed and not self._is_confirming:
-            self._is_confirming = True
-            self._connection.ping(partial(self._confirm, len(self._unconfirmed)))
+        if self._unconfirmed and self._confirming is None:
+            self._confirming, self._unconfirmed = self._unconfirmed, {}
+            self._connection.ping(self._confirm)
         self.write_due()
 
-    def _confirm(self, messages: int) -> None:
-        self._is_confirming = False
-        for _ in range(messages):
-            self._parts.retained.crossed(self._unconfirmed.popleft())
+    def _confirm(self) -> None:
+        confirmed, self._confirming = self._confirming or {}, None
+        for message in confirmed.values():
+            self._parts.retained.crossed(message)
 
     def _check_deadline(self) -> None:
         """The time counts from when a message is the oldest, so a slow link may have a queue."""
