@@ -154,6 +154,7 @@ class MirroredRetained:
             self._notes.put_crossed(topic, checksum_of(message.payload))
         elif topic not in self._contested:
             self._confirm(topic)
+            self.adopt(topic)  # the same value may have come in while this one was on its way
             if not value:
                 self._notes.put_deleted(topic)
         self.applied(message)
