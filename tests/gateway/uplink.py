@@ -14,6 +14,8 @@ class _End(asyncio.Protocol):
         self.other = other
         self.transport = None
         self._travelling = deque()
+        self._early = []
+        """What came before the other end. Python 3.11.2 cannot pause a new connection."""
         is_watched = other is not None and uplink.witness is not None
         self._tap = uplink.witness.tap() if is_watched else lambda _: None
 
@@ -21,7 +23,6 @@ class _End(asyncio.Protocol):
         self.transport = transport
         self.uplink.ends.add(self)
         if self.other is None:
-            transport.pause_reading()
             self._dialling = asyncio.ensure_future(self._dial())
 
     async def _dial(self):
@@ -36,9 +37,13 @@ class _End(asyncio.Protocol):
         if self.transport.is_closing():
             self.other.transport.abort()
         else:
-            self.transport.resume_reading()
+            for data in self._early:
+                self.data_received(data)
 
     def data_received(self, data):
+        if self.other is None:
+            self._early.append(data)
+            return
         self._travelling.append(data)
         asyncio.get_running_loop().call_later(self.uplink.round_trip_s / 2, self._arrive)
 
@@ -48,7 +53,7 @@ class _End(asyncio.Protocol):
 
     def _arrive(self):
         data = self._travelling.popleft()
-        if self.other is None or self.other.transport.is_closing():
+        if self.other.transport.is_closing():
             return
         if data is None:
             self.other.transport.close()

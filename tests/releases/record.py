@@ -29,6 +29,12 @@ from tests.releases.deployment import Deployment
 FIXTURES = Path(__file__).with_name("fixtures")
 
 
+def unpack(name, folder):
+    with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
+        archive.extractall(folder)  # noqa: S202 - the project has recorded it
+
+
 async def record_store(site, variant):
     """An encrypted store ends up with plain rows, and with rows of two keys."""
     async with site.serving():
@@ -74,8 +80,7 @@ def record_stores(python, folder):
 def record_compacted(python, folder):
     for kind, variant in (("sqlite", "topics"), ("lmdb", "plain")):
         site = Deployment(folder / kind, kind, python)
-        with tarfile.open(FIXTURES / f"3-{kind}-{variant}.tar.xz") as archive:
-            archive.extractall(site.folder, filter="data")
+        unpack(f"3-{kind}-{variant}", site.folder)
         fill_and_archive(site, variant, "compacted")
 
 

@@ -10,7 +10,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import tarfile
 from contextlib import closing
 from functools import partial
 from itertools import count
@@ -40,7 +39,7 @@ from storage.upgrade.trees import open_trees
 from tests.programs import forking
 from tests.releases import inside, traffic
 from tests.releases.deployment import Deployment
-from tests.releases.record import FIXTURES
+from tests.releases.record import FIXTURES, unpack
 
 ALL = sorted(path.name.removesuffix(".tar.xz") for path in FIXTURES.glob("*.tar.xz"))
 SOME = [
@@ -72,8 +71,7 @@ class Fixture(Deployment):
 
     def __init__(self, folder, name):
         super().__init__(folder, name.split("-")[1])
-        with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
-            archive.extractall(folder, filter="data")
+        unpack(name, folder)
         self.file, self.sidecar = (at(self.data, self.kind) for at in (database_file, sidecar_file))
         place = {"path": str(self.file.resolve()), "inode": self.file.stat().st_ino}
         self.sidecar.write_text(json.dumps(json.loads(self.sidecar.read_text()) | place))

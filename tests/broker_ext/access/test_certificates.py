@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import ssl
 from contextlib import suppress
 
 import pytest
@@ -88,7 +89,7 @@ async def test_a_websocket_is_identified_too(ca):
 
 async def test_each_failed_handshake_is_an_event_with_its_reason(ca):
     old = ca.issue("old")
-    old.maximum_version = old.maximum_version.TLSv1_2
+    old.maximum_version = ssl.TLSVersion.TLSv1_2
     async with with_tls(min_tls_version=1.3) as broker:
         for tls, reason in (
             (None, "does not use TLS"),
