@@ -478,9 +478,15 @@ class Evidence:
                 message.routed = message.arrivals[0].at
             message.is_refused = link.is_refused and not self._may_have_left_will(link)
         elif message.routed == inf or message.copies > 1:
-            message.routed = min(message.routed, message.last_link.gone)
+            message.routed = min(message.routed, self._taken_by(message))
         if any(self.time.denials(message.publisher, message.topic, message.sent, message.routed)):
             message.accepted = inf  # MQTT 3.1.1 acknowledges what the ACL denies
+
+    def _taken_by(self, message):
+        """A shard in trouble may write a message to the log after the end of its connection."""
+        time, gone = self.time, message.last_link.gone
+        is_late = any(time.values("shards")) and time.has_fault(message.sent, gone)
+        return time.by(gone) if is_late and not time.is_slow else gone
 
     def _may_have_left_will(self, link):
         """A will is stored before the CONNACK, and the process may end before its deletion."""
