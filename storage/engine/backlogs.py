@@ -32,7 +32,6 @@ from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 from storage.api import (
-    NO_LOCAL,
     BacklogOwner,
     ConsumerBacklog,
     ConsumerKind,
@@ -42,7 +41,7 @@ from storage.api import (
 from storage.api.errors import RecordDamaged
 from storage.engine import index
 from storage.engine.block_ranges import BlockFinder, UnindexedBlocks, block_ranges_after
-from storage.engine.filter_state import needs, read_filter_state, start_of
+from storage.engine.filter_state import needs, own_through_of, read_filter_state, start_of
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.reading import matching
 from storage.engine.records import find, load, progress_of, subscriptions_of
@@ -284,7 +283,7 @@ class Tally:
             start = (
                 MAX_OFFSET if only and sub.filter not in only else start_of(sub, progress.cursor)
             )
-            own_through = MAX_OFFSET if sub.options & NO_LOCAL else sub.own_after
+            own_through = own_through_of(sub)
             own = crc32(record.client_id) if own_through else None
             self._ranges[sub.filter] = _Range(sub.filter, began, start, own, own_through)
         self._overlaps = self._ranges.may_overlap()

@@ -214,7 +214,7 @@ class FilterState:
         return self.offline_position
 
     def _offline(self, txn: ReadTxn) -> Iterator[tuple[int, int, int]]:
-        """Yield position, id and ``_own_through`` of its offline subscribers, slowest first."""
+        """Yield position, id and ``own_through_of`` of its offline subscribers, slowest first."""
         if not self.dropped_through:
             return self._positions(txn, 0)
         return merge(self._positions(txn, 0), self._positions(txn, DROPPED))
@@ -258,7 +258,7 @@ class FilterState:
             return None
         subscribers = list(islice(self._offline(txn), 2)) if has_offline else []
         subscribers += (
-            (start_of(sub, progress.position()), progress.id, _own_through(sub))
+            (start_of(sub, progress.position()), progress.id, own_through_of(sub))
             for progress, sub in (self.online or {}).items()
         )
         (position, consumer_id, own_through), *second = nsmallest(2, subscribers)
@@ -266,13 +266,13 @@ class FilterState:
         return OwnEntries(consumer_id, position, through) if own_through > position else None
 
 
-def _own_through(sub: Subscription) -> int:
+def own_through_of(sub: Subscription) -> int:
     """Return the offset up to which No Local holds for a subscription."""
     return MAX_OFFSET if sub.options & NO_LOCAL else sub.own_after
 
 
 def _has_own(sub: Subscription | None) -> bool:
-    return sub is not None and _own_through(sub) > 0
+    return sub is not None and own_through_of(sub) > 0
 
 
 def _position_value(sub: Subscription) -> bytes:
