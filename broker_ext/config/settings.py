@@ -298,7 +298,8 @@ class Settings:
     shared_order: Literal["free", "topic"] = _option(
         "free",
         "`free`: a message of a shared subscription goes to the member with most send quota. "
-        "`topic`: it goes to the member that had the topic before, while that one keeps up.",
+        "`topic`: a member that has not yet acknowledged a message of the topic gets the next one, "
+        "too, if it has send quota.",
     )
     publish_wills_after_crash: bool = _option(
         True, "After a crash, the broker publishes the wills of the connections that ended with it."
