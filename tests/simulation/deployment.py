@@ -31,7 +31,7 @@ from tests.simulation.facts import (
     Trouble,
     Up,
 )
-from tests.simulation.judge import manual
+from tests.simulation.judge import dead_letters, manual
 from tests.simulation.judge.accounts import SESSIONS
 from tests.simulation.logins import PASSWORD, LoginFiles, token_of
 from tests.simulation.loop import Process
@@ -335,6 +335,8 @@ class Single(Deployment):
 
     def audit(self):
         self.ask("losses")
+        if "max_delivery_attempts" in self.node.options:
+            self.ask("outbox_dead_letters", queue="$sessions", limit=dead_letters.PAGE)
         self.trace(TRACED_MAX)
 
     def inspect(self):

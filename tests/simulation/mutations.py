@@ -24,6 +24,7 @@ from broker_ext.bridges.sending import BridgeSender
 from broker_ext.bridges.session import BridgeSession
 from broker_ext.bridges.suspects import Suspects
 from broker_ext.client.journal import CommandJournal
+from broker_ext.connections import subscribe
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.throttle import Throttle
 from broker_ext.delivery.ledger import InFlightMessage
@@ -41,6 +42,7 @@ from broker_ext.routing.rules import Newest, Rules
 from broker_ext.sessions import connack, subscriptions
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Group
+from broker_ext.sessions.groups.turns import Turns
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
@@ -55,6 +57,7 @@ from broker_ext.shards.polls import Polls
 from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.shard import Shard
 from broker_ext.sinks.sink import Sink
+from broker_ext.sinks.sinks import Sinks
 from storage.commit.committer import Committer
 from storage.commit.deletions import Deletions
 from storage.engine.backlogs import BacklogCount, Tally
@@ -111,6 +114,32 @@ MUTATIONS = {
         source(RetainedStore, "_drop", "self.bytes -= old.size", "pass"),
         "needless-refusal lost-retained",
         "retained",
+    ),
+    "dead-letters-have-no-limit": Mutation(
+        replaced(Sinks, "_trim", _nothing), "beyond-limit", "attempts"
+    ),
+    "dead-letters-are-deleted-below-their-limit": Mutation(
+        source(Sinks, "_trim", "= settings.max_dead_letters,", "= settings.max_dead_letters // 2,"),
+        "no-dead-letter",
+        "attempts,receipts",
+    ),
+    "subscribing-again-counts-for-the-limit": Mutation(
+        source(subscribe, "_grants", "if not (code or existed):", "if not code:"),
+        "needless-refusal",
+        "refusals",
+    ),
+    "filters-of-one-subscribe-pass-the-limit": Mutation(
+        source(subscribe, "_grants", "len(existing) + len(added)", "len(existing)"),
+        "beyond-limit",
+        "refusals",
+    ),
+    "topic-leaves-its-member": Mutation(
+        replaced(Turns, "keep_topic", lambda *_: None), "wrong-member", "groups"
+    ),
+    "members-take-turns-whatever-their-send-quota": Mutation(
+        source(Turns, "_with_most_quota", "quota > most and", "not most and"),
+        "wrong-member",
+        "groups",
     ),
     "early-packet-confirms-a-reset": Mutation(
         together(

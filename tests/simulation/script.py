@@ -103,21 +103,20 @@ class Script:
         }.items():
             if self.has(feature):
                 moves[move] = chance.choice([1, 2, 4])
-        if self.has("disk_faults") and (self.has("max_age") or self.has("expiry")):
-            moves[self.overtake] = 2
-        if self.has("groups") and self.has("clean_sessions"):
-            moves[self.relieve] = 1
-        if self.has("qos0"):
-            moves[self.return_to_qos0] = 1
-        if "max_retained_bytes" in self.plan.options:
-            moves[self.churn] = 1
-        if self.has("haste"):
-            moves[self.rush] = 2
-        if self.has("max_age"):
-            moves[self.outlast] = 3
-        if self.has_commander:
-            moves[self.trouble_commander] = 2
-        return moves
+        has, options = self.has, self.plan.options
+        special = (
+            (self.overtake, 2, has("disk_faults") and (has("max_age") or has("expiry"))),
+            (self.relieve, 1, has("groups") and has("clean_sessions")),
+            (self.share_out, 1, has("groups")),
+            (self.choke, 3, has("attempts")),
+            (self.collect, 3, "max_subscriptions" in options),
+            (self.return_to_qos0, 1, has("qos0")),
+            (self.churn, 1, "max_retained_bytes" in options),
+            (self.rush, 2, has("haste")),
+            (self.outlast, 3, has("max_age")),
+            (self.trouble_commander, 2, self.has_commander),
+        )
+        return moves | {move: weight for move, weight, applies in special if applies}
 
     def write(self):
         plan, chance = self.plan, self.chance
@@ -431,6 +430,40 @@ class Script:
         self.add(
             self.device(), "subscribe", filters=[[self.filter, self.subscription_options("$share")]]
         )
+
+    def share_out(self):
+        """Workers with different windows get jobs of two topics, and acknowledge some."""
+        chance, number = self.chance, len(self.plan.steps)
+        workers = [f"w{number}{letter}" for letter in "abc"[: chance.choice([2, 2, 3])]]
+        for who in workers:
+            traits = {"window": chance.choice([2, 4, 8]), "pace": "withholding"}
+            self.plan.clients[who] = traits | ({"expiry_s": 0} if self.maybe(0.3) else {})
+            filters = [[f"$share/w/cmd/{number}/+", chance.choice([1, 2])]]
+            self.add(who, "subscribe", 0.1, filters=filters)
+        for _ in range(chance.choice([2, 4])):
+            topic = f"cmd/{number}/{chance.choice('xy')}"
+            self.add(SENDER, "publish", 0.1, topic=topic, count=chance.choice([1, 3]))
+            if self.maybe(0.3):
+                self.add(chance.choice(workers), "acknowledge", count=chance.choice([1, 3]))
+        self.wait(2.1)
+
+    def choke(self):
+        """A device hangs up at its backlog, again and again."""
+        who = self.device()
+        self.add(who, "subscribe", filters=[[self.topic, 1]])
+        self.add(who, "pace", 0.1, pace="withholding")
+        self.publish(SENDER, 0.1, count=3)
+        for _ in range(self.chance.choice([3, 5])):
+            self.add(who, "hang_up", 0.1)
+            self.add(who, "connect", 0.1, pace="withholding")
+
+    def collect(self):
+        """A device asks for more filters than it may have, gives one up, and asks again."""
+        who, names = self.device(), self.chance.sample(sorted(FILTERS), 3)
+        self.subscribed[who] += names
+        self.add(who, "subscribe", filters=[[name, 1] for name in names])
+        self.add(who, "unsubscribe", filters=names[:1])
+        self.add(who, "subscribe", filters=[[name, 1] for name in names[1:]])
 
     def stumble(self):
         """A device dies, and does so again while it connects."""

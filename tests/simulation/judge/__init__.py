@@ -10,6 +10,7 @@ fates       who is owed a message, and what else may have become of it
 deliveries  conservation, and what may arrive: once, and within the window
 qos0        queued QoS 0 that was never sent
 order       the order of first arrivals
+turns       which member of a group gets a message
 handshakes  retransmissions and packet ids
 sessions    Session Present, and the necessity of each reset
 events      receipts and presence
@@ -21,6 +22,7 @@ access      logins that end, and rate limits
 limits      refusals for a quota, and backlogs that stay too large
 stalls      clients that wait too long for an answer
 commands    the outcomes that a ``Commander`` reports
+dead_letters    what sessions have given up
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from tests.simulation.judge import (
     access,
     accounts,
     commands,
+    dead_letters,
     deliveries,
     events,
     handshakes,
@@ -42,6 +45,7 @@ from tests.simulation.judge import (
     sessions,
     stalls,
     stores,
+    turns,
     wills,
 )
 from tests.simulation.judge.evidence import Evidence, Finding
@@ -53,6 +57,7 @@ RULES = (
     deliveries,
     qos0,
     order,
+    turns,
     handshakes,
     sessions,
     events,
@@ -62,6 +67,7 @@ RULES = (
     accounts,
     access,
     limits,
+    dead_letters,
     stalls,
     commands,
 )

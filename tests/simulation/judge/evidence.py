@@ -185,6 +185,7 @@ class Subscription:
     changed: when the client next asked for anything about this filter.
     removed: when it next asked to unsubscribe. lowered: or for QoS 0, or for No Local.
     until: from here on it is certainly not in force.
+    answer: the time and the Reason Code of its SUBACK, also if that refuses it.
     """
 
     link: Link
@@ -199,6 +200,7 @@ class Subscription:
     removed: float = inf
     lowered: float = inf
     until: float = inf
+    answer: tuple[float, int] = (inf, 0)
 
     @property
     def client(self):
@@ -224,6 +226,7 @@ class _Unsubscription:
     asked: float
     granted: float = inf
     is_refused: bool = False
+    answer: tuple[float, int] = (inf, 0)
 
 
 class Event(NamedTuple):
@@ -243,6 +246,7 @@ class Evidence:
     """links: client -> its links, in their order. So are all other lists.
 
     requests: client -> filter -> its subscriptions and unsubscriptions that were not refused.
+    refused: the subscriptions that were.
     """
 
     def __init__(self, facts, reached):
@@ -252,6 +256,7 @@ class Evidence:
         self.links = defaultdict(list)
         self.messages = {}
         self.subscriptions = []
+        self.refused = []
         self.requests = defaultdict(lambda: defaultdict(list))
         self._members = defaultdict(set)
         self.events = []
@@ -263,6 +268,7 @@ class Evidence:
         self._requests = []
         self._awaited = {}
         self._deliveries = {}
+        self._published = defaultdict(list)
         for fact in facts:
             self._read(fact)
         for links in self.links.values():
@@ -368,6 +374,7 @@ class Evidence:
             message = self.messages[key] = Message(
                 key, packet.topic.decode(), packet.qos, packet.retain, len(packet.payload), link, at
             )
+            self._published[link].append(message)
             message.has_id = bool(key_of(packet))
             message.expiry_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf)
             message.has_correlation = given.get(Property.CORRELATION_DATA) == key.encode()
@@ -416,7 +423,7 @@ class Evidence:
     def _got_suback(self, link, at, packet):
         requests = self._awaited[link.client, packet.packet_id]
         for request, reason in zip(requests, packet.reasons or [0] * len(requests), strict=True):
-            request.is_refused = reason >= FAILED
+            request.is_refused, request.answer = reason >= FAILED, (at, reason)
             if not request.is_refused:
                 request.granted, request.qos = at, reason
 
@@ -499,6 +506,9 @@ class Evidence:
     def _bound_subscriptions(self):
         requests = [one for one in self._requests if not one.is_refused]
         self.subscriptions = [one for one in requests if type(one) is Subscription]
+        self.refused = [
+            one for one in self._requests if one.is_refused and type(one) is Subscription
+        ]
         for one in requests:
             self.requests[one.link.client][one.name].append(one)
         for one in self.subscriptions:
@@ -592,10 +602,9 @@ class Evidence:
         """Return when a client was paused as a publisher. Its acknowledgements wait, too."""
         return [
             (one.sent, one.routed)
-            for one in self.messages.values()
-            if one.link is link and one.qos and one.sent + PAUSE_S < one.routed < link.left
-            and not one.is_will
-        ]  # fmt: skip
+            for one in self._published[link]
+            if one.qos and one.sent + PAUSE_S < one.routed < link.left
+        ]
 
     def settled(self, arrival):
         """Return when the broker has certainly stored that a client has answered an arrival."""

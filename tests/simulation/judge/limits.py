@@ -16,7 +16,8 @@ ENFORCED_S = 8.0
 """A broker without trouble brings a backlog within its limits in this time."""
 
 
-def findings(evidence, _fates):
+def findings(evidence, fates):
+    yield from _subscription_limit(evidence, fates)
     for links in evidence.links.values():
         for link in links:
             yield from _refused_will(evidence, link)
@@ -36,6 +37,34 @@ def _refused_message(evidence, message):
     elif not evidence.grants(manual.DISK_FULL if may_lack_space else None):
         text = f"{message} is refused, and there is room for it"
         yield Finding("needless-refusal", text, at, message.publisher, message)
+
+
+def _subscription_limit(evidence, fates):
+    limit = evidence.time.lowest("max_subscriptions")
+    for one in evidence.refused:
+        at, reason = one.answer
+        if reason == Reason.QUOTA_EXCEEDED:
+            evidence.reached["subscription refused"] += 1
+            possible = {had.name for had in evidence.subscriptions_of(one.client, one.asked, at)}
+            if len(possible - {one.name}) < limit or one.name in _held(evidence, fates, one):
+                text = f"{one.link} is refused {one.name}, and there is room for it"
+                yield Finding("needless-refusal", text, at, one.client)
+    for one in evidence.subscriptions if limit < inf else ():
+        if one.granted < inf and len(_held(evidence, fates, one) | {one.name}) > limit:
+            text = f"{one.link} is granted {one.name} beyond max_subscriptions"
+            yield Finding("beyond-limit", text, one.granted, one.client)
+
+
+def _held(evidence, fates, request):
+    """Return the filters that a client certainly had during a SUBSCRIBE."""
+    at, _ = request.answer
+    return {
+        one.name
+        for one in evidence.subscriptions_of(request.client, request.asked, at)
+        if one.granted <= at < one.removed and one.asked <= request.asked
+        and not fates.causes(one.client, one.granted, at)
+        and not evidence.time.restores_in(one.asked, at)
+    }  # fmt: skip
 
 
 def _refused_will(evidence, link):
