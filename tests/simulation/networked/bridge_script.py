@@ -18,6 +18,9 @@ STATE = {"sensor": ("state/a", "state/b", "seen/a"), "office": ("state/a", "stat
 KEPT = {"sensor": "up/kept", "office": "down/kept"}
 """Publisher -> a topic whose retained messages have a subscriber."""
 LARGE_BYTES = 3000
+LATEST = {name: {"keep": "latest"} for name in ("state/#", "seen/#", "set/#")}
+OF_GATEWAY = {"encryption", "windows", "pacing", "retain_for"}
+"""The features of one broker that a gateway may have."""
 
 OPTIONS = {
     "bridge.version": [None, None, None, 4, 4, 3],
@@ -30,6 +33,7 @@ OPTIONS = {
     "bridge.state_topic": [None, None, "online/site"],
     "bridge.local_state_topic": [None, None, None, "online/hub"],
     "max_packet_bytes": [None] * 4 + [2000],
+    "filters": [None, None, LATEST],
     "uplink.bytes_per_s": [None] * 5 + [600],
     "uplink.is_steady": [None] * 5 + [False],
     "patterns.qos": [None, None, None, 1],
@@ -223,7 +227,7 @@ class BridgeScript:
 
 
 def draw(plan):
-    swarm.draw(plan, without=swarm.FEATURES.keys() - {"encryption", "windows"})
+    swarm.draw(plan, without=swarm.FEATURES.keys() - OF_GATEWAY)
     chance = plan.chance("bridge")
     plan.features += [name for name, share in FEATURES.items() if chance.random() < share]
     options = dict(OPTIONS)
@@ -232,6 +236,7 @@ def draw(plan):
         options |= {f"hub.{name}": values for name, values in OF_REMOTE.items()}
     else:
         options["hub.max_retained_messages"] = [None] * 5 + [1]
+        options["hub.filters"] = [None, None, LATEST]
     for name, values in options.items():
         if (value := chance.choice(values)) is not None:
             plan.options[name] = value
