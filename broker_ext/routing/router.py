@@ -278,8 +278,8 @@ class Router:
         origin: the publisher's client id, for No Local.
         expires_ms: when the message expires. 0 = never.
         properties: the encoded properties that subscribers get.
-        saves_packet_id: the message has QoS 2, and the caller stores its packet id with the open
-            batch.
+        saves_packet_id: the caller stores with the open batch that the message is routed: the
+            packet id of one with QoS 2, or a shard's position.
         flags: RETAINED for the copy of a message that is retained under another topic.
         age_ms: how long the message has been in the shared log. That counts for ``expire_after``.
 
@@ -382,9 +382,10 @@ class Router:
     def awaits_commit(self, entry: Entry) -> bool:
         """Whether a message that a receiver is just given must wait for the open batch's commit.
 
-        Such a message has QoS 2, and after a crash its repetition would be routed again (P5).
+        After a crash it would be routed again: twice with QoS 2 (P5), or to other subscribers than
+        its receipt speaks of.
         """
-        return entry.qos == 2 and (
+        return entry.qos > 0 and (
             (self._is_unsaved and not entry.offset)
             or self.committer.head < entry.offset <= self._last_with_packet_id
         )

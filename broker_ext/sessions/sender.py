@@ -13,7 +13,7 @@ Rule 4. Shared subscriptions have a queue of their own, which goes first. But th
         both queues go before the new messages of either (P6).
 Rule 5. A message that was published with QoS 2 waits in its place for the commit of its publisher's
         packet id, whatever QoS it is sent with (``Router.awaits_commit``). It never overtakes
-        before that.
+        before that. With shards, one with receipts waits in this way for the shard's position.
 Rule 6. A delivery with AT_MOST_ONCE is claimed and queued like one with QoS 1. It is sent with QoS
         0, which settles it, and never again (P18).
 Rule 7. An entry of the history with QoS 0 waits in its place for the commit that announces it

@@ -192,7 +192,7 @@ class Subscriber:
             return
         if not self.durable and self.retained:
             self.retained.keep_place()
-        waits = entry.qos == 2 and self.client.router.awaits_commit(entry)
+        waits = entry.qos > 0 and self.client.router.awaits_commit(entry)
         if qos:
             if self.durable:
                 self._add_copy(entry, qos, options)

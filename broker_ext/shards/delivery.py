@@ -12,6 +12,8 @@ Rule 6. An expired retained message is deleted when the log has come to that dat
         for the same records on all shards.
 Rule 7. Only the log changes the stored retained messages. One that comes outside its order is a
         preview until the next record, because its own record may die with its writer.
+Rule 8. A message with receipts is sent after the commit of its position. A shard that routes it
+        again after a crash has lost subscribers, and would answer that it was never sent.
 """
 
 from __future__ import annotations
@@ -177,6 +179,7 @@ class LogDelivery:
                 origin=origin,
                 expires_ms=expires_ms,
                 properties=properties,
+                saves_packet_id=qos > 0 and self._router.has_receipts(topic),  # rule 8
                 age_ms=age_ms,
             )
         elif flags & RETAINED:

@@ -556,6 +556,12 @@ MUTATIONS = {
     "publishers-wait-for-the-connect-of-a-session-to-be-reset": Mutation(
         replaced(HistoryLimit, "_admit_while_connecting", _nothing), "stalled", "max_history,wills"
     ),
+    "command-is-sent-before-its-position-is-stored": Mutation(
+        source(LogDelivery, "_publish", "qos > 0 and self._router.has_receipts(topic)", "False"),
+        "false-receipt",
+        "receipts,kills,qos0",
+        "shards",
+    ),
     "shards-do-not-ask-for-subscribers": Mutation(
         replaced(Polls, "ask", lambda *_: None), "no-receipt", "receipts", "shards"
     ),

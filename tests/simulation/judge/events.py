@@ -192,7 +192,9 @@ class _Receipts:
         if client is None:
             certain = [one for one in fates.owed(message) if fates.is_certain(one, message)]
             is_false = message.copies == 1 and any(not one.group for one in certain)
-            return f"{certain[0].client} had subscribed" if is_false else ""
+            return _was_sent(message, fields) or (
+                f"{certain[0].client} had subscribed" if is_false else ""
+            )
         clients = fates.members(client) or {client}
         takers = [
             one
@@ -226,6 +228,13 @@ class _Receipts:
         }:
             ends |= OF_SESSIONS | {"unsubscribed"}
         return "" if reason in ends else "that cannot be its reason"
+
+
+def _was_sent(message, fields):
+    """Return who contradicts a receipt for nobody, if that says that the message was never sent."""
+    arrival = next((one for one in message.arrivals if not one.packet.retain), None)
+    is_false = arrival is not None and message.copies == 1 and not fields["in_flight"]
+    return f"it is not in_flight, and {arrival.link} got it" if is_false else ""
 
 
 def _said(receipt):

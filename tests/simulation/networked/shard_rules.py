@@ -350,6 +350,10 @@ def _excuse_at_home(shards, finding, client, evidence):
     is_clean = not all(link.expiry_s for link in evidence.links.get(client, ()))
     if rule == "no-receipt" and is_clean and _has_crashed(shards, client, message.sent):
         return manual.CLEAN_CRASH
+    if rule == "false-receipt" and is_clean and finding.text.endswith(f"{client} had subscribed"):
+        stored = evidence.time.by(message.routed)
+        has_died = _has_had(shards, client, ["killed"], message.sent, stored)
+        return shard_lag.LAG if has_died and not message.arrivals_at(client) else None
     return None
 
 

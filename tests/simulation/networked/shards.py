@@ -96,7 +96,11 @@ class ShardScript(ServersScript):
     def kill(self):
         commits = self.chance.choice([False, False, 1, 2, 3])
         down_s = self.chance.choice([0.05, 0.05, 1, 5])
-        self.add("operator", "kill", node=self.shard(), down_s=down_s, commits=commits)
+        after_s = None
+        if self.maybe(0.3):  # the shard has routed a message, and not stored its position
+            self.publish(SENDER, count=1)
+            commits, after_s = False, self.chance.choice([0.003, 0.01, 0.03])
+        self.add("operator", "kill", after_s, node=self.shard(), down_s=down_s, commits=commits)
         self._go_on(down_s)
 
     def stop(self):
