@@ -380,6 +380,11 @@ class Groups:
             group.checkpoint()
 
     def stop(self) -> None:
-        """Save the positions: the broker stops."""
+        """Save the positions: the broker stops.
+
+        The records take no more changes. So what follows from a session whose deletion is still
+        being committed is left to the next start, or its receipts would come twice.
+        """
+        self.router.on_shared_unused = self.router.on_deleted = lambda _: None
         for group in list(self.groups.values()):
             group.stop()
