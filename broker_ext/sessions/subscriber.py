@@ -243,17 +243,16 @@ class Subscriber:
         """
         window, settings = self.window, self.client.parts.settings
         latest = None
-        if len(window.inflights) >= window.size and self.client.router.rules.keeps_latest(
-            entry.topic
-        ):
+        if self.client.router.rules.keeps_latest(entry.topic):
             latest = self._latest = self._latest or LatestQueued(lambda one: not one.sent)
-            if (older := latest.superseded(entry.topic)) is not None:
+            is_behind = len(window.inflights) >= window.size or self._has_too_many_bytes
+            if is_behind and (older := latest.superseded(entry.topic)) is not None:
                 with suppress(ValueError):  # the ACL has parked it
                     window.ready.remove(older)
                 self.sender.drop(older, DropReason.SUPERSEDED)
         if (  # what fits in the window is not queued, even if it waits for a commit or a read
             len(window.inflights) - window.size >= settings.max_queued_messages
-            or window.unsent_bytes - window.qos0_bytes >= settings.max_queued_bytes
+            or self._has_too_many_bytes
             or len(window.inflights) >= PACKET_IDS - bool(self.retained)  # one is left for those
         ):
             self.client.fates.dropped(self.client_id, entry, DropReason.QUEUE_FULL)
@@ -265,6 +264,13 @@ class Subscriber:
             self.sender.send_after_commit(inflight)
         else:
             self.sender.send()
+
+    @property
+    def _has_too_many_bytes(self) -> bool:
+        window = self.window
+        return (
+            window.unsent_bytes - window.qos0_bytes >= self.client.parts.settings.max_queued_bytes
+        )
 
     def send_more(self) -> None:
         """Continue to send.
