@@ -559,7 +559,7 @@ MUTATIONS = {
     "command-is-sent-before-its-position-is-stored": Mutation(
         source(LogDelivery, "_publish", "qos > 0 and self._router.has_receipts(topic)", "False"),
         "false-receipt",
-        "receipts,kills,qos0",
+        "receipts,kills,clean_sessions",
         "shards",
     ),
     "shards-do-not-ask-for-subscribers": Mutation(

@@ -233,7 +233,7 @@ class _Receipts:
 def _was_sent(message, fields):
     """Return who contradicts a receipt for nobody, if that says that the message was never sent."""
     arrival = next((one for one in message.arrivals if not one.packet.retain), None)
-    is_false = arrival is not None and message.copies == 1 and not fields["in_flight"]
+    is_false = arrival is not None and message.copies == 1 and fields.get("in_flight") is False
     return f"it is not in_flight, and {arrival.link} got it" if is_false else ""
 
 

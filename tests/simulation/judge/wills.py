@@ -32,6 +32,11 @@ def findings(evidence, fates):
                 yield Finding("false-retain", text, arrival.at, arrival.link.client, message)
 
 
+def _has_lost_its_session(link):
+    """Before MQTT 5, this is all that a client hears of a reset."""
+    return link.version < 5 and link.is_accepted and not (link.is_present or link.clean_start)
+
+
 def _not_published(evidence, link):
     will, time = link.will, evidence.time
     if not will.arrivals or time.restores:
@@ -42,7 +47,7 @@ def _not_published(evidence, link):
     problem = ""
     is_ended_first = (
         any(one.since < time.by(link.left) for one in evidence.answers)
-        or any(one.resume for one in later)
+        or any(one.resume or _has_lost_its_session(one) for one in later)
         or any(one.link == link.number and one.at < at for one in evidence.of(TokenExpired))
     )
     if link.is_accepted and at < link.alive - 0.05:

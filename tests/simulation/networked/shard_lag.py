@@ -19,7 +19,9 @@ SEAT = cite("seat of an ended group", "shards", "Messages go to shards by their 
 
 def excuse(shards, finding, evidence):
     lag = _Lag(shards, evidence)
-    return LAG if lag.explains(finding) else SEAT if lag.is_of_ended_group(finding) else None
+    if lag.explains(finding) or lag.is_read_again(finding):
+        return LAG
+    return SEAT if lag.is_of_ended_group(finding) else None
 
 
 class _Lag:
@@ -70,6 +72,21 @@ class _Lag:
             if any(cause in one.what for cause in _CAUSES)
         )
         return first_free(busy, at - GRACE_S, GRACE_S + 1e-9) - 2e-9
+
+    def is_read_again(self, finding):
+        """Whether a new session has begun while its shard lagged behind a kill, which may have
+        come before the position of a message was stored."""
+        if finding.rule not in ("twice", "of-an-old-session"):
+            return False
+        shards, client, message = self._shards, finding.client, finding.message
+        stored = self._evidence.time.by(message.routed)
+        return any(
+            link.clean_start and one.begin < link.opened < self._read_by(client, one.end)
+            for one in shards.spans
+            if one.what == "is killed" and one.where is shards.home(client, one.begin)
+            if message.sent < one.begin < stored
+            for link in self._evidence.links[client]
+        )
 
     def _has_subscribed(self, consumer, message, until):
         """Whether a SUBSCRIBE may have come before a message for its shard. None = anybody's."""

@@ -443,6 +443,9 @@ class Shards(Servers):
 
     def reconfigure(self, options):
         self._stop_serving()
+        self.end_all("stopped")
+        if self._is_serving:  # shards that were starting have served meanwhile
+            self._stop_serving()
         super().reconfigure(options)
 
     def split(self, count):
