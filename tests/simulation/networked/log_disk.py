@@ -22,5 +22,6 @@ class WatchedLogDisk(LogDisk):
 
     def takes(self, size):
         if not (is_taken := super().takes(size)):
-            CURRENT.get().machine.nats.on_full()
+            machine = CURRENT.get().machine
+            machine.nats.on_full(int(machine.directory.name.rpartition("-")[2]))
         return is_taken

@@ -123,7 +123,7 @@ class Server:
     record_bytes: see ``Stream``. It lets a few records fill a log of the least size.
     unreachable: the machines that nothing comes from or gets to.
     on_update: is called with the new configuration of a stream.
-    on_full: is called when a stream refuses a record for its size.
+    on_full: is called when a stream refuses a record for its size, with the writer's number.
     """
 
     def __init__(self, world):
@@ -133,7 +133,7 @@ class Server:
         self.record_bytes = speeds.get("record_bytes", 0)
         self.payload_max = speeds.get("payload_max", 1 << 20)
         self.on_update = lambda _: None
-        self.on_full = lambda: None
+        self.on_full = lambda _: None
         self.state = State.SOUND
         self.streams = {}
         self.connections = []
@@ -216,7 +216,7 @@ class Server:
 
     def _append(self, stream, message):
         if stream.is_full:
-            self.on_full()
+            self.on_full(int(message.subject.rpartition(".")[2]))
         if stream.is_full or self.state is State.FULL:
             raise _Refusal(10077, 503, "maximum bytes exceeded")
         stream.append(message)

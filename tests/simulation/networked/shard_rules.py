@@ -120,8 +120,10 @@ def _present_after_giving_up(shards, evidence):
     """A session that is reset because its shard was given up, has not resumed since."""
     for client, links in evidence.links.items():
         times = [one.begin for one in shards.given_up if _is_at_home(shards, one, client)]
+        firsts = {}  # a client without a record may hear of its last loss again, much later
         for reset in (link for link in links if link.resume.endswith(RESET)):
-            since = max((at for at in times if at < reset.accepted), default=inf)
+            firsts.setdefault(max((at for at in times if at < reset.accepted), default=inf), reset)
+        for since, reset in firsts.items():
             for link in links:
                 if since < link.opened < reset.opened and link.is_present:
                     text = f"{link} resumes on a shard that has missed messages"
@@ -187,7 +189,7 @@ def _full_log(shards):
         due = full.begin + after_s + 10
         others = (one for one in shards.spans if one.what != FULL_LOG)
         sick = {one.where for one in others if one.begin < due and one.end + START_S > full.begin}
-        if full.end > due and len(sick) < 2 and None not in sick:
+        if full.end > due and len(sick) < 2 and not sick & {None, full.where}:
             yield Finding("log-stays-full", "one sick shard stops all others", due)
 
 

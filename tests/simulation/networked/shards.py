@@ -361,14 +361,13 @@ class Shards(Servers):
         else:
             self.end(node, shard_lag.CATCHES_UP)
 
-    def _log_is_full(self):
+    def _log_is_full(self, writer):
         self.world.reached["log filled"] += 1
         self.begin(None, shard_rules.FULL_LOG)
         full, now = self._open_span(None, shard_rules.FULL_LOG), self.world.loop.time()
-        place = full.begin, *(one.last for one in self.nats.streams.values())
-        self.standstills[place] = self.standstills.get(place, full._replace(begin=now))._replace(
-            end=now
-        )
+        place = writer, full.begin, *(one.last for one in self.nats.streams.values())
+        standstill = self.standstills.get(place, Span(self.nodes[writer], full.what, now))
+        self.standstills[place] = standstill._replace(end=now)
         if self._has_room is not None:
             self._has_room.cancel()
         self._has_room = self.world.loop.later(FULL_S, self.end, None, shard_rules.FULL_LOG)
@@ -399,12 +398,16 @@ class Shards(Servers):
         self.facts.add(Down, "stopped")
 
     def drain(self, seconds):
-        """Receipts that are left may fill a tiny log a few more times."""
+        """Receipts that are left may fill a tiny log a few more times, or pass tiny limits one by
+        one."""
         loop = self.world.loop
         for _ in range(DRAINS_MAX):
             begun_s = loop.time()
             loop.run(seconds)
-            if all(one.end < begun_s for one in self.spans if one.what == shard_rules.FULL_LOG):
+            brokers = (node.plugin.broker for node in self.nodes if node.is_up)
+            fills = (one for one in self.spans if one.what == shard_rules.FULL_LOG)
+            has_receipts = any(one.announcer.reports.has_backlogs for one in brokers)
+            if not has_receipts and all(one.end < begun_s for one in fills):
                 return
 
     def inspect(self):
