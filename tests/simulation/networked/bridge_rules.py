@@ -252,7 +252,7 @@ def _forgotten_here(bridged, last, edge, hub, *, is_ours):
 
 
 def excuse(bridged, finding, evidence):
-    rule, message, habits = finding.rule, finding.message, bridged.hub_options
+    rule, message = finding.rule, finding.message
     if rule == "lost" and not message.arrivals:
         return _why_lost(bridged, message)
     qos = message and min(message.qos, bridged.bridge["topics"][0]["qos"])
@@ -264,8 +264,16 @@ def excuse(bridged, finding, evidence):
         return PATTERN_QOS if all(one.packet.qos == qos for one in message.arrivals) else None
     if rule not in ("lost", "out-of-order"):
         return None
-    is_beyond_quota = message.retain and "max_retained_messages" in habits
-    return OVERTAKEN if habits.get("dislikes") or is_beyond_quota else None
+    return _why_late(bridged, message)
+
+
+def _why_late(bridged, message):
+    habits = bridged.hub_options
+    if habits.get("dislikes") or (message.retain and "max_retained_messages" in habits):
+        return OVERTAKEN
+    is_value = message.retain and message.qos == 2 and _is_outbound(message)
+    is_lost = is_value and _why_not_once(bridged, message) in (LOST_SESSION, NO_SESSION_PRESENT)
+    return SENT_AGAIN if is_lost else None  # it was in flight, and only its value comes
 
 
 def _follows_a_culprit(bridged, evidence, message):
