@@ -385,6 +385,7 @@ class Groups:
         The records take no more changes. So what follows from a session whose deletion is still
         being committed is left to the next start, or its receipts would come twice.
         """
-        self.router.on_shared_unused = self.router.on_deleted = lambda _: None
+        self.router.on_shared_unused = lambda _: None
+        self.router.on_deleted = lambda _: None
         for group in list(self.groups.values()):
             group.stop()
