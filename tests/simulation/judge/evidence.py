@@ -195,7 +195,6 @@ class Subscription:
     retain_handling: int
     asked: float
     granted: float = inf
-    is_refused: bool = False
     changed: float = inf
     removed: float = inf
     lowered: float = inf
@@ -225,8 +224,12 @@ class _Unsubscription:
     name: str
     asked: float
     granted: float = inf
-    is_refused: bool = False
     answer: tuple[float, int] = (inf, 0)
+
+
+def _is_refused(request):
+    _, reason = request.answer
+    return reason >= FAILED
 
 
 class Event(NamedTuple):
@@ -423,8 +426,8 @@ class Evidence:
     def _got_suback(self, link, at, packet):
         requests = self._awaited[link.client, packet.packet_id]
         for request, reason in zip(requests, packet.reasons or [0] * len(requests), strict=True):
-            request.is_refused, request.answer = reason >= FAILED, (at, reason)
-            if not request.is_refused:
+            request.answer = at, reason
+            if not _is_refused(request):
                 request.granted, request.qos = at, reason
 
     _got_unsuback = _got_suback
@@ -504,10 +507,10 @@ class Evidence:
         )
 
     def _bound_subscriptions(self):
-        requests = [one for one in self._requests if not one.is_refused]
+        requests = [one for one in self._requests if not _is_refused(one)]
         self.subscriptions = [one for one in requests if type(one) is Subscription]
         self.refused = [
-            one for one in self._requests if one.is_refused and type(one) is Subscription
+            one for one in self._requests if _is_refused(one) and type(one) is Subscription
         ]
         for one in requests:
             self.requests[one.link.client][one.name].append(one)
