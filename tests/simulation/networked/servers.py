@@ -187,6 +187,10 @@ class Servers(Deployment):
         loop.run(0.05)
         self._is_ending_all = False
 
+    def stop_all(self):
+        """Stop all brokers, to start them in another way."""
+        self.end_all("stopped")
+
     def stop_node(self, node, down_s):
         self.ends(node, "stopped")
         node.stop(lambda: self.start_after(node, down_s))
@@ -245,7 +249,7 @@ class Servers(Deployment):
         def changed(old):
             return {name: one for name, one in (old | options).items() if one is not None}
 
-        self.end_all("stopped")
+        self.stop_all()
         self.options = changed(self.options)
         for node in self.nodes:
             node.options = changed(node.options)

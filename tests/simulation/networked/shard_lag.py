@@ -24,6 +24,18 @@ def excuse(shards, finding, evidence):
     return SEAT if lag.is_of_ended_group(finding) else None
 
 
+def kills_before_position(shards, client, message, evidence):
+    """Return the kills of a client's home that may have kept it from storing that it has read a
+    message."""
+    stored = evidence.time.by(message.routed)
+    return [
+        one
+        for one in shards.spans
+        if one.what == "is killed" and one.where is shards.home(client, one.begin)
+        if one.begin < stored and one.end > message.sent
+    ]
+
+
 class _Lag:
     def __init__(self, shards, evidence):
         self._shards = shards
@@ -78,13 +90,11 @@ class _Lag:
         come before the position of a message was stored."""
         if finding.rule not in ("twice", "of-an-old-session"):
             return False
-        shards, client, message = self._shards, finding.client, finding.message
-        stored = self._evidence.time.by(message.routed)
+        client, message = finding.client, finding.message
         return any(
             link.clean_start and one.begin < link.opened < self._read_by(client, one.end)
-            for one in shards.spans
-            if one.what == "is killed" and one.where is shards.home(client, one.begin)
-            if message.sent < one.begin < stored
+            for one in kills_before_position(self._shards, client, message, self._evidence)
+            if message.sent < one.begin
             for link in self._evidence.links[client]
         )
 

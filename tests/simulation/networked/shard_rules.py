@@ -353,8 +353,7 @@ def _excuse_at_home(shards, finding, client, evidence):
     if rule == "no-receipt" and is_clean and _has_crashed(shards, client, message.sent):
         return manual.CLEAN_CRASH
     if rule == "false-receipt" and is_clean and finding.text.endswith(f"{client} had subscribed"):
-        stored = evidence.time.by(message.routed)
-        has_died = _has_had(shards, client, ["killed"], message.sent, stored)
+        has_died = shard_lag.kills_before_position(shards, client, message, evidence)
         return shard_lag.LAG if has_died and not message.arrivals_at(client) else None
     return None
 

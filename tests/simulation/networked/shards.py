@@ -391,6 +391,12 @@ class Shards(Servers):
         self.facts.add(Stopping, self._clients_of(node))
         super().stop_node(node, down_s)
 
+    def stop_all(self):
+        self._stop_serving()
+        super().stop_all()
+        if self._is_serving:  # shards that were starting have served meanwhile
+            self._stop_serving()
+
     def _stop_serving(self):
         if not self._is_serving:  # some shards may have served with these options
             self.facts.add(Up, self.options)
@@ -444,20 +450,12 @@ class Shards(Servers):
         for node in [self.home(client)] if client else self.nodes:
             self.ask_node(node, name, **arguments)
 
-    def reconfigure(self, options):
-        self._stop_serving()
-        self.end_all("stopped")
-        if self._is_serving:  # shards that were starting have served meanwhile
-            self._stop_serving()
-        super().reconfigure(options)
-
     def split(self, count):
         """Stop the broker, and serve more shards. After a fault it may be refused."""
         if any(node.machine.disk is not Disk.SOUND for node in self.nodes):
             return
         is_calm = self._is_calm
-        self._stop_serving()
-        self.end_all("stopped")
+        self.stop_all()
         target = self._new_directory("split")
         if self._command("split", target, "--data", self.data, "--shards", count):
             self.world.reached["split"] += 1
