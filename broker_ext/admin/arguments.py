@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Awaitable, Callable
+from functools import cache
 from typing import Annotated, Any, Final, TypeAlias, get_type_hints
 
 import msgspec
@@ -42,6 +43,7 @@ def number_of(text: str) -> int:
     return min(int(text), NUMBER_MAX)
 
 
+@cache
 def arguments_type(operation: Operation) -> type[msgspec.Struct]:
     """The keyword-only parameters of an operation, as the type of its request body."""
     hints = get_type_hints(operation, include_extras=True)
