@@ -146,6 +146,7 @@ def test_a_device_learns_that_its_messages_were_deleted(tmp_path, policy, told):
         assert device_asks_for_its_state(broker) == f"session: {told}"
 
 
+@pytest.mark.campaign
 def test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409(tmp_path):
     with running(tmp_path) as broker:
         with program(broker, "backend.py"):

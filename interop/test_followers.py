@@ -291,11 +291,12 @@ def node_program(broker, name):
             process.kill()
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     ("start", "name"),
     [
         (program, "backend_asyncio.py"),
-        pytest.param(node_program, "backend.mjs", marks=pytest.mark.campaign),
+        (node_program, "backend.mjs"),
     ],
 )
 def test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409(tmp_path, start, name):

@@ -1,5 +1,5 @@
-"""What every test shares: the options ``--long`` and ``--slow-store``, parallel workers, files in
-memory, and no task left behind."""
+"""What every test shares: the options ``--long`` and ``--slow-store``, what is left to campaigns,
+files in memory, and no task left behind."""
 
 from __future__ import annotations
 
@@ -11,17 +11,28 @@ import logging
 import os
 import shutil
 import signal
+import sys
 import time
 from collections.abc import AsyncIterator, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from typer.main import get_command
 
 from storage.disk.store import DurableStore
+from tests import workers
 
 EXAMPLES, EXAMPLES_LONG = 50, 1000
 """For each test of Hypothesis that names no number."""
+
+DATABASES = Path(__file__).parent / "storage" / "disk"
+"""The tests of the code that differs between SQLite and LMDB."""
+
+# without bytecode on disk, each worker and each of hundreds of brokers compiles the source
+sys.dont_write_bytecode = False
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
 # a shell that runs the tests in the background has them ignore SIGINT, and with them each broker
@@ -33,9 +44,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # a child that reads a damaged file may die of it: without a traceback among the dots
 os.register_at_fork(after_in_child=faulthandler.disable)
 
-
-WORKERS_MAX = 4
-"""There are more than cores, since many tests wait. A container may show more than it has."""
 
 COLLECT_AFTER = 20_000
 """New objects that start the garbage collector. With the default of 700 it runs all the time."""
@@ -50,22 +58,10 @@ if IN_MEMORY.is_dir() and shutil.disk_usage(IN_MEMORY).free > 2 << 30:
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(IN_MEMORY))
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Run whole folders in parallel; some files alone are done sooner without."""
-    option = config.option
-    if getattr(option, "numprocesses", 0) is not None or "PYTEST_XDIST_WORKER" in os.environ:
-        return  # chosen by hand, or one of the workers
-    if not option.usepdb and not _names_files(config):
-        more = 1 if option.markexpr or option.long else 2  # a campaign starts several processes
-        option.numprocesses = min((os.cpu_count() or 1) + more, WORKERS_MAX)
-        option.dist = "worksteal"
-
-
 def pytest_configure(config):
     """Leave the campaigns out of a run of whole folders, unless the command line selects tests."""
     option = config.option
-    if not (option.markexpr or option.keyword or option.long or _names_files(config)):
+    if not (option.markexpr or option.keyword or option.long or workers.names_files(config)):
         option.markexpr = "not campaign"
     settings.register_profile(
         "project",
@@ -79,22 +75,17 @@ def pytest_configure(config):
     gc.set_threshold(COLLECT_AFTER)
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config, items):
-    """Have each worker begin with its part of the long tests, or the run would end with one of them
-    and idle cores. A test is long if it asks for more time than the others get."""
-    if not hasattr(config, "workerinput"):
-        return
-    workers = config.workerinput["workercount"]
-    usual_s = float(config.getini("timeout"))
-    long, short = [], []
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Leave to the campaigns the dashboard in Chromium, and the run on LMDB of a test that also
+    runs on SQLite, unless it is about the databases themselves."""
+    collected = {(item.parent, item.name) for item in items}
     for item in items:
-        timeout = item.get_closest_marker("timeout")
-        (long if timeout and timeout.args[0] > usual_s else short).append(item)
-    share = -(-len(items) // workers)  # each worker starts on a consecutive part of this size
-    for worker in range(workers):
-        short[worker * share : worker * share] = long[worker::workers]
-    items[:] = short
+        function, bracket, parameters = item.name.partition("[")
+        on_sqlite = function + bracket + parameters.replace("lmdb", "sqlite")
+        is_repeated = on_sqlite != item.name and (item.parent, on_sqlite) in collected
+        if "chromium" in item.fixturenames or (is_repeated and item.path.parent != DATABASES):
+            item.add_marker(pytest.mark.campaign)
 
 
 def pytest_collection_finish():
@@ -102,11 +93,8 @@ def pytest_collection_finish():
     gc.freeze()
 
 
-def _names_files(config):
-    return any(".py" in argument for argument in config.args)
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(workers)
     parser.addoption(
         "--long",
         action="store_true",
@@ -131,6 +119,14 @@ def _slow_store(pytestconfig: pytest.Config) -> Iterator[None]:
                 return method(*arguments)
 
             monkeypatch.setattr(DurableStore, name, late)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _commands_built_once() -> Iterator[None]:
+    """Typer's CliRunner builds all commands for each call, which takes longer than most of them."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr("typer.testing._get_command", cache(get_command), raising=False)
         yield
 
 

@@ -34,25 +34,7 @@ IN_ONE_TURN = {
 """These rely on what happens within one turn of the loop, which a plugin that waits spreads out."""
 
 SESSIONS = Path(__file__).with_name("sessions")
-"""These tests run again on SQLite with tiny limits, and with a compaction in each commit."""
-IN_CAMPAIGN = {
-    "test_access_outages",
-    "test_acknowledgements",
-    "test_cuts",
-    "test_exactly_once",
-    "test_letters",
-    "test_recovered_wills",
-    "test_subscriptions",
-    "test_takeover",
-    "test_wills",
-}
-"""These files depend less on retention, so only campaigns run them again."""
-SLOW = {
-    "test_members_that_leave_while_the_history_is_read_lose_nothing",
-    "test_what_a_subscription_of_qos_0_had_is_not_read_for_one_that_is_more",
-    "test_what_waits_for_a_slow_reader_is_a_position",
-}
-"""These take seconds with blocks of two entries, so only campaigns run them again."""
+"""Campaigns run these again on SQLite with tiny limits, and with a compaction in each commit."""
 NOT_COMPACTED = {
     "test_0x83_a_position_whose_messages_are_gone_is_refused",
     "test_a_loss_while_reading_ends_the_connection_with_the_verdict",
@@ -82,14 +64,13 @@ ON_SQLITE = {"tiny", "compacted"}
 def pytest_generate_tests(metafunc):
     path, name, again = metafunc.definition.path, metafunc.function.__name__, []
     if f"{path.parent.name}/{path.stem}" in WIRE_SUITES:
-        names = ["abrupt"] if name in IN_ONE_TURN else ["abrupt", "plugin"]
-        again += [pytest.param(one, marks=pytest.mark.campaign) for one in names]
+        again += ["abrupt"] if name in IN_ONE_TURN else ["abrupt", "plugin"]
     if path.is_relative_to(SESSIONS) and name not in NOT_AGAIN:
-        marks = [pytest.mark.campaign] if path.stem in IN_CAMPAIGN or name in SLOW else []
-        again.append(pytest.param("tiny" if name in NOT_COMPACTED else "compacted", marks=marks))
+        again.append("tiny" if name in NOT_COMPACTED else "compacted")
     if again:
         plain = pytest.param("plain", id=pytest.HIDDEN_PARAM)
-        metafunc.parametrize("variant", [plain, *again], indirect=True)
+        others = [pytest.param(one, marks=pytest.mark.campaign) for one in again]
+        metafunc.parametrize("variant", [plain, *others], indirect=True)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -121,6 +121,7 @@ async def test_many_short_searches_of_retained_topics_pause_as_a_long_one_does(b
     assert await longest_turn(broker, searching(20), clean=clean) <= 1.8 * few
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("clean", [True, False])
 async def test_a_turn_does_not_grow_with_the_filters_of_a_packet(broker, clean):
     def changing(filters):

@@ -117,6 +117,7 @@ async def test_steps_include_the_reads_and_writes_of_the_store(durable_broker):
     assert await read(20) + 60 < await read(80)
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("pattern", [OWN, SHARED])
 @pytest.mark.parametrize("clean", [True, False])
 async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
@@ -138,6 +139,7 @@ async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
     assert await growth(work) <= GROWTH_MAX
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("pattern", [OWN, SHARED])
 async def test_to_resume_and_to_leave_costs_what_the_filters_cost_one_by_one(
     retaining: Broker, pattern: bytes

@@ -354,6 +354,7 @@ async def visit(
         await client.cut()
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("limits", [{"max_messages": 700}, {"max_bytes": 30_000}])
 @pytest.mark.parametrize("fleet", [4, 150])
 async def test_resets_stop_when_the_history_fits(

@@ -8,6 +8,7 @@ import logging
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -384,6 +385,7 @@ class Bugs(logging.Handler):
             self.found.append(self.format(record))
 
 
+@pytest.mark.campaign
 @given(stories, st.booleans())
 def test_whatever_a_client_says_it_is_answered_within_its_terms(
     drawn: list[tuple[Connect, list[Any], bytes | None]], slow: bool

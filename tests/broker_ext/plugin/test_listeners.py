@@ -370,6 +370,7 @@ async def test_a_port_scanner_on_a_websocket_listener_is_worth_a_line(
             assert not any(record.exc_info for record in caplog.records)
 
 
+@pytest.mark.campaign
 async def test_websockets_that_are_not_accepted_are_bounded_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -527,6 +528,7 @@ async def test_a_client_without_a_listener_is_turned_away(
     assert "Traceback" not in caplog.text
 
 
+@pytest.mark.campaign
 @pytest.mark.asyncio(loop_factories=["asyncio"])  # a client on uvloop drops what it has not read
 async def test_a_tls_client_that_publishes_while_the_broker_stops_reads_every_acknowledgement(
     tmp_path: Path, certificate: Certificate

@@ -248,6 +248,7 @@ async def test_a_group_keeps_its_backlog_while_its_only_member_is_denied(broker,
     assert broker.core.metrics.forbidden == 0
 
 
+@pytest.mark.campaign
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_outages_and_crashes_deliver_all_once_and_in_order(disk, monkeypatch, seed):

@@ -98,6 +98,7 @@ async def test_a_crash_before_an_answer_is_written_sends_the_message_again(
     assert (letter.failure, letter.attempts) == (Failure.REJECTED, 2)
 
 
+@pytest.mark.campaign
 async def test_no_commit_takes_all_of_a_flood_and_nothing_is_missed(
     backend: Backend, receiver: Receiver
 ) -> None:

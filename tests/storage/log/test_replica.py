@@ -382,6 +382,7 @@ async def play(folder: Path, seed: int, turns: int) -> None:
             await site.stop()
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.promise("P19")
 async def test_nothing_acknowledged_is_lost_whatever_answers_are(

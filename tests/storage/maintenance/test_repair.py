@@ -175,6 +175,7 @@ def reset(done: Repaired) -> set[bytes]:
     return {client_id.encode() for client_id in done.resets}
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("name", CASES)
 async def test_a_repair_keeps_what_is_sound_and_names_everybody_who_lost_something(
     files: Files, name: str
@@ -514,6 +515,7 @@ OUTBOX: dict[str, tuple[Callable[[Files], None], str]] = {
 }
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("name", OUTBOX)
 async def test_a_repair_keeps_what_is_sound_of_the_outbox_and_names_what_is_left_out(
     files: Files, name: str
