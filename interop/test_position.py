@@ -17,6 +17,8 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from broker_ext.cli.demo.broker import BrokerProcess
 
+pytestmark = pytest.mark.campaign
+
 PATIENCE_S = 20.0
 
 

@@ -25,6 +25,8 @@ from storage.disk.thread import StoreThread
 from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage.harness import NOW_MS, A, Backend
 
+pytestmark = pytest.mark.campaign
+
 FILTERS: Final = 100
 GROWTH_MAX: Final = 4.6
 """Of the steps, for four times the work."""
@@ -117,7 +119,6 @@ async def test_steps_include_the_reads_and_writes_of_the_store(durable_broker):
     assert await read(20) + 60 < await read(80)
 
 
-@pytest.mark.campaign
 @pytest.mark.parametrize("pattern", [OWN, SHARED])
 @pytest.mark.parametrize("clean", [True, False])
 async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
@@ -139,7 +140,6 @@ async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
     assert await growth(work) <= GROWTH_MAX
 
 
-@pytest.mark.campaign
 @pytest.mark.parametrize("pattern", [OWN, SHARED])
 async def test_to_resume_and_to_leave_costs_what_the_filters_cost_one_by_one(
     retaining: Broker, pattern: bytes

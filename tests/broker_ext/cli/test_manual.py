@@ -22,6 +22,8 @@ from broker_ext.connections.authentication import Accepted, Challenge
 from broker_ext.sinks.webhook import sign
 from tests.broker_ext.cli.processes import serving
 
+pytestmark = pytest.mark.campaign
+
 PAGES: Final = Path(broker_ext.__file__).parent / "docs"
 PATIENCE_S: Final = 30.0
 ANYWHERE: Final = ("--bind", "127.0.0.1:0")

@@ -36,6 +36,8 @@ from tests.storage.engine.test_check import flip
 from tests.storage.engine.test_fleet import calls, compact, db, devices  # noqa: F401
 from tests.storage.harness import NOW_MS, A, matching, message
 
+pytestmark = pytest.mark.campaign
+
 # ruff: noqa: F811 - the fixtures are imported
 
 

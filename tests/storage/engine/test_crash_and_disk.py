@@ -24,6 +24,8 @@ from tests.storage.engine.raw import Files
 from tests.storage.engine.writer import PER_BATCH
 from tests.storage.harness import message
 
+pytestmark = pytest.mark.campaign
+
 ALONE = ["unshare", "--mount", "--user", "--map-root-user", "--", "sh", "-c"]
 """Run something that may mount what nobody else sees."""
 

@@ -33,6 +33,8 @@ from tests.storage.engine.test_check import drop, flip
 from tests.storage.engine.test_reading import as_subscriber
 from tests.storage.harness import NOW_MS, A, B, matching, message
 
+pytestmark = pytest.mark.campaign
+
 
 @pytest.fixture
 async def db(files):

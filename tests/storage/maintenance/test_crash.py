@@ -20,6 +20,8 @@ from storage.maintenance.repair import repair
 from tests.storage.harness import Dump, message
 from tests.storage.maintenance.stores import ENTRIES, Files, content, populate
 
+pytestmark = pytest.mark.campaign
+
 STEPS = (
     (Path, "replace"),
     (Path, "unlink"),
