@@ -1,4 +1,8 @@
-"""``keep: latest`` for a queue in memory: that of a clean session, or of a group of such."""
+"""``keep: latest`` for a queue in memory: that of a clean session, of a group of such, or of QoS 0.
+
+A newer message takes the place of an older one also in a full queue. The older one is dropped only
+then, so the subscriber always gets one of them.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +10,13 @@ from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from broker_ext.delivery.ledger import InFlightMessage
+from storage.api import Entry
 
 _Delivery = TypeVar("_Delivery", bound=InFlightMessage)
 
 SWEEP_MIN: Final = 16
+GROWTH_MAX: Final = 2
+"""Larger messages in the place of smaller ones fill a queue up to so many times its limit."""
 
 
 class LatestQueued(Generic[_Delivery]):
@@ -23,10 +30,14 @@ class LatestQueued(Generic[_Delivery]):
         self._by_topic: dict[bytes, _Delivery] = {}
         self._sweep_at = SWEEP_MIN
 
-    def superseded(self, topic: bytes) -> _Delivery | None:
-        """Return the delivery that a new message of a topic replaces."""
-        older = self._by_topic.pop(topic, None)
-        return older if older is not None and self._is_queued(older) else None
+    def superseded(self, newer: Entry, queued_bytes: int, bytes_max: int) -> _Delivery | None:
+        """Return the delivery whose place a new message takes. None = it needs one of its own."""
+        older = self._by_topic.get(newer.topic)
+        if older is None or older.entry is None or not self._is_queued(older):
+            return None
+        size = older.entry.size
+        fits = newer.size <= size or queued_bytes - size < GROWTH_MAX * bytes_max
+        return older if fits else None
 
     def add(self, topic: bytes, inflight: _Delivery) -> None:
         """Note a delivery that has entered the queue."""

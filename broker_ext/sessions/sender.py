@@ -18,6 +18,8 @@ Rule 6. A delivery with AT_MOST_ONCE is claimed and queued like one with QoS 1. 
         0, which settles it, and never again (P18).
 Rule 7. An entry of the history with QoS 0 waits in its place for the commit that announces it
         (``Record.announce_qos0``). So a crash neither repeats it nor loses the later ones.
+Rule 8. Under ``keep: latest``, the newest QoS 0 message of a topic waits for a full socket, in its
+        place and within the limits of a transient session's queue.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from broker_ext.delivery.latest import LatestQueued
 from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Gate, Window, qos0_bytes
 from broker_ext.history.record import FETCH_MAX
@@ -92,6 +95,7 @@ class Sender:
         "_has_moved",
         "_has_receipts",
         "_is_behind",
+        "_latest_qos0",
         "_overtaking",
         "_stall_timer",
         "_watches_after_answer",
@@ -111,6 +115,7 @@ class Sender:
         self.shared: deque[InFlightMessage] | None = None
         self.deferred: deque[tuple[int, InFlightMessage]] | None = None
         self._overtaking: deque[InFlightMessage] | None = None
+        self._latest_qos0: LatestQueued[InFlightMessage] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._has_moved = False
         self._is_behind = False
@@ -229,6 +234,7 @@ class Sender:
             else:
                 metrics.queued_qos0 += inflight.offset > 0
                 window.discard(inflight)
+                inflight.entry = None
             metrics.delivered += 1
             options = inflight.options
             peer.publish(
@@ -281,15 +287,20 @@ class Sender:
         return not (is_full or client.peer.congested)
 
     def add_live_qos0(
-        self, inflight: InFlightMessage, queue: deque[InFlightMessage] | None
+        self,
+        inflight: InFlightMessage,
+        queue: deque[InFlightMessage] | None,
+        *,
+        may_wait: bool = False,
     ) -> None:
         """Add a QoS 0 message that was just published.
 
         inflight: if it is not due yet, it is after the commit of the open batch.
         queue: the send queue to add it to. None = the message is deferred.
+        may_wait: rule 8 applies to this subscriber.
         """
         client, window = self._client, self._window
-        if not self.takes_qos0:
+        if not (self.takes_qos0 or (may_wait and self._makes_room_as_latest(inflight))):
             client.metrics.drop(DropReason.SLOW_CLIENT)
             return
         if not inflight.is_due:
@@ -309,6 +320,37 @@ class Sender:
             self._overtake()
         elif self._stall_timer is None:
             self._watch_for_stall()
+
+    def _makes_room_as_latest(self, inflight: InFlightMessage) -> bool:
+        """Whether rule 8 has a place for a message. If so, an older one of its topic is dropped."""
+        entry, window, settings = inflight.entry, self._window, self._client.parts.settings
+        if entry is None or not self._client.router.rules.keeps_latest(entry.topic):
+            return False
+        latest = self._latest_qos0 or LatestQueued(lambda one: not one.state & PAST)
+        self._latest_qos0 = latest
+        queues = window.ready, self._overtaking or (), self.deferred or ()
+        older = latest.superseded(entry, window.qos0_bytes, settings.max_queued_bytes)
+        if older is not None:
+            self._withdraw_qos0(older)
+            self.drop(older, DropReason.SUPERSEDED)
+        elif (
+            sum(map(len, queues)) >= settings.max_queued_messages
+            or window.qos0_bytes >= settings.max_queued_bytes
+        ):
+            return False
+        latest.add(entry.topic, inflight)
+        return True
+
+    def _withdraw_qos0(self, inflight: InFlightMessage) -> None:
+        """Take one of the session's own QoS 0 messages out of its queue, to drop it."""
+        for queue in (self._overtaking, self._window.ready):
+            if queue and inflight in queue:
+                queue.remove(inflight)
+                return
+        deferred = self.deferred
+        assert deferred is not None, "a message that waits is in one of the queues"
+        del deferred[next(at for at, (_, one) in enumerate(deferred) if one is inflight)]
+        self._window.unsent_bytes += qos0_bytes(inflight)  # as if it had been queued
 
     def release_deferred(self, through: int) -> None:
         """Queue the deferred messages that wait only for entries up to this offset."""

@@ -209,7 +209,8 @@ class Subscriber:
         is_lagging = self.durable and not self.cursor.live
         if waits or is_lagging or not sender.send_at_once(entry, 0, options):
             inflight = InFlightMessage(None, 0, entry, 0, SENT, options, is_due=not waits)
-            sender.add_live_qos0(inflight, None if is_lagging else self.window.ready)
+            queue = None if is_lagging else self.window.ready
+            sender.add_live_qos0(inflight, queue, may_wait=is_client(self.client.id))
 
     def _announce_live_qos0(self) -> None:
         """Keep the next connection from reading what this one gets as it is published. A crash
@@ -242,19 +243,23 @@ class Subscriber:
         waits: the message is not sent before the commit of the open batch.
         """
         window, settings = self.window, self.client.parts.settings
-        latest = None
+        queued_bytes = window.unsent_bytes - window.qos0_bytes
+        is_full = (
+            # what fits in the window is not queued, even if it waits for a commit or a read
+            len(window.inflights) - window.size >= settings.max_queued_messages
+            or queued_bytes >= settings.max_queued_bytes
+            or len(window.inflights) >= PACKET_IDS - bool(self.retained)  # one is left for those
+        )
+        latest = older = None
         if self.client.router.rules.keeps_latest(entry.topic):
             latest = self._latest = self._latest or LatestQueued(lambda one: not one.sent)
-            is_behind = len(window.inflights) >= window.size or self._has_too_many_bytes
-            if is_behind and (older := latest.superseded(entry.topic)) is not None:
-                with suppress(ValueError):  # the ACL has parked it
-                    window.ready.remove(older)
-                self.sender.drop(older, DropReason.SUPERSEDED)
-        if (  # what fits in the window is not queued, even if it waits for a commit or a read
-            len(window.inflights) - window.size >= settings.max_queued_messages
-            or self._has_too_many_bytes
-            or len(window.inflights) >= PACKET_IDS - bool(self.retained)  # one is left for those
-        ):
+            if is_full or len(window.inflights) >= window.size:
+                older = latest.superseded(entry, queued_bytes, settings.max_queued_bytes)
+        if older is not None:
+            with suppress(ValueError):  # the ACL has parked it
+                window.ready.remove(older)
+            self.sender.drop(older, DropReason.SUPERSEDED)
+        elif is_full:
             self.client.fates.dropped(self.client_id, entry, DropReason.QUEUE_FULL)
             return
         inflight = window.queue(entry, qos, options)
@@ -264,13 +269,6 @@ class Subscriber:
             self.sender.send_after_commit(inflight)
         else:
             self.sender.send()
-
-    @property
-    def _has_too_many_bytes(self) -> bool:
-        window = self.window
-        return (
-            window.unsent_bytes - window.qos0_bytes >= self.client.parts.settings.max_queued_bytes
-        )
 
     def send_more(self) -> None:
         """Continue to send.

@@ -434,17 +434,18 @@ class Group:
         The limits are those of a transient session.
         """
         unassigned, settings = self.unassigned, self.settings
-        if (older := self._latest.superseded(entry.topic)) is not None:
+        older = self._latest.superseded(entry, unassigned.memory_bytes, settings.max_queued_bytes)
+        if older is not None:
             self._drop(older, DropReason.SUPERSEDED)
-        if (
+        elif (
             len(unassigned) >= settings.max_queued_messages
             or unassigned.memory_bytes >= settings.max_queued_bytes
         ):
             self._drop(entry, DropReason.QUEUE_FULL)
-        else:
-            unassigned.put(inflight := self._new_delivery(entry, waits=waits))
-            if self.router.rules.keeps_latest(entry.topic):
-                self._latest.add(entry.topic, inflight)
+            return
+        unassigned.put(inflight := self._new_delivery(entry, waits=waits))
+        if self.router.rules.keeps_latest(entry.topic):
+            self._latest.add(entry.topic, inflight)
 
     def _too_large(self, entry: Entry, inflight: GroupDelivery | None = None) -> None:
         """Give up a message that is too large for all online members [MQTT5-3.1.2-25]."""
