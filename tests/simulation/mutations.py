@@ -44,6 +44,7 @@ from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.groups import Group
 from broker_ext.sessions.groups.turns import Turns
 from broker_ext.sessions.publisher import Publisher
+from broker_ext.sessions.sender import Sender
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
 from broker_ext.sessions.wills import Wills
@@ -222,6 +223,19 @@ MUTATIONS = {
         ),
         "superseded",
         "rules,qos0",
+    ),
+    "full-queue-drops-the-older-value-and-the-newer": Mutation(
+        source(
+            Subscriber,
+            "_queue",
+            "elif is_full:",
+            "if queued_bytes >= settings.max_queued_bytes or (is_full and not older):",
+        ),
+        "false-receipt",
+        "rules,queues,clean_sessions,receipts",
+    ),
+    "latest-with-qos-0-is-dropped-at-a-full-socket": Mutation(
+        replaced(Sender, "_makes_room_as_latest", lambda *_: False), "lost", "rules,qos0"
     ),
     "receipts-do-not-wait-for-their-reader": Mutation(
         replaced(ReportPace, "room", _ample_room), "needless-reset wrong-count", "max_held,receipts"

@@ -107,6 +107,8 @@ class Script:
         special = (
             (self.overtake, 2, has("disk_faults") and (has("max_age") or has("expiry"))),
             (self.relieve, 1, has("groups") and has("clean_sessions")),
+            (self.crowd_out, 3, has("rules") and has("queues") and has("clean_sessions")),
+            (self.drowse, 2, has("rules") and has("qos0")),
             (self.share_out, 1, has("groups")),
             (self.choke, 3, has("attempts")),
             (self.collect, 3, "max_subscriptions" in options),
@@ -430,6 +432,30 @@ class Script:
         self.add(
             self.device(), "subscribe", filters=[[self.filter, self.subscription_options("$share")]]
         )
+
+    def crowd_out(self):
+        """A value waits for a slow clean client, other messages fill the queue, and a newer value
+        comes."""
+        who, chance = f"slow{len(self.plan.steps)}", self.chance
+        self.plan.clients[who] = {"expiry_s": 0, "window": 1, "pace": "withholding"}
+        root = chance.choice(["cmd", "dash"])
+        name = f"$share/{who}/{root}/+" if self.maybe(0.5, "groups") else f"{root}/+"
+        self.add(who, "subscribe", filters=[[name, 1]])
+        for topic, size in (("a", 0), ("b", 0), ("x", 300), ("b", chance.choice([0, 0, 50]))):
+            self.add(SENDER, "publish", 0.1, topic=f"{root}/{topic}", size=size)
+        self.add(who, "pace", pace="prompt")
+
+    def drowse(self):
+        """A device does not read while values with QoS 0 fill its socket."""
+        who, chance = self.device(), self.chance
+        topic = chance.choice(["dash/t", "cmd/b"])
+        self.subscribed[who].append(topic)
+        self.add(who, "subscribe", filters=[[topic, chance.choice([0, 1])]])
+        self.add(who, "pace", 0.1, pace="deaf")
+        for count in (4, 1, 2):
+            self.add(SENDER, "publish", 0.1, topic=topic, qos=0, count=count, size=300)
+        self.add(who, "pace", chance.choice([0.1, 0.1, 2.5]), pace="prompt")
+        self.wait(chance.choice([0.1, 4, 4]))
 
     def share_out(self):
         """Workers with different windows get jobs of two topics, and acknowledge some."""

@@ -229,7 +229,7 @@ THEMES = (
     ("max_age", "webhook"),
     ("max_age", "rules", "receipts"),
     ("max_age", "groups", "receipts", "slow_clients"),
-    ("rules", "queues", "clean_sessions", "slow_clients"),
+    ("rules", "queues", "clean_sessions", "slow_clients", "receipts"),
 )
 """Features that belong together. A seed has those of one theme, and others by chance."""
 
@@ -249,6 +249,7 @@ STATES = (
     "drained",
     "drop counted",
     "latest only",
+    "latest for a client that did not read",
     *(f"member chosen by {what}" for what in ("send quota", "topic")),
     "posted",
     "recovered will",

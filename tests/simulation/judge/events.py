@@ -227,7 +227,27 @@ class _Receipts:
             "last member",
         }:
             ends |= OF_SESSIONS | {"unsubscribed"}
+        if is_single and "superseded" in ends and self._has_no_successor(message, client):
+            ends.remove("superseded")
         return "" if reason in ends else "that cannot be its reason"
+
+    def _has_no_successor(self, message, consumer):
+        """Whether no other message has taken the place of one in a queue in memory."""
+        evidence, members = self._evidence, self._fates.members(consumer)
+        links = (link for name in members or {consumer} for link in evidence.links.get(name, ()))
+        if any(link.expiry_s for link in links) or any(self._time.values("shards")):
+            return False
+        for other in evidence.messages.values():
+            if (
+                other is not message
+                and other.topic == message.topic
+                and other.routed > message.sent
+            ):
+                receipts = (one.fields for one in self._receipts[other.key])
+                reasons = {one.get("reason") for one in receipts if one["client_id"] == consumer}
+                if reasons != {"queue_full"}:
+                    return False
+        return True
 
 
 def _was_sent(message, fields):

@@ -177,7 +177,7 @@ class Fates:
     def members(self, group):
         return self.evidence.members(group)
 
-    def _keeps_latest(self, message):
+    def keeps_latest(self, message):
         return all("keep" in rule for rule in self.time.rules(message.topic, 0, inf))
 
     def _is_on_disk(self, message, group):
@@ -199,7 +199,7 @@ class Fates:
             if other.sent <= message.routed
             and (other.retain or any(one.client in clients for one in takers))
         ]
-        if not subscription.group and self._keeps_latest(message):
+        if not subscription.group and self.keeps_latest(message):
             # it takes the place of an older one, once the window is full
             before = [one for one in before if one.topic != message.topic or one.retain]
         count = sum(one.copies + 4 * one.retain for one in before) * 2  # own and shared
