@@ -69,7 +69,7 @@ def arguments():
         type=lambda text: set(text.split(",")),
         default=set(),
         metavar="FEATURES",
-        help="skip the seeds that lack one of these, such as receipts,groups (see --reach)",
+        help="skip the seeds that lack one of these, such as receipts,groups (see swarm.py)",
     )
     add("--minutes", type=positive, help="stop after so much CPU time")
     add("--plan", type=plan_in, help="run this plan instead of a seed")
@@ -169,6 +169,7 @@ if __name__ == "__main__":
     if os.environ.get("PYTHONHASHSEED") != "0":
         command = [sys.executable, "-m", "tests.simulation", *sys.argv[1:]]
         os.execve(sys.executable, command, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # a story is often read through `head`
     options = arguments()
     seams.install()
     gc.freeze()
