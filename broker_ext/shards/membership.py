@@ -250,7 +250,7 @@ class LogMembership:
         self._every(TICK_S, effects.outgoing.send_left)
         if self._was_given_up:
             await self._keeper.update_needs()  # the next start needs the position, or the mark
-            await _patiently(lambda: stream.mark_given_up(self._index, is_given_up=False))
+            await _patiently(lambda: stream.clear_given_up(self._index))
         self._phase = "up"
         effects.groups.run()
         self._tasks.spawn(self._receipt_room.answer())

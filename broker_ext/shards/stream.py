@@ -31,6 +31,8 @@ from storage.log.stream import UnsuitableError, check_version, faults, record_by
 from storage.system.tasks import Tasks
 
 ANSWER_S: Final = 2.0
+SETTLE_S: Final = 0.2
+"""Well above the time in which a shard reads the stream's configuration and writes it back."""
 READ_BYTES_MAX: Final = 1 << 20
 PUSHED_BYTES_MAX: Final = 16 << 20
 """Pushed records that may wait for the event loop. Further ones are dropped, and fetched later."""
@@ -275,6 +277,16 @@ class SharedStream:
         shards = _given_up(config) | {shard} if is_given_up else _given_up(config) - {shard}
         config["metadata"][_GIVEN_UP] = " ".join(map(str, sorted(shards)))
         await self._ask(self.subjects.update, config)
+
+    async def clear_given_up(self, shard: int) -> None:
+        """Remove the mark of a shard that has returned, until that holds. Raises StoreUnavailable.
+
+        NATS replaces a configuration whole, and without a condition. So another shard that changes
+        it at the same moment writes the mark back.
+        """
+        while shard in (await self.state()).given_up:
+            await self.mark_given_up(shard, is_given_up=False)
+            await asyncio.sleep(SETTLE_S)
 
     async def record(self, number: int) -> bytes | None:
         """Ask the leader for a record, None = it has none. Raises StoreUnavailable."""

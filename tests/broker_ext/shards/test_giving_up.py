@@ -312,3 +312,13 @@ def test_the_time_of_a_rekey_or_without_nats_is_not_held_against_the_disk():
         assert watch.has_hung
     watch.look(3600)
     assert (watch.is_late, watch.has_hung) == (False, False)
+
+
+async def test_shards_that_return_at_once_write_no_mark_of_each_other_back(tmp_path):
+    async with sharded(tmp_path, 3) as shards:
+        stream = shards[0].member._stream
+        for index in (1, 2):
+            await shards[index].crash()
+            await stream.mark_given_up(index, is_given_up=True)
+        await asyncio.gather(stream.clear_given_up(1), stream.clear_given_up(2))
+        assert not (await stream.state()).given_up

@@ -329,7 +329,8 @@ class Shards(Servers):
         """Note the shards that are given up now, by the operator or by another shard."""
         before = {one.where: one for one in self.given_up if one.end == inf}
         for node in (one for one in marked if one not in before):
-            how = "given up" if node in self._asked_for else shard_rules.BY_A_SHARD
+            is_known = node in self._asked_for or self._is_returning(node)
+            how = "given up" if is_known else shard_rules.BY_A_SHARD
             self._asked_for.discard(node)
             self.world.reached[how] += 1
             self.facts.add(Noted, f"{node.address[0]} is {how}")
@@ -337,6 +338,15 @@ class Shards(Servers):
         for span in (one for one in before.values() if one.where not in marked):
             self.given_up.remove(span)
             self._abandon(span, shard_rules.RESET)
+
+    def _is_returning(self, node):
+        """Whether a shard has just removed its mark, and does not serve yet. Another one may write
+        that back."""
+        since = self.facts.tick() - shard_rules.START_S
+        return not node.is_up and any(
+            one.where is node and one.what != shard_rules.DISK_LOST and one.end > since
+            for one in self.given_up
+        )
 
     def _abandon(self, span, reason):
         """End a span in which a shard may have lost its sessions."""
