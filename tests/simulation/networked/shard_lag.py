@@ -19,7 +19,7 @@ SEAT = cite("seat of an ended group", "shards", "Messages go to shards by their 
 
 def excuse(shards, finding, evidence):
     lag = _Lag(shards, evidence)
-    if lag.explains(finding) or lag.is_read_again(finding):
+    if lag.explains(finding) or lag.is_read_again(finding) or lag.has_retained_first(finding):
         return LAG
     return SEAT if lag.is_of_ended_group(finding) else None
 
@@ -45,7 +45,7 @@ class _Lag:
         rule, text, message, client = finding.rule, finding.text, finding.message, finding.client
         if rule == "wrong-count" and self._read_by(client, finding.at - 3) > finding.at - 3:
             return True  # a list may have been counted a moment ago
-        if rule in _OF_SURPLUS or text.endswith(("that is no subscriber", "which is retained")):
+        if rule in _OF_SURPLUS or text.endswith("that is no subscriber"):
             messages = [message] if message else self._evidence.messages.values()
             consumer = None if rule == "receipt-twice" else client
             return any(self._has_subscribed(consumer, one, finding.at) for one in messages)
@@ -63,6 +63,17 @@ class _Lag:
             )
         is_lowered = rule == "lost" and self._was_lowered(client, message)
         return is_lowered or (rule == "expired" and self._has_other_rules(client, message))
+
+    def has_retained_first(self, finding):
+        """Whether the retained messages of any SUBSCRIBE may have come before a message."""
+        if not (finding.rule == "out-of-order" and finding.text.endswith("which is retained")):
+            return False
+        client, routed = finding.client, finding.message.routed
+        until = min(finding.at, self._read_by(client, routed))
+        return any(
+            one.client == client and routed < one.asked < until
+            for one in self._evidence.subscriptions
+        )
 
     def is_of_ended_group(self, finding):
         """Whether a further receipt is of a group whose end the other shards had not read."""
