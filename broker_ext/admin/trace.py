@@ -335,13 +335,14 @@ async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
 
 
 def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
-    """The skipped gaps that cover an offset, by client id."""
+    """The skipped gaps that have an offset, by client id. The oldest one that covers it knows
+    whether it had ended before."""
     groups = {name: client_id for client_id, name in group_names(broker).items()}
-    return {
-        groups.get(loss.client_id, loss.client_id): loss
-        for loss in broker.losses.recent
-        if loss.kind == "skipped" and loss.after < offset <= loss.through
-    }
+    oldest: dict[bytes, LostBacklog] = {}
+    for loss in broker.losses.recent:
+        if loss.kind == "skipped" and loss.after < offset <= loss.through:
+            oldest.setdefault(groups.get(loss.client_id, loss.client_id), loss)
+    return {name: loss for name, loss in oldest.items() if not loss.had_ended(offset)}
 
 
 def _dropped(broker: Broker, offset: int) -> dict[bytes, str]:
@@ -426,9 +427,7 @@ async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[Lost
             continue
         if loss.client_id in traced.letters:
             yield loss, DEAD_LETTER
-        elif (
-            loss.after < traced.offset <= loss.taken_through and traced.offset not in loss.in_flight
-        ):
+        elif loss.had_ended(traced.offset):
             yield loss, _by_position(traced, loss.client_id, loss.taken_through)
         elif traced.offset > loss.after:
             yield loss, _lost(loss)

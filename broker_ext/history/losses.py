@@ -159,10 +159,14 @@ class Losses:
         why = f"{lost.reason} deletes its oldest queued messages"
         self.events.add("skipped", lost.client_id, why=why)
 
-    def will_skip(self, client_id: bytes, position: int, lost_through: int, reason: str) -> None:
+    def will_skip(self, snapshot: Snapshot, position: int, lost_through: int, reason: str) -> None:
         """Record the beginning of a gap that a consumer has not come to. Its size is not known."""
-        about = client_id, self._committer.clock.now_ms(), "skipped", 410, reason
-        lost = LostBacklog(*about, position, lost_through)
+        consumer = snapshot.consumer
+        about = consumer.client_id, self._committer.clock.now_ms(), "skipped", 410, reason
+        unacknowledged = (one for claim in snapshot.claims for one in claim.unacknowledged())
+        lost = LostBacklog(*about, position, lost_through).with_taken(
+            consumer.cursor, unacknowledged, snapshot.subscriptions
+        )
         self._remember(lost)
         self._committer.submit(RecordLoss(lost))
 

@@ -151,7 +151,7 @@ class SessionLimits:
                 # a group is online, so its deliveries may still be acknowledged
                 after = owner.after if is_session else snapshot.consumer.cursor
                 if after < snapshot.loss.pruned_through and (name, after) not in recorded:
-                    self._losses.will_skip(name, after, snapshot.loss.pruned_through, option)
+                    self._losses.will_skip(snapshot, after, snapshot.loss.pruned_through, option)
         if self._is_skipping and not was_skipping:
             why = f"{option} deletes messages that sessions need: they will skip a gap"
             self._losses.events.add("capped", why=why)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final, NamedTuple
@@ -152,6 +153,14 @@ class Claim(NamedTuple):
     number: int
     deliveries: tuple[Delivery, ...]
     member: int = 0
+
+    def unacknowledged(self) -> list[int]:
+        """Return the offsets of the entries that the client has not answered with PUBREC."""
+        return [
+            offset
+            for offset, _, _, state, _ in self.deliveries
+            if not state & (RETAINED_COPY | RECEIVED)
+        ]
 
 
 class RetainedDue(NamedTuple):
@@ -440,6 +449,22 @@ class LostBacklog(NamedTuple):
     publishers: tuple[tuple[bytes, int, int], ...] = ()
     taken_through: int = 0
     in_flight: tuple[int, ...] = ()
+
+    def with_taken(
+        self, cursor: int, unacknowledged: Iterable[int], subs: Iterable[Subscription]
+    ) -> LostBacklog:
+        """Return it with ``taken_through`` and ``in_flight`` of a consumer."""
+        if self.after >= cursor:
+            return self
+        in_flight = sorted(unacknowledged)
+        through = min([cursor, *in_flight[LOST_IN_FLIGHT_MAX - 1 :]])
+        through = min([through, *(sub.from_offset for sub in subs if sub.denied_ms)])
+        taken = tuple(offset for offset in in_flight if offset <= through)
+        return self._replace(taken_through=through, in_flight=taken)
+
+    def had_ended(self, offset: int) -> bool:
+        """Whether a message above ``after`` had ended before the loss, and is no part of it."""
+        return self.after < offset <= self.taken_through and offset not in self.in_flight
 
     def continues(self, earlier: LostBacklog) -> bool:
         """Whether a limit has gone on deleting while the consumer has not moved."""

@@ -18,7 +18,6 @@ from itertools import islice
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
     INCARNATION_BYTES,
-    LOST_IN_FLIGHT_MAX,
     UNCHANGED,
     UNCLAIMED,
     Acquire,
@@ -578,14 +577,5 @@ def _lose(
     owner = backlog_owner_of(record, progress, subs)
     after, filters = (owner.after, owner.filters) if owner else (progress.cursor, ())
     cause = why.at_ms, why.kind, why.code, why.reason
-    lost = after, last, messages, filters
-    taken = _taken(progress, subs) if after < progress.cursor else ()
-    return losses.add(txn, LostBacklog(record.client_id, *cause, *lost, why.publishers, *taken))
-
-
-def _taken(progress: ConsumerProgress, subs: Sequence[Subscription]) -> tuple[int, tuple[int, ...]]:
-    """Return ``taken_through`` and ``in_flight`` of a lost backlog."""
-    in_flight = sorted(progress.unacknowledged())
-    through = min([progress.cursor, *in_flight[LOST_IN_FLIGHT_MAX - 1 :]])
-    through = min([through, *(sub.from_offset for sub in subs if sub.denied_ms)])
-    return through, tuple(offset for offset in in_flight if offset <= through)
+    lost = LostBacklog(record.client_id, *cause, after, last, messages, filters, why.publishers)
+    return losses.add(txn, lost.with_taken(progress.cursor, progress.unacknowledged(), subs))

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from storage.api import RECEIVED, RETAINED_COPY, Claim
+from storage.api import RETAINED_COPY, Claim
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import MAX_OFFSET, U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Ends, MetaDamaged
@@ -101,12 +101,7 @@ class ConsumerProgress:
 
     def unacknowledged(self) -> list[int]:
         """Return the offsets of those that the client has not answered with PUBREC."""
-        return [
-            offset
-            for claim in self.claims.values()
-            for offset, _, _, state, _ in claim.deliveries
-            if not state & (RETAINED_COPY | RECEIVED)
-        ]
+        return [offset for claim in self.claims.values() for offset in claim.unacknowledged()]
 
     def position(self) -> int:
         """Return the lowest offset that the cursor may go back to."""

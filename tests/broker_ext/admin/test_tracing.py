@@ -8,7 +8,7 @@ import pytest
 
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.trace import trace
-from broker_ext.wire import Publish
+from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
 from tests.broker_ext.mqtt import Broker, running
 
@@ -89,6 +89,23 @@ async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
         assert outcomes(told) == {"dev": "lost", "had": "delivered"}
         with pytest.raises(OperationRefused, match="name its topic"):
             await traced(broker, offset=1)
+
+
+async def test_what_was_acknowledged_is_no_part_of_a_later_gap() -> None:
+    async with running(max_messages=1, on_history_pruned="skip") as broker:
+        device = await broker.subscriber(b"dev", b"a")
+        publisher = await broker.connect(b"p", clean=True)
+        await publisher.deliver(b"a", b"1", b"2")
+        _, second = await device.publishes(2, ack=False)
+        device.send(Puback(second.packet_id))
+        await device.disconnect()
+        await publisher.deliver(b"a", b"3", b"4")
+        await broker.core.retention.prune()
+        device = await broker.connect(b"dev")
+        assert await device.payloads(1) == [b"4"]
+        await device.disconnect()
+        told = [outcomes(await traced(broker, "a", offset=offset))["dev"] for offset in (1, 2, 3)]
+        assert told == ["lost", "delivered", "lost"]
 
 
 async def test_what_everybody_has_had_is_told_although_it_is_deleted(broker: Broker) -> None:
