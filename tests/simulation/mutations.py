@@ -10,7 +10,6 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
-from broker_ext.admin import trace
 from broker_ext.admin.users import UserFiles
 from broker_ext.bridges import bridge, subscribing
 from broker_ext.bridges.downloads import Downloads
@@ -59,6 +58,7 @@ from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.shard import Shard
 from broker_ext.sinks.sink import Sink
 from broker_ext.sinks.sinks import Sinks
+from storage.api import LostBacklog
 from storage.commit.committer import Committer
 from storage.commit.deletions import Deletions
 from storage.engine.backlogs import BacklogCount, Tally
@@ -374,7 +374,7 @@ MUTATIONS = {
         "expiry",
     ),
     "acknowledged-message-is-traced-as-lost": Mutation(
-        source(trace, "_recorded", "<= loss.taken_through and", "<= 0 and"),
+        replaced(LostBacklog, "had_ended", lambda *_: False),
         "false-trace",
         "receipts,slow_clients",
     ),
