@@ -19,7 +19,7 @@ Rule 6. A delivery with AT_MOST_ONCE is claimed and queued like one with QoS 1. 
 Rule 7. An entry of the history with QoS 0 waits in its place for the commit that announces it
         (``Record.announce_qos0``). So a crash neither repeats it nor loses the later ones.
 Rule 8. Under ``keep: latest``, the newest QoS 0 message of a topic waits for a full socket, in its
-        place and within the limits of a transient session's queue.
+        place and within the limits of a transient session's queue. Not so for groups and bridges.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ONLINE, Client
 from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
-from storage.api import AT_MOST_ONCE, RETAINED, RETAINED_COPY, Entry
+from storage.api import AT_MOST_ONCE, RETAINED, RETAINED_COPY, Entry, is_client
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.api.outbox import DeadLetter, Failure
 
@@ -287,20 +287,15 @@ class Sender:
         return not (is_full or client.peer.congested)
 
     def add_live_qos0(
-        self,
-        inflight: InFlightMessage,
-        queue: deque[InFlightMessage] | None,
-        *,
-        may_wait: bool = False,
+        self, inflight: InFlightMessage, queue: deque[InFlightMessage] | None
     ) -> None:
         """Add a QoS 0 message that was just published.
 
         inflight: if it is not due yet, it is after the commit of the open batch.
         queue: the send queue to add it to. None = the message is deferred.
-        may_wait: rule 8 applies to this subscriber.
         """
         client, window = self._client, self._window
-        if not (self.takes_qos0 or (may_wait and self._makes_room_as_latest(inflight))):
+        if not (self.takes_qos0 or self._makes_room_as_latest(inflight, queue)):
             client.metrics.drop(DropReason.SLOW_CLIENT)
             return
         if not inflight.is_due:
@@ -321,9 +316,14 @@ class Sender:
         elif self._stall_timer is None:
             self._watch_for_stall()
 
-    def _makes_room_as_latest(self, inflight: InFlightMessage) -> bool:
+    def _makes_room_as_latest(
+        self, inflight: InFlightMessage, queue: deque[InFlightMessage] | None
+    ) -> bool:
         """Whether rule 8 has a place for a message. If so, an older one of its topic is dropped."""
         entry, window, settings = inflight.entry, self._window, self._client.parts.settings
+        is_own = queue is None or queue is window.ready
+        if not (is_own and is_client(self._client.id)):
+            return False
         if entry is None or not self._client.router.rules.keeps_latest(entry.topic):
             return False
         latest = self._latest_qos0 or LatestQueued(lambda one: not one.state & PAST)

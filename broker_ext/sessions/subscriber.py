@@ -209,8 +209,7 @@ class Subscriber:
         is_lagging = self.durable and not self.cursor.live
         if waits or is_lagging or not sender.send_at_once(entry, 0, options):
             inflight = InFlightMessage(None, 0, entry, 0, SENT, options, is_due=not waits)
-            queue = None if is_lagging else self.window.ready
-            sender.add_live_qos0(inflight, queue, may_wait=is_client(self.client.id))
+            sender.add_live_qos0(inflight, None if is_lagging else self.window.ready)
 
     def _announce_live_qos0(self) -> None:
         """Keep the next connection from reading what this one gets as it is published. A crash
