@@ -14,15 +14,14 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from typer.main import get_command
 
 from storage.disk.store import DurableStore
 from tests import workers
+from tests.commands import commands_of
 
 EXAMPLES, EXAMPLES_LONG = 50, 1000
 """For each test of Hypothesis that names no number."""
@@ -124,9 +123,9 @@ def _slow_store(pytestconfig: pytest.Config) -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _commands_built_once() -> Iterator[None]:
-    """Typer's CliRunner builds all commands for each call, which takes longer than most of them."""
+    """Have typer's CliRunner use the commands that are built already."""
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr("typer.testing._get_command", cache(get_command), raising=False)
+        monkeypatch.setattr("typer.testing._get_command", commands_of, raising=False)
         yield
 
 

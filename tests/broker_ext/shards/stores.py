@@ -2,12 +2,10 @@
 
 import asyncio
 from contextlib import asynccontextmanager, closing, redirect_stderr, redirect_stdout
-from functools import cache, partial
 from io import StringIO
 from itertools import count
 
 import pytest
-from typer.main import get_command
 
 from broker_ext.cli import app
 from broker_ext.wire.home import home_of
@@ -17,12 +15,10 @@ from storage.encryption.keys import read_keys
 from storage.engine import states
 from storage.maintenance.files import database_file, kind_in, open_database
 from tests.broker_ext.mqtt import running
+from tests.commands import commands_of
 from tests.storage.engine.raw import Files
 
 DEVICES = [b"device-%d" % number for number in range(12)]
-
-_commands = cache(partial(get_command, app))
-"""typer's CliRunner builds them for each call, which takes longer than most commands."""
 
 
 def homed(index, shards, stem=b"client"):
@@ -34,7 +30,7 @@ def homed(index, shards, stem=b"client"):
 def _run(arguments):
     said = StringIO()
     with redirect_stdout(said), redirect_stderr(said), pytest.raises(SystemExit) as end:
-        _commands().main(arguments)
+        commands_of(app).main(arguments)
     return end.value.code, said.getvalue()
 
 
