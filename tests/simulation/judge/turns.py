@@ -47,7 +47,7 @@ def _wrong_member(evidence, members, arrival, end):
         free = other.window - _most_in_flight(evidence, other, message, end)
         if free <= 0:
             continue
-        if by_topic and _has_topic(members, other, arrival):
+        if by_topic and _has_topic(members, other, arrival, end):
             reason = "has an earlier message of its topic, and send quota"
         elif not by_topic and free > chosen.window - _least_in_flight(arrival):
             reason = "has more send quota"
@@ -81,8 +81,11 @@ def _is_later(other, message):
     return other is not None and other.link is message.link and other.sent > message.sent
 
 
-def _has_topic(members, link, arrival):
-    """Whether a member has not answered the last message of the topic before this one."""
+def _has_topic(members, link, arrival, end):
+    """Whether a member has not answered the last message of the topic before this one.
+
+    end: the choice was made by then. What the member takes over later does not count.
+    """
     message = arrival.message
     same = [
         one
@@ -94,4 +97,5 @@ def _has_topic(members, link, arrival):
     if not same or not all(one.message and one.message.link is message.link for one in same):
         return False
     last = max(same, key=lambda one: one.message.sent)
-    return last.link is link and bool(last.packet.qos) and last.answered > arrival.at
+    is_pending = bool(last.packet.qos) and last.at < end and last.answered > arrival.at
+    return last.link is link and is_pending
