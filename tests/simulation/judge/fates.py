@@ -187,6 +187,17 @@ class Fates:
             one.group == group and self.is_certain(one, message) for one in self.owed(message)
         )
 
+    def _may_have_come_late(self, message, clients):
+        """Whether a lagging shard may have read a message after a later SUBSCRIBE of a client."""
+        if not any(self.time.values("shards")):
+            return False
+        read = self.time.by(message.routed)
+        return any(
+            one.takes(message)
+            for client in clients
+            for one in self.evidence.subscriptions_of(client, message.routed, read)
+        )
+
     def _may_overflow(self, message, subscription, links):
         if not subscription.group and all(link.expiry_s for link in links):
             return False
@@ -197,7 +208,11 @@ class Fates:
             other
             for other, takers in self.takers.items()
             if other.sent <= message.routed
-            and (other.retain or any(one.client in clients for one in takers))
+            and (
+                other.retain
+                or any(one.client in clients for one in takers)
+                or self._may_have_come_late(other, clients)
+            )
         ]
         if not subscription.group and self.keeps_latest(message):
             # it takes the place of an older one, once the window is full
