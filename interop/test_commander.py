@@ -232,6 +232,45 @@ def test_a_restore_makes_open_commands_unknown_and_later_ones_arrive(port):
             assert outcome(commander, lost) == "unknown (backend_reset)"
 
 
+@contextmanager
+def delaying_events(port):
+    """A proxy that holds the broker's messages back until that has accepted a command."""
+
+    def serve():
+        with suppress(OSError), server.accept()[0] as near, socket.socket() as far:
+            far.connect(("127.0.0.1", port))
+            decoder, held, has_accepted = wire.Decoder(server=False, version=5), [], False
+            while data := (source := select.select([near, far], [], [])[0][0]).recv(65_536):
+                if source is near:
+                    far.sendall(data)
+                    continue
+                for packet in decoder.feed(data):
+                    has_accepted |= type(packet) is wire.Pubrec
+                    if type(packet) is wire.Publish:
+                        held.append(packet)
+                    else:
+                        near.sendall(wire.encode(packet, 5))
+                    while has_accepted and held:
+                        near.sendall(wire.encode(held.pop(0), 5))
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=serve, daemon=True).start()
+        yield server.getsockname()[1]
+
+
+def test_the_gap_of_a_restore_spares_commands_that_are_sent_before_it_is_read(port):
+    with broker(port), Commander("j.db", port=port) as commander:
+        subscribe_and_leave(port, 1)
+        wait_until_accepted(commander)
+        command("backup", "backup")
+    command("restore", "backup", "--force")
+    with broker(port), delaying_events(port) as near, Commander("j.db", port=near) as commander:
+        later = commander.send("dev-1", "close")
+        wait_until_accepted(commander)
+        with pytest.raises(TimeoutError):
+            commander.outcome(later, 0)
+
+
 def test_a_command_for_a_clean_session_is_unknown_after_a_crash(port):
     silent = wire.Connect(5, b"dev-1"), wire.Subscribe(1, (wire.SubscribeFilter(b"cmd/dev-1", 1),))
     with Commander("j.db", port=port) as commander, socket.socket() as device:

@@ -65,6 +65,8 @@ class Commanding:
         """Packet id without a PUBREC -> whether an earlier connection has sent it, too."""
         self._releasing: set[int] = set()
         """Packet ids without a PUBCOMP."""
+        self._has_resumed_whole = True
+        """False = this connection has begun by giving up all commands that were sent (rule 3)."""
         self._window = 0
         self._largest_packet = _LARGEST_PACKET
         self._heard_at_s = 0.0
@@ -107,6 +109,7 @@ class Commanding:
         self._window = getattr(properties, "ReceiveMaximum", len(PACKET_IDS))
         self._largest_packet = getattr(properties, "MaximumPacketSize", _LARGEST_PACKET)
         status = session_status(flags, properties)
+        self._has_resumed_whole = status.is_complete
         if not status.is_complete:
             # now, since the broker takes the SUBSCRIBE as a sign that the reset is known
             with self._journal.transaction():
@@ -209,6 +212,9 @@ class Commanding:
         self._read_until = event["at_ms"] / 1000
         kind, subscriber = event["event"], event.get("client_id")
         correlation = getattr(message.properties, "CorrelationData", None)
+        is_of_restore = (kind, event.get("reason")) == ("gap", "generation-changed")
+        if is_of_restore and not self._has_resumed_whole:
+            return  # it is older than this connection, and so than every command that is awaited
         if kind == "gap" and "shard" in event:
             for command_id, device in self._journal.awaited():
                 if _may_be_on(device, event["shard"], event["shards"]):
