@@ -194,7 +194,7 @@ class Cursor:
             elif self._at >= self._committer.last:  # no reader is needed
                 self._reached()
             elif (near := self.reader.near(self._at)) is None:
-                self.reading = spawn(self._read(consumer))
+                self.reading = spawn(self._read(consumer, self._changes))
             else:
                 self._keep(near, self._committer.deletions.through)
 
@@ -207,9 +207,11 @@ class Cursor:
         else:
             self._at = matched.through
 
-    async def _read(self, consumer: HistoryConsumer) -> None:
-        """Read the next range from the store, offer it, and continue."""
-        changes = self._changes
+    async def _read(self, consumer: HistoryConsumer, changes: int) -> None:
+        """Read the next range from the store, offer it, and continue.
+
+        changes: their number when the read was asked for. A pause may begin before the task does.
+        """
         read_under = self._committer.deletions.through
         try:
             is_first = not (self._has_read or self._was_live)

@@ -159,6 +159,11 @@ MUTATIONS = {
     "cursor-passes-what-has-no-room": Mutation(
         source(Cursor, "fall_behind", "entry.offset - 1", "entry.offset"), "lost"
     ),
+    "read-that-begins-in-a-pause-skips-a-new-filter": Mutation(
+        source(Cursor, "_read", "read_under = ", "changes = self._changes; read_under = "),
+        "no-receipt",
+        "receipts",
+    ),
     "kill-drops-unsent-qos-0": Mutation(
         source(Subscriber, "take", "announce_qos0(entry.offset)", "announce_qos0(MAX_OFFSET)"),
         "lost",
