@@ -94,10 +94,14 @@ class Process:
                 # else the garbage collector would run its `finally`, at a moment of its own
                 with suppress(BaseException):
                     self.call(task.get_coro().close)
-            elif task._log_traceback:
+            elif task._log_traceback and not self._is_told_of(task):
                 self.loop.errors.append(
                     f"nobody read the exception of a task: {task.exception()!r}"
                 )
+
+    def _is_told_of(self, task):
+        """Whether a callback for the end of a task has not had its turn yet."""
+        return any(task in (handle._args or ()) for handle in (*self.loop._ready, *self.missed))
 
 
 class Loop(ControlledLoop):
