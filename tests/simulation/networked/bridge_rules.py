@@ -182,6 +182,10 @@ def _unseen(bridged, evidence, possible, edge, hub):
         return None
     if hub is None and _is_own(bridged, edge) and _may_miss_the_hub(bridged, evidence):
         return STAYS_HERE
+    if hub is edge and _is_own(bridged, edge) and _may_miss_the_hub(bridged, evidence):
+        span = bridged.forgotten
+        if span and span.where is not bridged.edge and span.end > possible[-1].sent:
+            return SENT_AGAIN  # it has stayed here until the hub was restored
     begin, end = bridged.round_of(_taken(possible[-1]))
     if hub is None and bridged.version < 5 and any(begin < at < end for at in bridged.upgrades):
         return UPGRADE if _may_miss_the_hub(bridged, evidence) else None

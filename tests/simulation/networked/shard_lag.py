@@ -88,13 +88,16 @@ class _Lag:
     def _read_by(self, client, at):
         """Return when the home of a client has certainly read what was acknowledged at a time."""
         shards = self._shards
-        busy = sorted(
+        spans = [one for one in shards.spans if one.where in (None, shards.home(client, one.begin))]
+        busy = [(one.begin, one.end) for one in spans if any(why in one.what for why in _CAUSES)]
+        # a shard reads all before it serves, unless it starts in such trouble
+        busy += [
             (one.begin, one.end)
-            for one in shards.spans
-            if one.where in (None, shards.home(client, one.begin))
-            if any(cause in one.what for cause in _CAUSES)
-        )
-        return first_free(busy, at - GRACE_S, GRACE_S + 1e-9) - 2e-9
+            for one in spans
+            if one.what in ("is killed", "is stopped")
+            if any(begin < one.end < end for begin, end in busy)
+        ]
+        return first_free(sorted(busy), at - GRACE_S, GRACE_S + 1e-9) - 2e-9
 
     def is_read_again(self, finding):
         """Whether a new session has begun while its shard lagged behind a kill, which may have

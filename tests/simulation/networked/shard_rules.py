@@ -35,6 +35,11 @@ UNKNOWN = cite("shard unknown", "shards", "a `gap` with the reason `shard-unknow
 JOINT_START = cite(
     "joint start", "shards", "after a split or a restore, shards wait for each other"
 )
+IN_MEMORY = cite(
+    "jobs in the memory of a shard",
+    "sessions",
+    "While a persistent member has QoS 1 or 2, online or not, the group's messages are queued on",
+)
 GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset")
 
 
@@ -320,7 +325,28 @@ def _lost_with_shard(shards, finding, evidence):
         return manual.UNCHECKED if is_told else None
     if consumer == SINK and any(_is_first_disk(shards, one) for one in spans):
         return DEAD_DISK
-    return LOSS_OF_GROUP if spans and _may_be_listed(shards, consumer) else None
+    if spans and _may_be_listed(shards, consumer):
+        return LOSS_OF_GROUP
+    if any(one.what == DISK_LOST and one.end < at for one in spans for at in shards.lost_logs):
+        return manual.UNCHECKED  # no seat is left to name the group, and all shards are restored
+    return IN_MEMORY if _has_died_in_memory(shards, finding, evidence) else None
+
+
+def _has_died_in_memory(shards, finding, evidence):
+    """Whether a message of a group without a record may have waited on a shard that was killed."""
+    message, group, fates = finding.message, finding.client, Fates(evidence)
+    if any(
+        one.group == group and one.link.expiry_s and fates.is_certain(one, message)
+        for one in fates.owed(message)
+    ):
+        return False
+    return any(
+        member.asked < kill.begin < member.until and _is_at_home(shards, kill, member.client)
+        for kill in shards.spans
+        if kill.what == "is killed" and message.sent < kill.begin < finding.at
+        for member in evidence.subscriptions
+        if member.group == group
+    )
 
 
 def excuse(shards, finding, evidence):

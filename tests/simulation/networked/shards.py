@@ -231,6 +231,7 @@ class Shards(Servers):
     given_up: the spans for which a shard was given up, and the moments at which its disk died.
     restored: the spans from the backup of a shard to its restore.
     joint_starts: when the shards began a start in which they may need each other.
+    lost_logs: when all were restored without the shared log.
     standstills: its values are the spans in which a full log has taken no record at all.
     losses: the recorded ones of all shards, at the end.
     nodes: before a split there may be only one, which is no shard.
@@ -285,7 +286,7 @@ class Shards(Servers):
         super().__init__(world)
         self.data = world.directory / "data"
         self.refusals, self.given_up, self.restored = [], [], []
-        self.losses, self.joint_starts = [], []
+        self.losses, self.joint_starts, self.lost_logs = [], [], []
         self.standstills = {}
         self._backups = {}
         self._is_serving = False
@@ -576,6 +577,7 @@ class Shards(Servers):
             self.nats.load(log.read_text() if log.exists() else "[]")
             if not has_log:
                 self._mark(())
+                self.lost_logs.append(self.facts.tick())
             self._backups.clear()
         shutil.rmtree(self.data / "nats", ignore_errors=True)
         self.start()
