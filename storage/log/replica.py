@@ -17,6 +17,8 @@ Rule 4. A replica that is empty, or only outdated, is replaced by a snapshot of 
         that may have something that the cluster lacks is refused, and left as it is.
 Rule 5. An owner that was not heard for a while may have a successor, with sessions that it lacks.
         Until its next commit it says of no client id that it is free.
+Rule 6. What the log has is in force, also if the owner's commit fails. That owner is ousted before
+        it gives out the error, so no client is told that its change was not saved.
 
 Time is counted in heartbeats, and a node hears its own. A node that does not hear them is cut off
 itself, and knows nothing of the silence of others.
@@ -80,6 +82,7 @@ DOUBT_HEARTBEATS: Final = SILENT_HEARTBEATS - 2
 """No standby takes over from an owner that has heard itself within the time of so many."""
 FETCH_AGAIN_S_MAX: Final = 60.0
 STARTING: Final = "it is starting"
+NOT_TAKEN: Final = "the store did not take what the log has"
 AGAIN_S: Final = 0.05
 STUCK_S: Final = 1.5
 """An append that takes longer is worth a line in the log."""
@@ -343,7 +346,23 @@ class ReplicatedStore:
 
     def submit(self, batch: Batch, done: Callable[[list[Outcome] | BaseException], None]) -> None:
         """See storage.api.Store."""
-        self.disk.submit(batch, done, self._log_it)
+        is_logged = False
+
+        def log_it(applied: Batch, txn: WriteTxn) -> None:
+            """Append a batch that was applied and is not committed. In the writer's thread."""
+            nonlocal is_logged
+            at = read_applied(txn)
+            try:
+                self._log_behind(at, applied, txn)
+            finally:
+                is_logged = self._logged > at.sequence
+
+        def ended(result: list[Outcome] | BaseException) -> None:
+            if is_logged and isinstance(result, BaseException):  # rule 6
+                self._oust(Ousted(f"{NOT_TAKEN} ({result})"))
+            done(result)
+
+        self.disk.submit(batch, ended, log_it)
 
     async def owner(self, client_id: bytes) -> bytes | None:
         """See storage.api.Store, and rule 5: a clean session begins without a commit."""
@@ -364,10 +383,6 @@ class ReplicatedStore:
     def _is_unheard(self) -> bool:
         """By the clock, because a process that is paused counts no heartbeats."""
         return self._clock.monotonic() - self._heard_s > DOUBT_HEARTBEATS * self._heartbeat_s
-
-    def _log_it(self, batch: Batch, txn: WriteTxn) -> None:
-        """Append a batch that was applied and is not committed. In the writer's thread."""
-        self._log_behind(read_applied(txn), batch, txn)
 
     def _log_behind(
         self, at: Applied, batch: Batch, txn: WriteTxn, *, upgrades: bool = False
@@ -401,8 +416,7 @@ class ReplicatedStore:
                 at = Applied(at.sequence + 1, at.digest)
             else:
                 is_ours = self._is_ours(found)
-                reason = "the store did not take what the log has"
-                error = Ousted(reason if is_ours else "another node writes to the log")
+                error = Ousted(NOT_TAKEN if is_ours else "another node writes to the log")
                 self._loop.call_soon_threadsafe(self._oust, error)
                 raise error
         self._is_appending = False

@@ -197,6 +197,7 @@ async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(sites: list[Sit
     one.replica._log_behind = fail  # type: ignore[method-assign]
     with pytest.raises(StoreFull):
         await one.database.append(message())
+    assert not one.replica.owns  # or a client would be refused what the successor puts in force
     with pytest.raises(Ousted, match="did not take what the log has"):
         await one.database.append(message(b"another"))
     assert (await two.take_over()).log.head == 1
