@@ -11,6 +11,8 @@ Rule 3. A ``gap`` with the fields of a receipt ends a message if the answer cann
         is given up or has passed over the record, the log is another one, or too many are open.
 Rule 4. A publisher may have left before its message is routed. The router does not know the No
         Local of an offline session, so that is read from the store.
+Rule 5. A command that gives up the log of stopped shards hands over the answers that they have not
+        sent any more (``stopped.finish_polls``).
 """
 
 from __future__ import annotations
@@ -61,6 +63,14 @@ class _Poll(msgspec.Struct, array_like=True, gc=False):
             len(topic) + len(origin) + len(correlation or b"") + MESSAGE_BYTES
             for topic, origin, correlation in self.commands.values()
         )
+
+    def note(self, subscribers: dict[int, int]) -> None:
+        """Take what one shard has found."""
+        for place, qos in subscribers.items():
+            if qos:
+                self.commands.pop(place, None)
+            else:
+                self.sent.add(place)
 
 
 POLLS: Final = StateKind[_Poll](b"\x00shard/polls", _Poll)
@@ -114,7 +124,7 @@ class Polls:
                 continue
             self._committer.submit(DropState(key))
             if poll is not None:
-                self._publish(poll, is_known=False)
+                self._publish(poll, is_known=not poll.awaited)
 
     def ask(self, contents: Contents) -> None:
         """Make a poll of contents that are about to be sent, if some messages have receipts."""
@@ -217,11 +227,7 @@ class Polls:
 
     def _note(self, poll: _Poll, subscribers: dict[int, int]) -> None:
         self._bytes -= poll.size
-        for place, qos in subscribers.items():
-            if qos:
-                poll.commands.pop(place, None)
-            else:
-                poll.sent.add(place)
+        poll.note(subscribers)
         self._bytes += poll.size
         self._save(poll.number)
         self._end_if_answered(poll)

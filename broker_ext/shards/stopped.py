@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
+from typing import TypeAlias
 
 from broker_ext.shards.directory import LOG, NATS, RETIRED, has_log
 from broker_ext.shards.layout import shards_in
+from broker_ext.shards.outgoing import OUTGOING
+from broker_ext.shards.polls import POLLS
 from broker_ext.shards.rows import MEMBERS, POSITION, LogPosition
 from storage.api.errors import StoreCorrupt, StoreUnusable
 from storage.encryption.keys import Keyring
@@ -20,6 +24,9 @@ from storage.engine import states
 from storage.maintenance.files import database_file, kind_in, locked, open_database, opened_with
 from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
 from storage.system.files import rename, sync_directory
+
+_Answers: TypeAlias = dict[tuple[bytes, int], dict[int, int]]
+"""The log and the number of a poll -> the subscribers that one shard has found."""
 
 
 def position_in(txn: ReadTxn) -> LogPosition | None:
@@ -41,6 +48,36 @@ def why_log_is_needed(positions: Sequence[LogPosition | None]) -> str:
     return ""
 
 
+def finish_polls(databases: Sequence[Database]) -> None:
+    """Give the open polls those answers that were not sent before the stop. Idempotent.
+
+    databases: those of all shards, in their order. Raises StoreError.
+    """
+    answers = [database.read(_unsent_answers) for database in databases]
+    for database in databases if any(answers) else ():
+        database.write(partial(_take_answers, answers))
+        database.sync()
+
+
+def _unsent_answers(txn: ReadTxn) -> _Answers:
+    return {
+        (row.log_id, answer.number): answer.subscribers
+        for _, row in states.of_kind(txn, OUTGOING)
+        if not isinstance(row, list)
+        for answer in row.answers
+        if answer.subscribers is not None
+    }
+
+
+def _take_answers(answers: Sequence[_Answers], txn: WriteTxn) -> None:
+    for key, poll in states.of_kind(txn, POLLS):
+        for shard, found in enumerate(answers):
+            if (subscribers := found.get((poll.log_id, poll.number))) is not None:
+                poll.awaited &= ~(1 << shard)
+                poll.note(subscribers)
+        states.put(txn, POLLS.put(poll, key))
+
+
 def retire_log(data: Path, keyring: Keyring | None) -> None:
     """Delete the log, whose files keep old records. The next start makes a new one.
 
@@ -60,8 +97,13 @@ def retire_log(data: Path, keyring: Keyring | None) -> None:
             rename(data / NATS / LOG, retired)
     if not retired.exists():
         return
-    for shard in shards:
-        with locked(shard), closing(_open(shard, keyring)) as database:
+    with ExitStack() as held:
+        databases = []
+        for shard in shards:
+            held.enter_context(locked(shard))
+            databases.append(held.enter_context(closing(_open(shard, keyring))))
+        finish_polls(databases)
+        for database in databases:
             database.write(_forget_log)
             database.sync()
     shutil.rmtree(retired)

@@ -23,7 +23,7 @@ from broker_ext.shards.layout import describe, is_unfinished, mark_unfinished, s
 from broker_ext.shards.splitting.placement import Placement
 from broker_ext.shards.splitting.portion import Portion
 from broker_ext.shards.splitting.source import SourceStore, copy_source, locked_unchanged
-from broker_ext.shards.stopped import why_log_is_needed
+from broker_ext.shards.stopped import finish_polls, why_log_is_needed
 from storage.api.errors import StoreCorrupt, StoreUnusable
 from storage.disk.identity import Sidecar, mint
 from storage.disk.space import DiskSpace
@@ -140,6 +140,8 @@ def _fill(
         for index, directory in enumerate(directories)
     ]
     _must_be_level(sources)
+    with ExitStack() as held:
+        finish_polls([held.enter_context(source.opened()) for source in sources])
     made: dict[int, NewShard] = {}
     for first, source in enumerate(sources):
         placement = Placement(first, len(sources), count)
