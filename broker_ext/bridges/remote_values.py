@@ -267,8 +267,12 @@ class RemoteValues:
 
     def _doubt(self, value: Entry) -> None:
         """Let the next fetch decide whether a value is deleted (rule 6)."""
-        if self._local.is_own(value) and value.topic not in self._notes.topics:
+        if not self._local.is_own(value):
+            return
+        if value.topic not in self._notes.topics:
             self._local.keep(value, self._local.origin)
+        elif self._local.has_just_sent(value.topic, checksum_of(value.payload)):
+            self._local.doubt_when_confirmed(value.topic)
 
     def _fetch_of(self, packet: Publish, topic: bytes, value: Entry | None) -> Fetch | None:
         """Count a retained message, and return the fetch that it is taken to belong to."""
@@ -307,6 +311,9 @@ class RemoteValues:
         is_no_answer = packet.dup or fetch is not None or is_changed
         is_older = checksum in older or (is_replaced and is_no_answer)
         may_be_older = bool(older) and fetch is self.fetch and (is_changed or UNKNOWN in older)
+        if self.fetch is not None and topic in self.fetch.ours:
+            # a message that was skipped may have been taken for the copy of an own value
+            may_be_older |= is_changed and self._local.has_just_sent(topic, checksum)
         value = self._store.get(topic)
         if not (is_older or may_be_older):
             return False

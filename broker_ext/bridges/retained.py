@@ -69,6 +69,8 @@ class MirroredRetained:
         self._notes = notes
         self._repaired: set[bytes] = set()
         self._contested: set[bytes] = set()
+        self._doubted: set[bytes] = set()
+        """Changed topics whose value the remote broker may have got, and then deleted."""
         self._superseded: dict[bytes, int] = {}
         """Each with the checksum of the remote value."""
         self._rejected: set[bytes] = set()
@@ -111,6 +113,7 @@ class MirroredRetained:
     def _change(self, topic: bytes, replaced: int = UNKNOWN) -> None:
         notes, store = self._notes, self._store
         self._repaired.discard(topic)
+        self._doubted.discard(topic)
         self.on_change(topic, replaced)
         if len(notes.topics) < 2 * store.messages_max and notes.topic_bytes < store.bytes_max:
             notes.put(topic, replaced)
@@ -127,6 +130,7 @@ class MirroredRetained:
         self._notes.remove(topic)
         self._repaired.discard(topic)
         self._contested.discard(topic)
+        self._doubted.discard(topic)
         self._superseded.pop(topic, None)
 
     def compare_with_backup(self, topic: bytes, remote_payload: bytes) -> None:
@@ -153,8 +157,11 @@ class MirroredRetained:
                 self._change(topic)
             self._notes.put_crossed(topic, checksum_of(message.payload))
         elif topic not in self._contested:
+            is_doubted = topic in self._doubted
             self._confirm(topic)
-            self.adopt(topic)  # the same value may have come in while this one was on its way
+            own = self.adopt(topic)  # the same value may have come in while this one was on its way
+            if own is not None and is_doubted:
+                self.keep(own, self.origin)
             if not value:
                 self._notes.put_deleted(topic)
         self.applied(message)
@@ -178,6 +185,10 @@ class MirroredRetained:
         """Apply rule 3."""
         self._change(topic)
         self._contested.add(topic)
+
+    def doubt_when_confirmed(self, topic: bytes) -> None:
+        """Let a fetch decide about the value of a changed topic, once that has crossed."""
+        self._doubted.add(topic)
 
     def given_up(self, message: Entry) -> None:
         """Note that the remote broker does not take a retained message or a deletion."""
