@@ -162,7 +162,12 @@ class Client:
 
     @property
     def is_done(self):
-        return not (self._unsent or self._in_flight)
+        return not self.unfinished
+
+    @property
+    def unfinished(self):
+        """How many of its own messages are not sent, or not acknowledged."""
+        return len(self._unsent) + len(self._in_flight)
 
     # ------------------------------------------------------------------------------------- steps
 

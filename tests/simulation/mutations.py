@@ -56,6 +56,7 @@ from broker_ext.shards.pacing import CatchUpPace
 from broker_ext.shards.polls import Polls
 from broker_ext.shards.receipt_room import ReceiptRoom
 from broker_ext.shards.shard import Shard
+from broker_ext.shards.splitting import directories
 from broker_ext.sinks.sink import Sink
 from broker_ext.sinks.sinks import Sinks
 from storage.api import LostBacklog
@@ -583,6 +584,27 @@ MUTATIONS = {
     ),
     "shards-do-not-ask-for-subscribers": Mutation(
         replaced(Polls, "ask", lambda *_: None), "no-receipt", "receipts", "shards"
+    ),
+    "split-leaves-answers-behind": Mutation(
+        replaced(directories, "finish_polls", lambda _: None), "receipt-twice", "receipts", "shards"
+    ),
+    "deletion-before-the-puback-is-missed": Mutation(
+        replaced(MirroredRetained, "doubt_when_confirmed", lambda *_: None),
+        "retained-differs",
+        "",
+        "bridge",
+    ),
+    "fetched-own-value-replaces-a-newer-one": Mutation(
+        source(RemoteValues, "_is_outdated", "may_be_older |= is_changed", "may_be_older |= False"),
+        "retained-outdated",
+        "",
+        "bridge",
+    ),
+    "owner-refuses-what-the-log-has": Mutation(
+        source(ReplicatedStore, "submit", "if is_logged and", "if False and"),
+        "not-subscribed",
+        "",
+        "cluster",
     ),
     "cut-off-owner-acknowledges": Mutation(
         replaced(Committer, "confirm_ownership", lambda _: False), "lost", "partitions", "cluster"

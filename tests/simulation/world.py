@@ -8,6 +8,7 @@ import itertools
 import logging
 import tempfile
 from collections import Counter
+from math import inf
 from pathlib import Path
 
 from tests.simulation import seams
@@ -180,8 +181,11 @@ class World:
 
     def _serve(self, clients, quiet_s):
         """Keep clients online until no message has come for so long."""
-        end_s = self.loop.time() + PATIENCE_S
+        end_s, fewest = self.loop.time() + PATIENCE_S, inf
         while self.loop.time() < end_s:
+            if (unfinished := sum(client.unfinished for client in clients)) < fewest:
+                # a rate limit lets a burst in slowly
+                end_s, fewest = self.loop.time() + PATIENCE_S, unfinished
             for client in clients:
                 client.behave()
             self.loop.run(0.5)

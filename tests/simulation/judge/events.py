@@ -151,6 +151,7 @@ class _Receipts:
 
     def _may_lack(self, message, takers):
         consumers = {one.group or one.client for one in takers} | {one.client for one in takers}
+        consumers |= {name for one in takers for name in self._fates.members(one.group)}
         if None in self._gaps or consumers & self._gaps:
             return manual.GAP
         for one in takers:

@@ -129,10 +129,11 @@ def _present_after_giving_up(shards, evidence):
         for reset in (link for link in links if link.resume.endswith(RESET)):
             firsts.setdefault(max((at for at in times if at < reset.accepted), default=inf), reset)
         for since, reset in firsts.items():
-            for link in links:
-                if since < link.opened < reset.opened and link.is_present:
-                    text = f"{link} resumes on a shard that has missed messages"
-                    yield Finding("present-with-gap", text, link.accepted, client)
+            between = (one for one in links if since < one.opened < reset.opened)
+            link = next((one for one in between if one.is_accepted), None)  # later ones may be new
+            if link is not None and link.is_present:
+                text = f"{link} resumes on a shard that has missed messages"
+                yield Finding("present-with-gap", text, link.accepted, client)
 
 
 def _losses_of_groups(shards, evidence, fates):
