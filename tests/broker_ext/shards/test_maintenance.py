@@ -11,7 +11,10 @@ import pytest
 
 from broker_ext.cli import maintenance
 from broker_ext.shards.directory import prepare_layout, read_manifest
+from broker_ext.shards.outgoing import OUTGOING, OutgoingRow
+from broker_ext.shards.polls import POLLS, _Poll
 from broker_ext.shards.position import read_position
+from broker_ext.shards.records import PollAnswer
 from broker_ext.shards.rows import POSITION, LogPosition
 from storage.api.errors import StoreUnusable
 from storage.maintenance.files import files_in, kind_in, locked
@@ -227,6 +230,18 @@ async def test_rekey_deletes_the_log_of_shards_that_have_stored_all_of_it(tmp_pa
         prepare_layout(data, 2)
     await command(*rekey)
     prepare_layout(data, 2)
+
+
+async def test_rekey_hands_over_the_answers_that_the_log_has_not_got(tmp_path, data):
+    commands = {place: (b"cmd/%d" % place, b"backend", None) for place in range(2)}
+    put_state(data / "shard-0", POLLS.put(_Poll(b"log", 7, 0b10, commands), POLLS.prefix + b"7"))
+    unsent = OutgoingRow(answers=[PollAnswer(7, {0: 1})], log_id=b"log")
+    put_state(data / "shard-1", OUTGOING.put(unsent, OUTGOING.prefix + b"1"))
+    await command("keygen", keys := tmp_path / "keys")
+    await command("rekey", "--data", data, "--key-file", keys)
+    async with opened(data / "shard-0", keys) as (store, _):
+        poll = await POLLS.read(store, POLLS.prefix + b"7")
+    assert (poll.awaited, poll.commands) == (0, {1: commands[1]})
 
 
 async def test_check_names_and_repairs_the_damaged_shard(data):
