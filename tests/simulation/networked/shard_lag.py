@@ -49,6 +49,10 @@ class _Lag:
             messages = [message] if message else self._evidence.messages.values()
             consumer = None if rule == "receipt-twice" else client
             return any(self._has_subscribed(consumer, one, finding.at) for one in messages)
+        if text.endswith("cannot be its reason") and self._has_subscribed(
+            client, message, finding.at
+        ):
+            return True  # the reasons of that subscription were not looked at
         if rule in _OF_RETAINED and message:
             same = (one for one in self._evidence.messages.values() if one.topic == message.topic)
             return any(self._has_subscribed(client, one, finding.at) for one in same if one.retain)
