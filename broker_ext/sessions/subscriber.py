@@ -314,6 +314,16 @@ class Subscriber:
             self._pace.settled(changes.ended - dropped)
         if changes.rows or changes.qos0 or not self.cursor.live:
             self.send_more()
+        if changes.qos0:  # or the store would count them as dropped when they expire
+            self._save_as_sent()
+
+    def _save_as_sent(self) -> bool:
+        """Tell the store if entries were sent that it has as unsent. Returns whether any were."""
+        record = self.client.record
+        if record is None or record.saved_unsent_after in {None, self.window.unsent_after}:
+            return False
+        record.save_position(lazy=True)
+        return True
 
     def found(self, inflights: list[InFlightMessage]) -> None:
         """Send deliveries whose messages were read."""
@@ -430,9 +440,7 @@ class Subscriber:
             return
         if not (self.cursor.live or self.cursor.catches_up or self._has_passed_qos0):
             self._pass_qos0(record)
-        if record.saved_unsent_after not in {None, self.window.unsent_after}:
-            record.save_position(lazy=True)  # the store waits to hear that these were sent
-        elif router.last_logged(self.subscriptions) > record.saved_at:
+        if not self._save_as_sent() and router.last_logged(self.subscriptions) > record.saved_at:
             record.checkpoint()
 
     def _pass_qos0(self, record: Record) -> None:

@@ -165,6 +165,9 @@ MUTATIONS = {
         "no-receipt",
         "receipts",
     ),
+    "delivered-qos-0-is-counted-as-expired": Mutation(
+        source(Subscriber, "saved", "self._save_as_sent()", "pass"), "wrong-counter", "qos0"
+    ),
     "kill-drops-unsent-qos-0": Mutation(
         source(Subscriber, "take", "announce_qos0(entry.offset)", "announce_qos0(MAX_OFFSET)"),
         "lost",
