@@ -45,14 +45,13 @@ class _Lag:
         rule, text, message, client = finding.rule, finding.text, finding.message, finding.client
         if rule == "wrong-count" and self._read_by(client, finding.at - 3) > finding.at - 3:
             return True  # a list may have been counted a moment ago
-        if rule in _OF_SURPLUS or text.endswith("that is no subscriber"):
+        is_of_late_subscription = text.endswith("cannot be its reason") and self._has_subscribed(
+            client, message, finding.at
+        )
+        if rule in _OF_SURPLUS or text.endswith("that is no subscriber") or is_of_late_subscription:
             messages = [message] if message else self._evidence.messages.values()
             consumer = None if rule == "receipt-twice" else client
             return any(self._has_subscribed(consumer, one, finding.at) for one in messages)
-        if text.endswith("cannot be its reason") and self._has_subscribed(
-            client, message, finding.at
-        ):
-            return True  # the reasons of that subscription were not looked at
         if rule in _OF_RETAINED and message:
             same = (one for one in self._evidence.messages.values() if one.topic == message.topic)
             return any(self._has_subscribed(client, one, finding.at) for one in same if one.retain)
