@@ -107,7 +107,9 @@ class ShardWatch:
             self._ends.append((self.last, now_s))
         for shard in range(self.count):
             needs = self._heard[shard][0].needs if shard in self._heard else 0
-            if shard not in self._pins or needs != self._pins[shard][0] or needs >= self.last:
+            # a shard that starts needs all records (0), until it has stored its position again
+            is_pinned = shard in self._pins and needs in {0, self._pins[shard][0]}
+            if not is_pinned or needs >= self.last:
                 self._pins[shard] = needs, now_s
 
     def pinned_s(self, shard: int) -> float:

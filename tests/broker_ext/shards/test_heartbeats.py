@@ -1,0 +1,19 @@
+"""What a shard concludes from the heartbeats of another one."""
+
+from types import SimpleNamespace
+
+from broker_ext.shards.heartbeats import ShardHeartbeat, ShardWatch
+
+
+async def test_only_a_stored_record_ends_the_time_that_a_shard_pins_the_log():
+    """One that is restarted again and again would never be given up."""
+    watch = ShardWatch(2)
+    now_s = watch._loop.time()
+    watch._loop = SimpleNamespace(time=lambda: now_s)
+    pinned_s = []
+    for needs in (64, 64, 0, 64, 0, 64, 67):
+        now_s += 1
+        watch.note(ShardHeartbeat(1, "stalled", needs, needs, 0, 0.0))
+        watch.note_own(ShardHeartbeat(0, "up", 99, 99, 0, 0.0), 99, hears=True)
+        pinned_s.append(round(watch.pinned_s(1)))
+    assert pinned_s == [0, 1, 2, 3, 4, 5, 0]
