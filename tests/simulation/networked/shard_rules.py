@@ -193,6 +193,9 @@ def _full_log(shards):
             yield Finding("needless-give-up", f"{span.where.address[0]} is given up", span.begin)
     for full in shards.standstills.values() if after_s else ():
         due = full.begin + after_s + 10
+        # a start may store a few records, even on a nearly full disk
+        starts = (one.end for one in shards.spans if one.what in ("is killed", "is stopped"))
+        due = max([due, *(at + after_s + 10 for at in starts if at < due)])
         others = (one for one in shards.spans if one.what != FULL_LOG)
         sick = {one.where for one in others if one.begin < due and one.end + START_S > full.begin}
         if full.end > due and len(sick) < 2 and not sick & {None, full.where}:
