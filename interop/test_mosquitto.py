@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from broker_ext.config.settings import Settings
 from interop.test_examples import client
 from tests.broker_ext.cli.processes import serving
 from tests.broker_ext.cli.test_manual import PAGES, PATIENCE_S, sh, wait_until
@@ -143,7 +144,14 @@ def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(
             send(port, "end/7", [b"%d" % port])
             with client(port, device="audit") as audit:
                 got = list(iter(partial(next_of, audit), b"%d" % port))
-            assert [payload for payload in got if not payload.isdigit()] == up + down
+            got = [payload for payload in got if not payload.isdigit()]
+            if qos == 1 and port == theirs:
+                # This broker may have stopped before it read Mosquitto's last PUBACKs.
+                again = len(got) - len(up + down)
+                assert again <= Settings().max_inflight
+                assert got == up + down + up[len(up) - again :]
+            else:
+                assert got == up + down
 
 
 def subscribe(one: Any, topic_filter: str) -> None:
