@@ -107,6 +107,8 @@ class BridgeReceiver:
             return
         if client.committer.is_nearly_full and not self.is_stalled:
             self.is_stalled = self._publisher.needs_space(packet._replace(topic=topic))
+        if qos:
+            self._parts.remote_values.note_copy(packet, topic)
         if qos and self.is_stalled:
             self._parts.remote_values.message_is_left(packet_id)
             return

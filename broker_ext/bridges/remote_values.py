@@ -4,7 +4,8 @@ Rule 1. Each connection *fetches* the remote values, by a SUBSCRIBE. MQTT does n
         So the first retained message of a topic is taken for one, also on the next connection if
         this one ends first. It is skipped if it is the value that is here or has found no room, or
         if the topic has changed here. But a message from before the SUBSCRIBE may come first, and
-        then its copy is the one to skip.
+        then its copy is the one to skip. The copy of a value stays one if it is repeated after the
+        value has changed.
 Rule 2. Any other message is routed. But a value that a change has replaced while the bridge was
         offline is skipped: a connection has ended before it was acknowledged.
 Rule 3. A message that is skipped for a change may be a new one, so its topic is contested. Once a
@@ -61,6 +62,8 @@ class Fetch:
     left: the packet ids of messages that were left for the next connection, 0 = an unknown one.
         They are repetitions there, also without DUP.
     has_agreed: a value has come that is here, too.
+    copies: for each topic, the packet id and checksum of its first message with QoS 1 or 2, if
+        that had the value that was here, else None.
     """
 
     filters: list[bytes]
@@ -72,6 +75,7 @@ class Fetch:
     has_repetition: bool = False
     left: set[int] = field(default_factory=set)
     has_agreed: bool = False
+    copies: dict[bytes, tuple[int, int] | None] = field(default_factory=dict)
 
 
 class RemoteValues:
@@ -199,6 +203,32 @@ class RemoteValues:
         if (fetch := self.unfinished_fetch) is not None:
             fetch.left.add(packet_id)
 
+    def note_copy(self, packet: Publish, topic: bytes) -> None:
+        """Note whether a message with QoS 1 or 2 is a copy, also if it is left (rule 1)."""
+        fetch = self.unfinished_fetch
+        if fetch is None or not packet.retain:
+            return
+        message = packet.packet_id, checksum_of(packet.payload)
+        if topic not in fetch.copies:
+            value = self._store.get(topic)
+            is_copy = (
+                (fetch is self.fetch or fetch.is_answered)
+                and 0 not in fetch.left
+                and value is not None
+                and value.payload == packet.payload
+                and not self._is_hidden(value)
+            )
+            fetch.copies[topic] = message if is_copy else None
+        elif (copy := fetch.copies[topic]) and copy[0] == packet.packet_id and copy != message:
+            fetch.copies[topic] = None  # it was acknowledged, and its packet id is used again
+
+    def _is_outdated_copy(self, packet: Publish, topic: bytes) -> bool:
+        """Return whether a message repeats the copy of a value that has been replaced since."""
+        fetch = self._cut_fetch
+        if fetch is None or not packet.dup or self._has_come(topic, packet.payload):
+            return False
+        return fetch.copies.get(topic) == (packet.packet_id, checksum_of(packet.payload))
+
     def repeated(self, packet: Publish, topic: bytes) -> None:
         """Note a QoS 2 message with DUP that has been taken before. It is not routed again, but an
         older one with QoS 1 is, which must not stay the topic's value."""
@@ -249,7 +279,7 @@ class RemoteValues:
             return fetch is not None
         if fetch is not None and Todo.DRAIN in self._notes and self._topics.is_mirrored(topic):
             return True  # the fetch behind the backlog brings it again
-        if self._is_outdated(packet, topic, fetch):
+        if self._is_outdated_copy(packet, topic) or self._is_outdated(packet, topic, fetch):
             self._router.metrics.drop(DropReason.SUPERSEDED)
             return True
         has_come_as_message = self.is_retain_cleared and Todo.DELIVER_FETCH not in self._notes
