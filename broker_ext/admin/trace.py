@@ -73,6 +73,8 @@ class _Traced(NamedTuple):
     denied: The online clients whose ACL denies the topic.
     dropped: The consumers for which the message is known to be dropped, and why. b"" stands for
         all who had it queued when it was deleted.
+    is_unreported: Whether the store may have dropped the message for consumers that are not known,
+        because their receipts wait or were given up.
     """
 
     offset: int
@@ -86,6 +88,7 @@ class _Traced(NamedTuple):
     gaps: dict[bytes, LostBacklog]
     denied: frozenset[bytes]
     dropped: dict[bytes, str]
+    is_unreported: bool
 
     def ahead(self, client_id: bytes, position: str) -> _Fate:
         """Return the fate for a consumer that has not reached the message."""
@@ -108,6 +111,9 @@ class _Traced(NamedTuple):
             return _Fate("delivered or given up", f"{position}, but its ACL denies the topic now")
         if self.given_up and (self.given_up in self.counted or not self.is_counted):
             return _Fate("delivered or given up", f"{position}, but the message is {self.given_up}")
+        if self.is_unreported:
+            why = f"{position}, but it may have a drop whose receipt is not published"
+            return _Fate("delivered or given up", why)
         if self.forgotten:
             reasons = ", ".join(self.forgotten)
             return _Fate(
@@ -203,6 +209,7 @@ async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> answer
         _gaps(broker, offset) if message is None else {},
         await _denied(broker, name),
         _dropped(broker, offset),
+        broker.announcer.reports.may_be_unreported(offset),
     )
     counts, rows = await _subscribers(broker, traced, limit)
     return {

@@ -98,6 +98,10 @@ class Reports:
         self._has_events = has_events
         self._due: deque[bytes | DroppedBacklog] = deque()
         """Dropped backlogs, and the keys of reports of deleted messages."""
+        self._offsets: dict[bytes, range] = {}
+        """By the key of each due report: where its messages are."""
+        self._given_up = range(0)
+        """Where the messages are of all reports that were given up."""
         self._tasks = Tasks()
         self._task: asyncio.Task[None] | None = None
         self._idle = asyncio.Event()
@@ -191,6 +195,10 @@ class Reports:
         """Whether dropped backlogs take space in the history."""
         return any(isinstance(due, DroppedBacklog) for due in self._due)
 
+    def may_be_unreported(self, offset: int) -> bool:
+        """Whether an unpublished report may have a message, so that ``fates`` lacks its drops."""
+        return any(offset in offsets for offsets in (self._given_up, *self._offsets.values()))
+
     def has_reader_beside(self, client_id: bytes) -> bool:
         """Whether another subscriber than this one is online for all receipts of reports."""
         audience = self._publisher.router.audience(PREFIX + b"dropped/")
@@ -211,6 +219,8 @@ class Reports:
             else:
                 self._kept.keep(one.key, one.report)
                 self._due.append(one.key)
+                if offsets := [entry.offset for entry, _ in one.report.messages if entry.offset]:
+                    self._offsets[one.key] = range(min(offsets), max(offsets) + 1)
                 self._start()
         if backlogs:
             # after the callers that await these outcomes: they tell the router
@@ -283,7 +293,8 @@ class Reports:
                 if self._must_commit or not self._due:
                     return  # the reports have changed meanwhile
                 if await self._add_to_page(self._due[0]):
-                    self._due.popleft()
+                    if isinstance(due := self._due.popleft(), bytes):
+                        self._offsets.pop(due, None)
                 else:
                     self._must_commit = True
 
@@ -373,3 +384,7 @@ class Reports:
         else:
             self._kept.forget(due)
             await self._committer.apply(DropState(due))
+            if offsets := self._offsets.pop(due, None):
+                known = self._given_up or offsets
+                start, stop = min(known.start, offsets.start), max(known.stop, offsets.stop)
+                self._given_up = range(start, stop)

@@ -603,6 +603,15 @@ MUTATIONS = {
         "",
         "bridge",
     ),
+    "repeated-copy-replaces-newer-values": Mutation(
+        replaced(RemoteValues, "_is_outdated_copy", lambda *_: False),
+        "retained-outdated",
+        "",
+        "bridge",
+    ),
+    "trace-overlooks-waiting-receipts": Mutation(
+        replaced(Reports, "may_be_unreported", lambda *_: False), "false-trace", "receipts"
+    ),
     "owner-refuses-what-the-log-has": Mutation(
         source(ReplicatedStore, "submit", "if is_logged and", "if False and"),
         "not-subscribed",
