@@ -46,6 +46,7 @@ def _subscription_limit(evidence, fates):
         if reason == Reason.QUOTA_EXCEEDED:
             evidence.reached["subscription refused"] += 1
             possible = {had.name for had in evidence.subscriptions_of(one.client, one.asked, at)}
+            possible |= _unstored(evidence, one)
             if len(possible - {one.name}) < limit or one.name in _held(evidence, fates, one):
                 text = f"{one.link} is refused {one.name}, and there is room for it"
                 yield Finding("needless-refusal", text, at, one.client)
@@ -53,6 +54,16 @@ def _subscription_limit(evidence, fates):
         if one.granted < inf and len(_held(evidence, fates, one) | {one.name}) > limit:
             text = f"{one.link} is granted {one.name} beyond max_subscriptions"
             yield Finding("beyond-limit", text, one.granted, one.client)
+
+
+def _unstored(evidence, request):
+    """Return the filters that had room during a SUBSCRIBE, and then could not be stored."""
+    return {
+        one.name
+        for one in evidence.refused
+        if one.client == request.client and one.answer[1] == Reason.UNSPECIFIED_ERROR
+        and one.asked <= request.answer[0] and request.asked <= one.answer[0]
+    }  # fmt: skip
 
 
 def _held(evidence, fates, request):

@@ -275,6 +275,10 @@ def _why_late(bridged, message):
     habits = bridged.hub_options
     if habits.get("dislikes") or (message.retain and "max_retained_messages" in habits):
         return OVERTAKEN
+    if message.arrivals and any(
+        message.sent < at < message.arrivals[-1].at for at in bridged.uplink.refusals
+    ):
+        return OVERTAKEN  # the bridge has searched the queue for a message that is taken
     is_value = message.retain and message.qos == 2 and _is_outbound(message)
     is_lost = is_value and _why_not_once(bridged, message) in (LOST_SESSION, NO_SESSION_PRESENT)
     return SENT_AGAIN if is_lost else None  # it was in flight, and only its value comes

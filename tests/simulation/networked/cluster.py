@@ -40,6 +40,11 @@ class _NoSockets:
     leave = close
 
 
+def _boot(node):
+    """Return the number of the takeover by which a node serves."""
+    return node.plugin.broker.opened.log.boot
+
+
 class ClusterScript(ServersScript):
     """In a step, node 0 is the owner of that moment."""
 
@@ -133,6 +138,9 @@ class Cluster(Servers):
 
     def serves(self, node):
         old = self.owner
+        if self.is_up and _boot(node) < _boot(old):
+            self.begin(node, REPLACED)  # it was succeeded while it started, and finds that out soon
+            return
         if old is not None and not self._is_down:
             self.world.reached["failover from a node that runs"] += 1
             self._note_lost(old)

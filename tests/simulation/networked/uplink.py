@@ -130,6 +130,7 @@ class Uplink:
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
     left_over: the keys of the retained messages that a cut fetch has left with their copy.
     sent_up: the keys of the messages that the gateway has sent, also of those sent back.
+    refusals: when the hub has refused a message.
     last_lost: the sender and the kind of the last packet that it has lost.
     """
 
@@ -142,6 +143,7 @@ class Uplink:
         self.unmarked = []
         self.left_over = set()
         self.sent_up = set()
+        self.refusals = []
         self.last_lost = None
         self._subscribed_s = -inf
         self._cut_s = inf
@@ -186,6 +188,8 @@ class Uplink:
             self.sent_up.add(_key_of(packet))
         if (sender, kind) == ("hub", "PUBLISH") and packet[0] & 1:
             self._follow_value(packet)
+        if sender == "hub" and kind in ("PUBACK", "PUBREC") and _body(packet)[2:3] >= b"\x80":
+            self.refusals.append(self.world.loop.time())
         self._follow_handshake(sender, kind)
         said = f"{sender} sends {_described(packet)}{', which is lost' * is_lost}"
         is_sweep = kind in ("PUBREL", "PUBCOMP") and getattr(facts[-1], "text", "").startswith(
