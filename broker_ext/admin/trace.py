@@ -104,25 +104,26 @@ class _Traced(NamedTuple):
         """Return the fate for a consumer that is past the message."""
         if (reason := self.dropped.get(client_id)) is not None:
             return _dropped_as(reason, position)
-        if (reason := self.dropped.get(b"")) is not None:
-            why = f"{position}, but those who were behind it have dropped it: {reason}"
-            return _Fate("delivered or given up", why)
-        if client_id in self.denied:
-            return _Fate("delivered or given up", f"{position}, but its ACL denies the topic now")
-        if self.given_up and (self.given_up in self.counted or not self.is_counted):
-            return _Fate("delivered or given up", f"{position}, but the message is {self.given_up}")
-        if self.is_unreported:
-            why = f"{position}, but it may have a drop whose receipt is not published"
-            return _Fate("delivered or given up", why)
-        if self.forgotten:
-            reasons = ", ".join(self.forgotten)
-            return _Fate(
-                "delivered or given up", f"{position}, but so old a drop ({reasons}) is forgotten"
-            )
+        if doubt := self._doubt(client_id):
+            return _Fate("delivered or given up", f"{position}, but {doubt}")
         why = f"{position}, and no drop is recorded for it"
         if self.counted:
             why += f" (counted without a client: {', '.join(self.counted)})"
         return _Fate("delivered", why)
+
+    def _doubt(self, client_id: bytes) -> str:
+        """Return why a consumer that is past the message may not have got it, if at all."""
+        if (reason := self.dropped.get(b"")) is not None:
+            return f"those who were behind it have dropped it: {reason}"
+        if client_id in self.denied:
+            return "its ACL denies the topic now"
+        if self.given_up and (self.given_up in self.counted or not self.is_counted):
+            return f"the message is {self.given_up}"
+        if self.is_unreported:
+            return "it may have a drop whose receipt is not published"
+        if self.forgotten:
+            return f"so old a drop ({', '.join(self.forgotten)}) is forgotten"
+        return ""
 
 
 async def trace(

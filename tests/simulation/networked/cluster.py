@@ -40,11 +40,6 @@ class _NoSockets:
     leave = close
 
 
-def _boot(node):
-    """Return the number of the takeover by which a node serves."""
-    return node.plugin.broker.opened.log.boot
-
-
 class ClusterScript(ServersScript):
     """In a step, node 0 is the owner of that moment."""
 
@@ -114,6 +109,7 @@ class Cluster(Servers):
     def __init__(self, world):
         super().__init__(world)
         self.owner = None
+        self._takeover = 0
         self._is_down = False
         for name in "abc"[: world.plan.speeds["nodes"]]:
             own = {"servers": ["nats://nats"], "name": name, "bootstrap": name == "a"}
@@ -137,15 +133,15 @@ class Cluster(Servers):
             self.end(node, REPLACED)
 
     def serves(self, node):
-        old = self.owner
-        if self.is_up and _boot(node) < _boot(old):
+        old, takeover = self.owner, node.plugin.broker.opened.log.boot
+        if self.is_up and takeover < self._takeover:
             self.begin(node, REPLACED)  # it was succeeded while it started, and finds that out soon
             return
         if old is not None and not self._is_down:
             self.world.reached["failover from a node that runs"] += 1
             self._note_lost(old)
         self.world.reached["failover"] += old not in (None, node)
-        self.owner, self._is_down = node, False
+        self.owner, self._takeover, self._is_down = node, takeover, False
         self.facts.add(Up, self.options)
 
     def _note_lost(self, old):
