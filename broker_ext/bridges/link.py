@@ -205,7 +205,8 @@ class BridgeLink:
                 return
             if inflight.entry.flags & RETAINED:
                 on_their_way.add(inflight.entry.topic)
-        retained.repair(subscriber, on_their_way)
+        has_fetched = not self.parts.remote_values.awaits_backlog
+        retained.repair(subscriber, on_their_way, has_fetched=has_fetched)
         self._has_repairs_left = not self._window.has_quota
 
     # ------------------------------------------------------------------------------- packets

@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker_ext.bridges.notes import BridgeNotes, Todo, checksum_of
-from broker_ext.bridges.retained import UNKNOWN, MirroredRetained
+from broker_ext.bridges.retained import REFILL, UNKNOWN, MirroredRetained
 from broker_ext.bridges.topics import TopicMap, covering
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.counters import DropReason
@@ -172,7 +172,7 @@ class RemoteValues:
         changed = self._notes.topics
         ours: dict[bytes, tuple[int, ...]] = {
             topic: (
-                UNKNOWN,
+                REFILL if self._local.is_refill(topic) else UNKNOWN,
                 changed.get(topic, UNKNOWN),
                 checksum_of(self._local.payload_of(topic)),
             )
@@ -337,7 +337,7 @@ class RemoteValues:
         is_replaced = self._replaced is not None and self._replaced.get(topic) == checksum
         if is_replaced and self.fetch is not None:
             self.fetch.has_agreed = True
-        is_changed = topic in self._notes.topics
+        is_changed = topic in self._notes.topics and not self._local.is_refill(topic)
         is_no_answer = packet.dup or fetch is not None or is_changed
         is_older = checksum in older or (is_replaced and is_no_answer)
         may_be_older = bool(older) and fetch is self.fetch and (is_changed or UNKNOWN in older)
@@ -373,7 +373,7 @@ class RemoteValues:
                     gone.append(value)
             elif self._topics.is_mirrored(topic) and topic not in fetch.ours:
                 if not is_intact:
-                    self._local.offer_value(value)
+                    self._local.offer_value(value, REFILL)
                 elif self._may_be_from_backup(value):
                     own_gone.append(value)
         shows_own = self._fetches_own or self.is_retain_cleared or not fetch.has_no_local

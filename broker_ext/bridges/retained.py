@@ -16,6 +16,8 @@ Rule 4. A value is an *own* one, unless it has come from the remote broker and w
 Rule 5. A changed topic of a backup is *superseded* if the remote broker has a value that the backup
         does not know. Its backlog then crosses without RETAIN, and it is not repaired. If that
         value turns up in the backlog, it was in flight, and those behind it are the newer ones.
+Rule 6. A value that is sent again because a fetch has lacked it is a *refill*. It is repaired as a
+        change is, but any remote value is newer. So a later connection fetches before it refills.
 
 ``remote_values`` decides about inbound values.
 """
@@ -42,6 +44,8 @@ _AS_PUBLISHED: Final = Options(retain=True)
 _ORPHAN: Final = b"/orphan"
 UNKNOWN: Final = 0
 """In place of the checksum of a replaced value."""
+REFILL: Final = -2
+"""Likewise, for rule 6."""
 JUST_SENT_MAX: Final = 128
 _Sent: TypeAlias = dict[bytes, tuple[int, ...]]
 """Topic -> the checksums of its last values, JUST_SENT_MAX at most."""
@@ -115,6 +119,8 @@ class MirroredRetained:
         self._repaired.discard(topic)
         self._doubted.discard(topic)
         self.on_change(topic, replaced)
+        if self.is_refill(topic):
+            notes.remove(topic)
         if len(notes.topics) < 2 * store.messages_max and notes.topic_bytes < store.bytes_max:
             notes.put(topic, replaced)
             self._is_full = False
@@ -125,6 +131,10 @@ class MirroredRetained:
                 "if they are queued",
                 self._options.name,
             )
+
+    def is_refill(self, topic: bytes) -> bool:
+        """Return whether a topic is noted only for rule 6."""
+        return self._notes.topics.get(topic) == REFILL
 
     def _confirm(self, topic: bytes) -> None:
         self._notes.remove(topic)
@@ -205,10 +215,13 @@ class MirroredRetained:
         """Whether a topic is changed."""
         return bool(self._notes.topics)
 
-    def repair(self, subscriber: Subscriber, on_their_way: Container[bytes]) -> None:
+    def repair(
+        self, subscriber: Subscriber, on_their_way: Container[bytes], *, has_fetched: bool
+    ) -> None:
         """Send the values of changed topics, as far as the session has send quota (rule 1).
 
         on_their_way: the topics of all retained messages that the session has yet to deliver.
+        has_fetched: this connection has (rule 6).
         """
         ended, superseded = [], []
         for topic in self._notes.topics:
@@ -216,6 +229,8 @@ class MirroredRetained:
                 break
             if topic in on_their_way:
                 continue
+            if not has_fetched and self.is_refill(topic):
+                break
             if topic in self._superseded:
                 superseded.append(topic)
                 continue
@@ -273,10 +288,10 @@ class MirroredRetained:
             if self._store.get(topic) is None:
                 self._change(topic)
 
-    def offer_value(self, value: Entry) -> None:
+    def offer_value(self, value: Entry, replaced: int = UNKNOWN) -> None:
         """Have a value sent, if it is an own one."""
         if self._options.retain and self.is_own(value) and value.topic not in self._rejected:
-            self._change(value.topic)
+            self._change(value.topic, replaced)
 
     async def matching(self, filters: Iterable[bytes]) -> AsyncIterator[Entry]:
         """Iterate over the values of some local filters, with pauses."""
