@@ -73,6 +73,7 @@ class Cursor:
         "_has_read",
         "_lost_through",
         "_pauses",
+        "_qos0_drops",
         "_read_under",
         "_reader",
         "_ref",
@@ -108,6 +109,8 @@ class Cursor:
         self._unoffered_through = 0
         self._read_under = 0
         """``Deletions.through`` when they were read."""
+        self._qos0_drops = 0
+        """``Deletions.qos0_drops`` when they were read."""
         self.live = False
         self._was_live = False
         self._has_read = False
@@ -193,10 +196,12 @@ class Cursor:
                     return
             elif self._at >= self._committer.last:  # no reader is needed
                 self._reached()
-            elif (near := self.reader.near(self._at)) is None:
-                self.reading = spawn(self._read(consumer, self._changes))
             else:
-                self._keep(near, self._committer.deletions.through)
+                self._qos0_drops = self._committer.deletions.qos0_drops
+                if (near := self.reader.near(self._at)) is None:
+                    self.reading = spawn(self._read(consumer, self._changes))
+                else:
+                    self._keep(near, self._committer.deletions.through)
 
     def _keep(self, matched: MatchedRange, read_under: int) -> None:
         """Keep a range until all of it is taken: a consumer may take one entry at a time."""
@@ -244,6 +249,9 @@ class Cursor:
             return False
         if self._read_under < matched[-1].offset <= deletions.through:
             self._unoffered = []  # the next read finds the loss
+            return True
+        if self.catches_up and self._qos0_drops != deletions.qos0_drops:
+            self._unoffered = []  # the next read finds what is left
             return True
         granted, options, newest, stale = (
             reader.granted,

@@ -37,7 +37,6 @@ from storage.api import (
     LogState,
     is_client,
 )
-from storage.commit.committer import Committer
 from storage.system.tasks import spawn
 
 GRACE_S: Final = 0.25
@@ -55,17 +54,6 @@ publisher and its share of a block."""
 def surplus(amount: int, limit: int) -> int:
     """Return how much is to be freed of an amount to leave some room below its limit (0 = none)."""
     return amount - limit + limit // SPARE if 0 < limit < amount else 0
-
-
-async def drop_qos0(
-    committer: Committer, metrics: Metrics, client_id: bytes, messages: int, size: int
-) -> bool:
-    """Drop some queued messages with QoS 0 (see ``DropQos0``). Returns whether there were any."""
-    dropped = await committer.delete(DropQos0(client_id, messages, size))
-    if dropped:
-        committer.deletions.note_some(committer.head)
-    metrics.drop(DropReason.RETENTION, dropped)
-    return dropped > 0
 
 
 def _amount(option: str) -> Callable[[ConsumerBacklog | LogState], int]:
@@ -196,10 +184,18 @@ class HistoryLimit:
         return self._compaction.exceeded(await self._compaction.run(indexes_all=True))
 
     async def _drop_qos0(self) -> bool:
-        state, limits = await self._committer.store.log(), self._compaction
+        """Drop some queued messages with QoS 0. Returns whether there were any."""
+        committer, limits = self._committer, self._compaction
+        state = await committer.store.log()
         messages = surplus(state.messages, limits.messages_max)
         size = surplus(state.bytes, limits.bytes_max)
-        return await drop_qos0(self._committer, self._metrics, b"", messages, size)
+        with committer.deletions.pending():
+            await committer.barrier()  # the store has to know which were sent
+            dropped = await committer.delete(DropQos0(b"", messages, size))
+            if dropped:
+                committer.deletions.note_qos0_drop(committer.head)
+        self._metrics.drop(DropReason.RETENTION, dropped)
+        return dropped > 0 or (await committer.store.log()).messages < state.messages
 
     async def _find_largest(
         self, option: str, count: int, exhausted: set[int]

@@ -14,15 +14,16 @@ from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.history.losses import Losses
-from broker_ext.metrics.counters import Metrics
+from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
-from broker_ext.retention.history_limit import drop_qos0, surplus
+from broker_ext.retention.history_limit import surplus
 from storage.api import (
     GROUP,
     BacklogOwner,
     ConsumerBacklog,
     CountedBacklog,
+    DropQos0,
     LogState,
     Snapshot,
     is_client,
@@ -124,9 +125,15 @@ class SessionLimits:
     async def _drop_qos0(self, client_id: bytes, owed: ConsumerBacklog) -> bool:
         messages = surplus(owed.messages, self._settings.max_held_messages)
         size = surplus(owed.bytes, self._settings.max_held_bytes)
-        if not (messages or size):
+        committer, sessions = self._committer, self._consumers.sessions
+        has_returned = client_id in sessions.owners or sessions.is_connecting(client_id)
+        if has_returned or not (messages or size):  # it would get what is counted as dropped
             return False
-        return await drop_qos0(self._committer, self._metrics, client_id, messages, size)
+        dropped = await committer.delete(DropQos0(client_id, messages, size))
+        if dropped:
+            committer.deletions.note_some(committer.head)
+        self._metrics.drop(DropReason.RETENTION, dropped)
+        return dropped > 0
 
     # ---------------------------------------------------------------------- deleted messages
 

@@ -429,7 +429,7 @@ class DropQos0(Operation[int]):
         ``qos0_after`` rises, and the entries stay that subscribers of other filters need.
     messages: how many entries to delete.
     bytes: how many bytes to free. The call stops when it has reached both.
-    Outcome: how many entries were dropped.
+    Outcome: how many entries were dropped. One that was sent to all its sessions does not count.
     """
 
     client_id: bytes

@@ -20,14 +20,25 @@ class Deletions:
     through: a limit has deleted all messages up to this offset.
     some_through: some messages up to this offset may be deleted that were queued.
     overtaken_through: the value of ``through`` when a limit last went before waiting batches.
+    qos0_drops: how often the limit of the history has dropped queued messages with QoS 0.
     is_pending: a limit may be deleting more, so readers wait.
     """
 
-    __slots__ = ("_waiting", "is_pending", "overtaken_through", "some_through", "through")
+    __slots__ = (
+        "_holders",
+        "_waiting",
+        "is_pending",
+        "overtaken_through",
+        "qos0_drops",
+        "some_through",
+        "through",
+    )
 
     def __init__(self) -> None:
         self.through = self.some_through = self.overtaken_through = 0
+        self.qos0_drops = 0
         self.is_pending = False
+        self._holders = 0
         self._waiting: list[Callable[[], None]] = []
 
     def note(self, state: LogState) -> None:
@@ -40,15 +51,22 @@ class Deletions:
         """Note that some messages up to an offset are deleted, whoever was owed them."""
         self.some_through = max(self.some_through, through)
 
+    def note_qos0_drop(self, through: int) -> None:
+        """Note that queued messages with QoS 0 are counted as dropped, which a reader may hold."""
+        self.qos0_drops += 1
+        self.note_some(through)
+
     @contextmanager
     def pending(self) -> Iterator[None]:
         """Have readers wait. Call ``note`` before the end."""
+        self._holders += 1
         self.is_pending = True
         try:
             yield
         finally:
-            self.is_pending = False
-            waiting, self._waiting = self._waiting, []
+            self._holders -= 1
+            self.is_pending = self._holders > 0
+            waiting, self._waiting = self._waiting, []  # they look again
             for call in waiting:
                 asyncio.get_running_loop().call_soon(call)
 

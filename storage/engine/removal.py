@@ -314,6 +314,27 @@ class Removal:
                 self.lose(block, going, matches)
             self.keep_only(block_range, block, set(range(block.count)).difference(going), matches)
 
+    def sent_qos0(self, offsets: Sequence[int]) -> int:
+        """Return how many of some entries with QoS 0, in ascending order, no session waits for."""
+        unneeded = Unneeded(self._txn, self._announced)
+        needed, done = set[int](), 0
+        for offset in offsets:
+            if not max(done, self._ends.floor) < offset <= self._ends.head:
+                continue
+            block_range = block_range_at(self._txn, self._ends, offset)
+            done, block = block_range.last, block_range.block
+            if block is None:
+                needed.update(one for one in offsets if offset <= one <= done)
+                continue
+            for filter_state, positions in self._history.filter_states.in_block(block).items():
+                wanted = unneeded.others(filter_state, block, positions)
+                needed.update(block.offsets[at] for at in wanted)
+        return len(set(offsets) - needed)
+
+    def _announced(self, consumer_id: int) -> int:
+        progress = self._history.journal.online.get(consumer_id)
+        return 0 if progress is None else progress.qos0_through
+
     def _take_out(self, block_range: BlockRange, messages: int) -> None:
         # also before a rewrite: a database merges thin pages only when a row is deleted
         self._delete_row(block_range)
@@ -371,9 +392,11 @@ def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
     before, removal = history.ends.messages, Removal(txn, history)
     fullest = [filter_id for _, filter_id in islice(index.ranked(txn, Measure.QOS0), DROP_MAX)]
     queued = chain.from_iterable(_queued_qos0(txn, filter_id, 0) for filter_id in fullest)
-    removal.erase(_enough(queued, op), is_loss=False)
+    offsets = _enough(queued, op)
+    sent = removal.sent_qos0(offsets)
+    removal.erase(offsets, is_loss=False)
     removal.close()
-    return before - history.ends.messages
+    return max(before - history.ends.messages - sent, 0)
 
 
 def _drop_qos0_of_session(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:

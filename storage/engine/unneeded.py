@@ -9,7 +9,7 @@ end of its last dropped backlog, so a further one may bring them back (``Removal
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice, takewhile
 from typing import Final
 
@@ -27,10 +27,15 @@ _QUEUE_QOS0: Final = {ConsumerKind.SESSION, ConsumerKind.BRIDGE}
 
 
 class Unneeded:
-    """The unneeded entries during one operation, in which no consumer moves."""
+    """The unneeded entries during one operation, in which no consumer moves.
 
-    def __init__(self, txn: ReadTxn) -> None:
+    announced: returns the offset up to which a consumer id is being sent QoS 0. It may give those
+        entries back, so by default it still needs them.
+    """
+
+    def __init__(self, txn: ReadTxn, announced: Callable[[int], int] = lambda _: 0) -> None:
         self._txn = txn
+        self._announced = announced
         self._behind_dropped: dict[FilterState, range] = {}
         self._qos0_through: dict[FilterState, int] = {}
 
@@ -75,6 +80,7 @@ class Unneeded:
                     break
                 for record in records(self._txn, [U64.pack(consumer_id)]):
                     if ConsumerKind.of(record.client_id) in _QUEUE_QOS0:
-                        through = min(through, max(position, record.qos0_after))
+                        passed = max(position, record.qos0_after, self._announced(consumer_id))
+                        through = min(through, passed)
             self._qos0_through[filter_state] = through
         return self._qos0_through[filter_state]
