@@ -65,6 +65,7 @@ from storage.commit.deletions import Deletions
 from storage.engine.backlogs import BacklogCount, Tally
 from storage.engine.compaction import _Pruning
 from storage.engine.filter_state import FilterLoss, FilterState
+from storage.engine.removal import Removal
 from storage.engine.stale import DeletionReports
 from storage.log.replica import ReplicatedStore
 from tests.exploration.mutations import source, together
@@ -608,6 +609,15 @@ MUTATIONS = {
         "retained-outdated",
         "",
         "bridge",
+    ),
+    "refill-replaces-a-newer-value": Mutation(
+        replaced(MirroredRetained, "is_refill", lambda *_: False), "retained-outdated", "", "bridge"
+    ),
+    "sent-qos0-counts-as-dropped": Mutation(
+        replaced(Removal, "sent_qos0", lambda *_: 0), "wrong-counter", "qos0"
+    ),
+    "dropped-qos0-is-sent-from-memory": Mutation(
+        replaced(Deletions, "note_qos0_drop", Deletions.note_some), "wrong-counter", "qos0"
     ),
     "trace-overlooks-waiting-receipts": Mutation(
         replaced(Reports, "may_be_unreported", lambda *_: False), "false-trace", "receipts"
