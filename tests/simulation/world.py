@@ -23,6 +23,8 @@ from tests.simulation.network import Network
 from tests.simulation.script import COMMANDER, WATCHER
 
 MEMORY = Path("/dev/shm")  # noqa: S108 - only for speed
+FLOW_S = 120.0
+"""How much longer than PATIENCE_S messages may keep coming: small limits make a backlog slow."""
 PATIENCE_S = 60.0
 """What has not happened so long after the last fault will never happen."""
 LIMITS_S = 2.5
@@ -182,7 +184,8 @@ class World:
     def _serve(self, clients, quiet_s):
         """Keep clients online until no message has come for so long."""
         end_s, fewest = self.loop.time() + PATIENCE_S, inf
-        while self.loop.time() < end_s:
+        busy_s = 0.0
+        while self.loop.time() < min(max(end_s, busy_s + PATIENCE_S), end_s + FLOW_S):
             if (unfinished := sum(client.unfinished for client in clients)) < fewest:
                 # a rate limit lets a burst in slowly
                 end_s, fewest = self.loop.time() + PATIENCE_S, unfinished
@@ -190,6 +193,7 @@ class World:
                 client.behave()
             self.loop.run(0.5)
             since_s = self.loop.time() - quiet_s
+            busy_s = max((one.link.busy_s for one in clients if one.is_online), default=busy_s)
             busy = [
                 client.name
                 for client in clients

@@ -91,6 +91,15 @@ def _unconfirmed(evidence, earlier):
     return told or None
 
 
+def may_repeat_reset(evidence, link):
+    """Whether the last CONNACK before a link had its reason, and may not have been read."""
+    earlier = [
+        one for one in evidence.links[link.client] if one.is_accepted and one.opened < link.opened
+    ]
+    may_repeat = _unconfirmed(evidence, earlier) and earlier[-1].resume == link.resume
+    return evidence.grants(manual.RESET_REPEATED if may_repeat else None)
+
+
 def _is_new_and_stored(fates, told, link):
     """Whether there is no reset to repeat, and the broker has confirmed a change of the session."""
     if {cause.reason for cause in fates.causes(link.client, 0, link.accepted)} - {"ended"}:

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from broker_ext.wire import Connack, Reason
 from tests.simulation.facts import Copied
-from tests.simulation.judge import events, manual, wills
+from tests.simulation.judge import events, manual, sessions, wills
 from tests.simulation.judge.backlogs import SINK
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.fates import Fates
@@ -145,7 +145,9 @@ def _losses_of_groups(shards, evidence, fates):
             causes = fates.causes(member.client, member.asked, link.accepted)
             was_member = not fates.causes(member.client, member.asked, member.granted)
             is_lost = was_member and {cause.reason for cause in causes} == {RESET}
-            if is_lost and not _may_be_listed(shards, member.group):
+            if not is_lost or _may_be_listed(shards, member.group):
+                continue
+            if not sessions.may_repeat_reset(evidence, link):
                 text = f"{member.group} has lost {member.client}, and no loss is listed"
                 yield Finding("unlisted-loss", text, link.accepted, member.group)
 
