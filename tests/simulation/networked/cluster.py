@@ -156,6 +156,8 @@ class Cluster(Servers):
 
     def excuse(self, finding, evidence):
         """Until it knows of its successor, an owner passes its own clients' messages on."""
+        if finding.rule == "lost":
+            return FORMER_OWNER if self._has_ended_unaware(finding, evidence) else None
         if finding.rule != "not-subscribed":
             return None
         message = finding.message
@@ -167,6 +169,16 @@ class Cluster(Servers):
             if one.what == REPLACED
         )
         return FORMER_OWNER if has_asked and are_left_behind else None
+
+    def _has_ended_unaware(self, finding, evidence):
+        """Whether a clean session of a former owner lacks what only the new one has accepted."""
+        return any(
+            link.opened < one.begin < finding.message.accepted
+            for link in evidence.links.get(finding.client, ())
+            if not link.last_expiry_s and any(one.at == finding.at for one in link.arrivals)
+            for one in self.spans
+            if one.what == REPLACED
+        )
 
     def heal(self):
         super().heal()
