@@ -60,12 +60,20 @@ class _Lag:
             return any(message.routed < one.opened < self._read_by(client, message.routed)
                        for one in links)  # fmt: skip
         if rule in ("no-receipt", "false-receipt"):
-            return any(
+            return self._is_in_late_gap(finding) or any(
                 text.endswith((f"receipt for {one}", f"but {one} had subscribed", "for a group"))
                 for one in self._have_left(message)
             )
         is_lowered = rule == "lost" and self._was_lowered(client, message)
         return is_lowered or (rule == "expired" and self._has_other_rules(client, message))
+
+    def _is_in_late_gap(self, finding):
+        """Whether a `gap` stands for the only receipt, of a consumer that has subscribed late."""
+        return finding.text.endswith("has no receipt") and any(
+            self._has_subscribed(one.fields["client_id"], finding.message, one.at)
+            for one in self._evidence.events
+            if one.fields["event"] == "gap" and one.fields["client_id"]
+        )
 
     def has_retained_first(self, finding):
         """Whether the retained messages of any SUBSCRIBE may have come before a message."""
