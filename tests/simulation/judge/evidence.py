@@ -483,7 +483,11 @@ class Evidence:
             link = message.link
             recovery_s = max(self.time.values("will_recovery_delay", default=10))
             message.sent = min(link.alive, self.time.last)
-            message.routed = self.time.by(link.gone, link.will_delay_s + recovery_s + 2)
+            wait_s = link.will_delay_s + recovery_s + 2
+            message.routed = self.time.by(link.gone, wait_s)
+            for restored in self.time.restores:  # a backup has the wills of its time
+                if link.opened < restored.made and restored.made - QUIET_S < message.routed:
+                    message.routed = max(message.routed, self.time.by(restored.at, wait_s))
             if self.time.is_slow and message.arrivals:
                 message.routed = message.arrivals[0].at
             message.is_refused = link.is_refused and not self._may_have_left_will(link)
