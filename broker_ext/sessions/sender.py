@@ -487,7 +487,7 @@ class Sender:
         client = self._client
         if 0 < client.parts.settings.max_delivery_attempts <= inflight.attempts:
             log.warning(
-                "session %r: %s %d was not acknowledged in %d attempts: a dead letter",
+                "session %r: %s %d was not acknowledged in %d attempts: it is given up",
                 client.id,
                 "retained copy" if inflight.state & RETAINED_COPY else "entry",
                 max(inflight.offset, 0),
