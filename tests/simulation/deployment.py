@@ -22,6 +22,7 @@ from tests.simulation.facts import (
     Admitted,
     Answering,
     Asked,
+    ClockSet,
     Denied,
     Down,
     Noted,
@@ -422,7 +423,7 @@ class Single(Deployment):
     def set_clock(self, by_s):
         """Not between a reboot and the start: the broker could not tell that from an outage."""
         if not self._is_booting:
-            self._facts.add(Noted, f"the wall clock is set by {by_s} s")
+            self._facts.add(ClockSet, by_s)
             self._clock_sets += 1
             self.node.machine.wrong_by_s += by_s
 

@@ -161,6 +161,13 @@ class TokenExpired(NamedTuple):
     link: int
 
 
+class ClockSet(NamedTuple):
+    """The wall clock of the broker is set."""
+
+    at: float
+    by_s: float
+
+
 class Admitted(NamedTuple):
     """The password file has all users again."""
 

@@ -76,6 +76,7 @@ def _sentence(fact, links):
         kinds.Posted: lambda: f"the webhook has {fact.outcome} {fact.key.decode()}",
         kinds.Answering: lambda: f"the webhook's answer is now: {fact.outcome}",
         kinds.TokenExpired: lambda: f"the token of {links[fact.link]} has expired",
+        kinds.ClockSet: lambda: f"the wall clock is set by {fact.by_s} s",
         kinds.Admitted: lambda: "the password file has all users again",
         kinds.Commanded: lambda: f"the commander stores {fact.key} for {fact.device}",
         kinds.Outcome: lambda: f"the commander says: {fact.key} is {fact.state} {fact.reason}",

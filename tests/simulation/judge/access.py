@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import takewhile
 from math import inf
 
-from tests.simulation.facts import Admitted, Got, Stopping, TokenExpired, Trouble
+from tests.simulation.facts import Admitted, ClockSet, Got, Stopping, TokenExpired, Trouble
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.timeline import BURST_S
 
@@ -14,7 +14,12 @@ def findings(evidence, _fates):
     for expired in evidence.of(TokenExpired):
         link = evidence.link(expired.link)
         evidence.reached["token expired"] += link.accepted < expired.at < link.left
-        yield from _ends(evidence, link, expired.at, "its token has expired")
+        due = evidence.time.by(expired.at)
+        is_valid_again = any(
+            one.by_s < 0 and expired.at < one.at < due for one in evidence.of(ClockSet)
+        )
+        if not is_valid_again:
+            yield from _ends(evidence, link, expired.at, "its token has expired")
     for answer in evidence.answers:
         if answer.name == "user_delete" and answer.status == 200:
             yield from _locked_out(evidence, answer)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from math import inf
 
+from tests.simulation.judge import manual
 from tests.simulation.judge.evidence import Finding
+from tests.simulation.judge.timeline import matches
 
 TRIMMED_S = 3.0
 """A broker without trouble deletes the dead letters beyond a limit in this time."""
@@ -40,6 +42,7 @@ def _missing(evidence, answer, letters):
         for one in evidence.events
         if one.fields.get("reason") == "never_acknowledged" and one.fields.get("offset")
         if one.at < answer.since and not one.fields["client_id"].startswith("$share/")
+        if not evidence.grants(_may_be_from_memory(evidence, one.fields))
     }
     if not given_up or min(time.lowest("max_dead_bytes"), time.lowest("keep_dead")) < inf:
         return
@@ -48,3 +51,15 @@ def _missing(evidence, answer, letters):
     if missing and len(letters) < time.lowest("max_dead_letters"):
         text = f"the message at {min(missing)} was given up, and is no dead letter"
         yield Finding("no-dead-letter", text, answer.at)
+
+
+def _may_be_from_memory(evidence, receipt):
+    """Return the sentence for a message that its client may have got of a group without a queue."""
+    groups = {
+        one.group
+        for one in evidence.subscriptions
+        if one.group and one.client == receipt["client_id"]
+        if matches(one.group.split("/", 2)[2], receipt["topic"])
+    }
+    has_clean = any(one.group in groups and not one.link.expiry_s for one in evidence.subscriptions)
+    return manual.ONLY_COUNTED if has_clean else None

@@ -38,6 +38,7 @@ TOO_LARGE = cite("too_large", "events", "exceeds the subscriber's Maximum Packet
 NEVER_ACKNOWLEDGED = cite(
     "never_acknowledged", "sessions", "the broker gives up after five connections"
 )
+ONLY_COUNTED = cite("given up in memory", "sessions", "a group of clean sessions only counts")
 QUEUE_FULL = cite("queue_full", "events", "found the queue of a clean session full")
 UNCHECKED = cite("restored", "resume", "Later messages and subscriptions are missing")
 
