@@ -375,7 +375,9 @@ class Broker:
             why = Cause("expired", 0, "expired", self.clock.now_ms())
             gone = await self.committer.delete(Expire(why.at_ms, EXPIRE_MAX, why))
             for expired in gone:
-                if not expired.was_notice:
+                if expired.was_notice:
+                    self.losses.missing_sessions.notice_expired(expired.client_id, why.at_ms)
+                else:
                     self.metrics.expired += 1
                     self.events.add("expired", expired.client_id)
                 self.registry.clean_up(expired)

@@ -12,7 +12,6 @@ lost. So the new record begins with the notice of a reset (``history.resume``). 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from hashlib import sha256
 from typing import Final
 
 from storage.api import (
@@ -24,6 +23,12 @@ from storage.api import (
     StateKind,
     is_client,
 )
+from storage.api.expired_notices import (
+    DIGEST_BYTES,
+    EXPIRED_NOTICES,
+    client_digest,
+    expired_notice_key,
+)
 from storage.api.generations import is_later_generation
 from storage.commit.committer import Committer
 
@@ -31,14 +36,6 @@ EXPIRED_NOTICES_MAX: Final = 10_000
 LASTS_MS: Final = 365 * 86_400_000
 MISSING: Final = StateKind[tuple[str, int]](b"\x00missing-sessions", tuple[str, int])
 """The generation in which it has last begun, and the time at which it ends."""
-EXPIRED_NOTICES: Final = StateKind[bool](b"\x00expired-notice\x00", bool)
-"""One state for each expired notice. The key has all the data, so a start needs no reads: the
-prefix, the time in milliseconds (8 bytes), and the digest of the client id."""
-_DIGEST_BYTES: Final = 16
-
-
-def _digest(client_id: bytes) -> bytes:
-    return sha256(client_id).digest()[:_DIGEST_BYTES]
 
 
 class MissingSessions:
@@ -56,7 +53,8 @@ class MissingSessions:
 
         states: the keys of all stored states.
         """
-        self._expired = {key[-_DIGEST_BYTES:]: key for key in EXPIRED_NOTICES.among(states)}
+        for key in EXPIRED_NOTICES.among(states):
+            self._remember(key)
         generation, self._until_ms = await MISSING.read(self._committer.store) or ("", 0)
         if generation != self._generation and is_later_generation(self._generation):
             self.begin()
@@ -66,19 +64,20 @@ class MissingSessions:
         self._until_ms = self._committer.clock.now_ms() + LASTS_MS
         self._committer.submit(MISSING.put((self._generation, self._until_ms)))
 
-    def notice_expired(self, client_id: bytes) -> None:
-        """Remember a client whose notice has expired unread."""
-        digest = _digest(client_id)
+    def notice_expired(self, client_id: bytes, at_ms: int) -> None:
+        """Remember a client whose unread notice the store has deleted with ``Expire(at_ms)``."""
+        self._remember(expired_notice_key(client_id, at_ms))
+
+    def _remember(self, key: bytes) -> None:
+        digest = key[-DIGEST_BYTES:]
         self._forget(digest)
-        key = EXPIRED_NOTICES.prefix + self._committer.clock.now_ms().to_bytes(8) + digest
         self._expired[digest] = key
-        self._committer.submit(EXPIRED_NOTICES.put(value=True, key=key))
         if len(self._expired) > EXPIRED_NOTICES_MAX:
             self._forget(next(iter(self._expired)))
 
     def returned(self, client_id: bytes) -> None:
         """Forget a client whose CONNECT was accepted."""
-        self._forget(_digest(client_id))
+        self._forget(client_digest(client_id))
 
     def _forget(self, digest: bytes) -> None:
         if key := self._expired.pop(digest, None):
@@ -86,7 +85,7 @@ class MissingSessions:
 
     def notice_for(self, client_id: bytes) -> Notice:
         """Return the notice for a client that asks to resume, if the client has no record."""
-        if _digest(client_id) in self._expired:
+        if client_digest(client_id) in self._expired:
             return SESSION_EXPIRED
         if self._committer.clock.now_ms() < self._until_ms and is_client(client_id):
             return SESSION_MAY_BE_MISSING

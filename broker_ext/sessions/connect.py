@@ -135,8 +135,6 @@ class Registry:
 
     def clean_up(self, gone: Expired) -> None:
         """Clean up after the stored session of a client that is offline was deleted."""
-        if gone.was_notice:
-            self.losses.missing_sessions.notice_expired(gone.client_id)
         self.losses.deleted(gone.lost)
         self.wills.session_ended(gone.client_id)
         self.router.deleted(gone.consumer_id, gone.filters)
@@ -415,8 +413,8 @@ class Registry:
         assert session.record is not None
         if outcome.dropped_id and not packet.clean_start:
             self.losses.events.add("expired", packet.client_id)  # the store has set the notice
-        else:
-            session.record.notify(if_missing)
+        elif not packet.clean_start:  # ask again: the notice may have expired meanwhile
+            session.record.notify(missing.notice_for(packet.client_id))
         notice = session.record.notice
         # a record that knows why the earlier session is gone stays, even if the CONNECT fails
         return _PendingSession(

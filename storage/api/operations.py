@@ -292,7 +292,8 @@ class SaveTimeline(Operation[None]):
 class Expire(Operation[tuple["Expired", ...]]):
     """Delete up to ``limit`` consumers that have expired at ``now_ms``.
 
-    A notice takes the place of each session (``notice_s``).
+    A notice takes the place of each session (``notice_s``), and a state takes the place of each
+    notice (``storage.api.expired_notices``).
 
     why: see Discard.
 

@@ -45,7 +45,8 @@ from storage.api import (
     notice_s,
 )
 from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
-from storage.engine import index, losses, reports
+from storage.api.expired_notices import EXPIRED_NOTICES, expired_notice_key
+from storage.engine import index, losses, reports, states
 from storage.engine.activity import bring_online, go_back, note_dropped, take_offline, wake
 from storage.engine.backlogs import BATCH_EFFORT, OPERATION_EFFORT, Tally, Turn, backlog_owner_of
 from storage.engine.history import WriterState
@@ -500,7 +501,10 @@ def expire(txn: WriteTxn, history: WriterState, op: Expire) -> tuple[Expired, ..
             filters, lost = deleted
             was_notice = record.notice.is_reset and not record.subscriptions
             gone.append(Expired(record.client_id, filters, record.id, was_notice, lost))
-            if not was_notice:
+            if was_notice:
+                state_key = expired_notice_key(record.client_id, op.now_ms)
+                states.put(txn, EXPIRED_NOTICES.put(value=True, key=state_key))
+            else:
                 _leave_notice(txn, history, record, _notice(op.why, lost), op.now_ms)
     return tuple(gone)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from broker_ext.admin.sessions import session, sessions
@@ -172,6 +174,25 @@ async def test_a_report_that_outlives_its_record_is_repeated(broker, crashes):
         client = await broker.connect(b"c", version=5)
         assert (client.connack.session_present, report(client.connack)) == (False, b"410 expired")
         await client.cut()
+
+
+async def test_a_kill_right_after_the_expiry_of_a_notice_does_not_end_the_report(broker):
+    broker.clock.advance(ms=366 * 86_400_000)
+    await broker.core._expire()
+    broker.core.committer.close()
+    await broker.crash_and_restart()
+    assert [await is_present(broker) for _ in range(2)] == [False, False]
+
+
+async def test_a_connect_during_the_expiry_of_its_notice_does_not_end_the_report(broker):
+    broker.clock.advance(ms=366 * 86_400_000)
+    gate = broker.store.hang_submit()
+    expiring = asyncio.create_task(broker.core._expire())
+    first = asyncio.create_task(is_present(broker))
+    await broker.turns(lambda: broker.core.registry.acquiring)
+    gate.release()
+    await expiring
+    assert [await first, await is_present(broker)] == [False, False]
 
 
 async def test_a_lost_connack_and_a_long_sleep_do_not_end_the_report(broker):

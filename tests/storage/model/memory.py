@@ -89,6 +89,7 @@ from storage.api.errors import (
     StoreRefusal,
     StoreUnavailable,
 )
+from storage.api.expired_notices import EXPIRED_NOTICES, expired_notice_key
 from storage.api.outbox import (
     AuditRecord,
     Backlog,
@@ -583,7 +584,10 @@ class MemoryStore:
                     self._lose(snapshot, op.why),
                 )
             )
-            if notice_s(consumer) and not was_notice:
+            if was_notice:
+                key = expired_notice_key(consumer.client_id, op.now_ms)
+                self._apply(EXPIRED_NOTICES.put(value=True, key=key))
+            elif notice_s(consumer):
                 self._leave_empty(consumer, op.now_ms, op.why, gone[-1].lost)
         return tuple(gone)
 
