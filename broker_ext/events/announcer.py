@@ -70,8 +70,9 @@ class Announcer:
         filters = [name.encode() for name in self._settings.receipts]
         if self._settings.shards is not None:  # the copies of groups
             filters += [PRIVATE + b"+/" + name for name in filters]
-        else:  # shards publish a gap of their own
-            await self.reports.tell_of_restore(left)
+        if self._settings.events or filters:
+            # shards publish a gap of their own
+            await self.reports.note_restore(left, publishes_gap=self._settings.shards is None)
         await self.reports.start(left, filters)
 
     async def close(self) -> None:

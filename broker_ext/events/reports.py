@@ -40,6 +40,7 @@ from storage.api import (
     Unsubscribe,
 )
 from storage.api.errors import Fenced, RecordDamaged, StoreError
+from storage.api.generations import is_later_generation
 from storage.api.reports import (
     DROPPED_INCARNATION,
     DROPPED_PREFIX,
@@ -70,8 +71,8 @@ NAMED_MAX: Final = 16
 """Backlogs that are given up with a ``gap`` each. More have one ``gap`` for all subscribers."""
 
 _INCARNATION: Final = b"events, receipts"[:INCARNATION_BYTES]
-_RESTORED_THROUGH: Final = StateKind[int](b"\x00restored-through", int)
-"""The head of the history when the current generation began."""
+RESTORED_THROUGH: Final = StateKind[int](b"\x00restored-through", int)
+"""The last offset that an earlier generation of the store may have sent."""
 
 _Due: TypeAlias = bytes | int
 """The key of a report of deleted messages, or the consumer id of a dropped backlog."""
@@ -156,19 +157,32 @@ class Reports:
         except RecordDamaged as error:
             log.error("deletions are not published: %s; see amqtt-durable check", error)  # noqa: TRY400
 
-    async def tell_of_restore(self, states: Sequence[bytes]) -> None:
-        """Publish a ``gap`` once for each new generation: the last commits of the old one may be
-        gone. Also note which messages the old generation may have sent. Raises StoreError."""
+    async def note_restore(self, states: Sequence[bytes], *, publishes_gap: bool) -> None:
+        """Note, once for each new generation, which messages the old generation may have sent.
+
+        A shard must have caught up, because it may also have sent what it reads from the shared
+        log again.
+
+        publishes_gap: also publish a ``gap``, because the last commits may be gone.
+        Raises StoreError.
+        """
         committer = self._committer
-        if _RESTORED_THROUGH.among(states):
-            self._receipts.restored_through = await _RESTORED_THROUGH.read(committer.store) or 0
+        if RESTORED_THROUGH.among(states):
+            self._receipts.restored_through = await RESTORED_THROUGH.read(committer.store) or 0
         with suppress(RecordDamaged):  # ``start`` logs it
             stored, state = await committer.store.snapshot(REPORTING), await committer.store.log()
-            if stored is not None and stored.consumer.generation != state.generation:
-                self._publisher.gap(b"", "generation-changed")
-                self._receipts.restored_through = state.head
-                committer.submit(_RESTORED_THROUGH.put(state.head))
+            if stored is None:  # events and receipts were off, perhaps only until after a backup
+                if is_later_generation(state.generation):
+                    self._mark_restored()
+            elif stored.consumer.generation != state.generation:
+                if publishes_gap:
+                    self._publisher.gap(b"", "generation-changed")
+                self._mark_restored()
                 committer.submit(Bind(stored.consumer.id, _INCARNATION, state.head))
+
+    def _mark_restored(self) -> None:
+        self._receipts.restored_through = self._committer.last
+        self._committer.submit(RESTORED_THROUGH.put(self._committer.last))
 
     async def _configure(self, filters: Sequence[bytes]) -> None:
         committer, is_wanted = self._committer, self._has_events or bool(filters)

@@ -19,13 +19,15 @@ from dataclasses import replace
 from functools import partial
 
 from broker_ext.events.presence import JOURNAL
-from broker_ext.history.missing_sessions import EXPIRED_NOTICES, MISSING
+from broker_ext.events.reports import RESTORED_THROUGH
+from broker_ext.history.missing_sessions import MISSING
 from broker_ext.routing.private import private_filter
 from broker_ext.sessions.on_behalf import SESSION_DB_IMPORTED
 from broker_ext.shards.rows import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
 from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client
+from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.generations import is_later_generation
 from storage.api.outbox import SESSIONS
 from storage.api.reports import (
@@ -228,7 +230,7 @@ class Portion:
     def _takes_state(self, key: bytes) -> bool:
         if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED, MISSING)):
             return False
-        if SESSION_DB_IMPORTED.has(key) or EXPIRED_NOTICES.has(key):
+        if any(kind.has(key) for kind in (SESSION_DB_IMPORTED, EXPIRED_NOTICES, RESTORED_THROUGH)):
             return True
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None
         if isinstance(report, SessionDeleted):

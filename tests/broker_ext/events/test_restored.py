@@ -8,8 +8,9 @@ from tests.storage.harness import BACKENDS
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_message_from_a_backup_may_have_been_sent(tmp_path, restarts):
-    async with running(BACKENDS["sqlite"](tmp_path), **OPTIONS) as broker:
+@pytest.mark.parametrize("at_backup", [OPTIONS, {}])
+async def test_a_message_from_a_backup_may_have_been_sent(tmp_path, restarts, at_backup):
+    async with running(BACKENDS["sqlite"](tmp_path), **at_backup) as broker:
         await listen(broker)
         await broker.sleeper(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", b"old")
@@ -19,7 +20,7 @@ async def test_a_message_from_a_backup_may_have_been_sent(tmp_path, restarts):
         assert await (await broker.connect(b"dev")).payloads(1) == [b"old"]
         await broker.stop()
         broker.backend.restore()
-        await broker.start()
+        await broker.start(**OPTIONS)
         await send(broker, b"cmd/dev", b"new")
         if restarts:
             await broker.crash_and_restart()

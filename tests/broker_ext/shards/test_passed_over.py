@@ -101,3 +101,32 @@ async def test_a_shard_that_returns_without_its_store_records_the_loss_itself(sh
         await shards[0].member._stream.mark_given_up(1, is_given_up=True)
     await shards[1].start()
     await assert_recorded(shards, backend, reason)
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_restored_shard_may_have_sent_what_its_backup_and_the_log_have(
+    shards, monkeypatch, restarts
+):
+    monkeypatch.setattr(SharedStream, "trim", AsyncMock())
+    backend = await shards.subscriber(0, b"$events/dropped/#")
+    name = await shards.sleeper(1, b"t")
+    publisher = await shards.connect(0)
+    await publisher.deliver(b"t", b"in the backup")
+    await shards.settle()
+    await shards[1].stop()
+    shards[1].backend.back_up()
+    await shards[1].start()
+    await publisher.deliver(b"t", b"in the log")
+    assert await (await shards.connect(name)).payloads(2) == [b"in the backup", b"in the log"]
+    await shards[1].stop()
+    shards[1].backend.restore()
+    await shards[1].start()
+    await publisher.deliver(b"t", b"never sent")
+    await shards.settle()
+    if restarts:
+        await shards[1].crash()
+        await shards[1].start()
+    assert await shards[1].core.forget(name)
+    receipts = map(json.loads, await backend.payloads(3))
+    assert [one["in_flight"] for one in receipts] == [True, True, False]

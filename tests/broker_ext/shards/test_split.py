@@ -6,7 +6,8 @@ from itertools import count
 
 import pytest
 
-from broker_ext.history.missing_sessions import EXPIRED_NOTICES, MISSING
+from broker_ext.events.reports import RESTORED_THROUGH
+from broker_ext.history.missing_sessions import MISSING
 from broker_ext.routing.private import private_filter, private_prefix
 from broker_ext.shards.directory import read_manifest
 from broker_ext.shards.outgoing import OUTGOING
@@ -15,6 +16,7 @@ from broker_ext.wire import Properties, Property, Publish
 from broker_ext.wire.home import home_of
 from storage.api import GROUP, Position, Prune
 from storage.api.errors import StoreUnusable
+from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.outbox import SESSIONS, Trim
 from storage.disk.space import HISTORY_BYTES_MIN, DiskSpace
 from storage.engine import stale
@@ -332,14 +334,15 @@ async def test_a_shard_that_has_got_no_queue_of_the_outbox_trims_its_dead_letter
         assert await broker.core.committer.apply(Trim(0, 0, 0, 0, limit=1)) == ((), False)
 
 
-async def test_every_shard_gets_the_expired_notices(old, new):
+async def test_every_shard_gets_the_expired_notices_and_the_restored_offset(old, new):
     await write_fleet(old)
     key = EXPIRED_NOTICES.prefix + bytes(24)
     put_state(old, EXPIRED_NOTICES.put(value=True, key=key))
+    put_state(old, RESTORED_THROUGH.put(7))
     await split(old, 2, new)
     for index in range(2):
         async with opened(new / f"shard-{index}") as (_, found):
-            assert key in found.states
+            assert {key, RESTORED_THROUGH.prefix} <= set(found.states)
 
 
 # ------------------------------------------------------------------------------ shards as source
