@@ -25,6 +25,17 @@ class Cause(NamedTuple):
     sentence: manual.Sentence
 
 
+def _endings_by_restore(links, restored):
+    """A restore may end a session, also by an expiry that a later connection had put off."""
+    back = min((one.accepted for one in links if one.opened > restored.at), default=inf)
+    yield restored.at, back, Cause("restored", manual.UNCHECKED)
+    for link in links:
+        if link.expiry_s and link.opened < restored.made < link.replaced:
+            since = min(link.alive if link.is_accepted else link.opened, restored.made)
+            if (due := max(since - SLACK_S + link.expiry_s, restored.at)) < back:
+                yield due, back, Cause("expired", manual.SESSION_EXPIRED)
+
+
 class Fates:
     def __init__(self, evidence):
         self.evidence = evidence
@@ -56,8 +67,7 @@ class Fates:
                 end = answer.at if answer.status == 200 else time.by(answer.at)
                 yield answer.since, end, Cause("deleted", manual.SESSION_RESET)
         for restored in time.restores:
-            back = min((one.accepted for one in links if one.opened > restored.at), default=inf)
-            yield restored.at, back, Cause("restored", manual.UNCHECKED)
+            yield from _endings_by_restore(links, restored)
         for one in self.evidence.of(Abandoned):
             if client in one.clients:
                 yield one.since, one.at, Cause(one.reason, manual.SESSION_RESET)
