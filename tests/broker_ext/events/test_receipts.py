@@ -11,6 +11,7 @@ from broker_ext.admin.trace import trace
 from broker_ext.config.filters import FilterRule
 from broker_ext.connections.ends import LOST
 from broker_ext.events import pages
+from broker_ext.retention.compaction import Admission
 from broker_ext.wire import Properties, Property, Puback, Publish, Pubrec, Pubrel, Unsubscribe
 from storage.api import NO_LOCAL, EndStale, Erase, Prune
 from storage.api.errors import StoreUnavailable
@@ -378,6 +379,19 @@ async def test_the_receipt_of_a_superseded_command_does_not_wait_for_retain_for(
     assert await (await broker.connect(b"dev")).payloads(1) == [b"5"]
     await compact(broker, 3600)
     assert await heard(broker, "dropped") == []
+
+
+@with_options(filters=(FilterRule(b"cmd/state", keep_latest=True),), retain_for_s=3600)
+async def test_paused_publishers_do_not_wait_for_receipts_that_free_no_space(broker):
+    await broker.sleeper(b"dev", b"cmd/state")
+    await send(broker, b"cmd/state", b"1", b"2")
+    compaction = broker.core.retention.compaction
+    compaction.admit(Admission.PAUSED)
+    await compaction.run(indexes_all=True)
+    assert await receipts(broker) == []
+    compaction.admit(Admission.TO_THE_LIMIT)
+    await compact(broker, 6)
+    assert await receipts(broker) == [("dev", b"1", "superseded")]
 
 
 @with_options(retain_for_s=3600)
