@@ -3,7 +3,8 @@
 Rule 1. While the store is crowded, only small messages enter the open batch at once. Other messages
         wait in the inbox for their turn. So a batch exceeds its limit by about one packet.
 Rule 2. A client that has added to a crowded store is not read until its next turn. Clients that
-        store nothing are still served while a disk hangs (P11).
+        store nothing are still served while a disk hangs (P11). When the store stalls, paused
+        clients are read once more, because their QoS 0 messages are then no longer stored.
 Rule 3. Large incomplete packets and inboxes count for a common budget (``connections.uploads``).
 Rule 4. While the store is crowded or that budget is used up, sockets are read in short pieces.
 """
@@ -73,7 +74,14 @@ class Backpressure:
 
     def must_queue(self, packets: list[Packet]) -> bool:
         """Return whether packets have to go into the inbox, to wait for the store."""
-        return self._needs_turn(storable_bytes(packets))
+        return self._needs_turn(storable_bytes(packets, self._stores_qos0))
+
+    def _stores_qos0(self, packet: Publish) -> bool:
+        if packet.qos:
+            return False
+        router = self._session.publisher.router
+        # an empty topic stands for a Topic Alias that is not resolved yet
+        return not packet.topic or router.stores_qos0(packet.topic, self._session.client_id)
 
     def _needs_turn(self, size: int) -> bool:
         return size > SMALL_BYTES and self._committer.must_wait(owes_acks=self._owes_acks)
@@ -85,11 +93,20 @@ class Backpressure:
         """
         if inbox.turn is not None or not self._needs_turn(inbox.bytes):
             return
-        if packet.retain or self._session.publisher.needs_space(packet):
-            inbox.turn = asyncio.Event()
-            size = self._expected_bytes(inbox.bytes)
-            self._committer.when_has_capacity(inbox.turn.set, size=size, owes_acks=self._owes_acks)
-            await inbox.turn.wait()
+        committer = self._committer
+        must_be_stored = packet.retain or self._session.publisher.needs_space(packet)
+        if not (must_be_stored or self._stores_qos0(packet)):
+            return
+        inbox.turn = asyncio.Event()
+        committer.when_has_capacity(
+            inbox.turn.set,
+            size=self._expected_bytes(inbox.bytes),
+            owes_acks=self._owes_acks,
+            or_stalls=not must_be_stored,
+        )
+        await inbox.turn.wait()
+        if not (must_be_stored or committer.takes_qos0):
+            inbox.turn = None  # a stall is no turn for the messages behind this message
 
     def pause_for_store(self, added_bytes: int) -> None:
         """Stop reading if the client has just added bytes to a store that has no room for more."""
@@ -100,7 +117,9 @@ class Backpressure:
         if self._committer.must_wait(priority, owes_acks=owes_acks):
             self._pause(Pause.STORE)
             resume, size = partial(channel.resume, Pause.STORE), self._expected_bytes(added_bytes)
-            self._committer.when_has_capacity(resume, priority, size, owes_acks=owes_acks)
+            self._committer.when_has_capacity(
+                resume, priority, size, owes_acks=owes_acks, or_stalls=True
+            )
 
     def _expected_bytes(self, size: int) -> int:
         """Estimate what the client writes in its turn. An incomplete packet shows that it has more

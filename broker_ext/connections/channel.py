@@ -235,13 +235,15 @@ class Channel:
         self.paused += (reason,)
 
     def pause_for_store(self, *, owes_acks: bool) -> None:
-        """Stop reading until the store has capacity.
+        """Stop reading until the store has capacity, or begins to stall.
 
         owes_acks: the client has deliveries in flight.
         """
         if Pause.STORE not in self.paused:
             self.pause(Pause.STORE)
-            self._committer.when_has_capacity(lambda: self.resume(Pause.STORE), owes_acks=owes_acks)
+            self._committer.when_has_capacity(
+                lambda: self.resume(Pause.STORE), owes_acks=owes_acks, or_stalls=True
+            )
 
     def resume(self, reason: Pause) -> None:
         """Withdraw a reason to pause, and read again if it was the last one."""

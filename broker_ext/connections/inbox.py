@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from broker_ext.wire import (
@@ -94,9 +95,10 @@ class Inbox:
         return type(packet) is Pubrel and bool(self._qos2.get(packet.packet_id))
 
 
-def storable_bytes(packets: list[Packet]) -> int:
-    """Return about how much memory the messages with QoS 1, QoS 2 or RETAIN take."""
-    return sum(_size(one) for one in packets if type(one) is Publish and (one.qos or one.retain))
+def storable_bytes(packets: list[Packet], stores_qos0: Callable[[Publish], bool]) -> int:
+    """Return about how much memory the messages take that may have to be stored."""
+    messages = (one for one in packets if type(one) is Publish)
+    return sum(_size(one) for one in messages if one.qos or one.retain or stores_qos0(one))
 
 
 def _size(packet: Packet) -> int:

@@ -58,6 +58,11 @@ class Route:
     filters_added: int = 0
 
 
+def _is_for_offline(topic: bytes, audience: Audience) -> bool:
+    """Return whether an offline session wants a QoS 0 message. Statistics are not queued."""
+    return audience.offline > 0 and topic[:1] != b"$"
+
+
 class Router:
     """Routes every message of the broker. One object for each broker."""
 
@@ -419,21 +424,28 @@ class Router:
         deadline_ms = max(self.committer.clock.now_ms() - age_ms + route.expire_after_ms, 1)
         return min(expires_ms or deadline_ms, deadline_ms)
 
+    def stores_qos0(self, topic: bytes, origin: bytes) -> bool:
+        """Return whether a client's message with QoS 0 would be logged now."""
+        audience = self.audience(topic, origin) if self.committer.takes_qos0 else None
+        return audience is not None and self._needs_qos0(topic, audience)
+
+    def _needs_qos0(self, topic: bytes, audience: Audience) -> bool:
+        """Return whether a session wants the QoS 0 messages of a topic to be logged."""
+        return self.queues_qos0 and (
+            _is_for_offline(topic, audience) or any(r.catches_up for r, _, _ in audience.durable)
+        )
+
     def _publish_qos0(self, route: Route, audience: Audience, message: Entry) -> None:
         """Deliver a message with QoS 0 whose topic a durable consumer has subscribed to.
 
-        The message is logged for sessions that are offline or still read their backlog. It is not
-        logged while the store is busy with messages that were promised (P11). If it is logged,
-        every persistent session takes it with its cursor, also the sessions that are online.
+        The message is logged for sessions that are offline or still read their backlog, unless the
+        store has trouble (P11). If it is logged, every persistent session takes it with its cursor,
+        also the sessions that are online.
         """
-        # statistics are of the moment
-        is_for_offline = audience.offline > 0 and message.topic[:1] != b"$"
-        logged = self.queues_qos0 and (
-            is_for_offline or any(r.catches_up for r, _, _ in audience.durable)
-        )
-        if logged and not self.committer.has_spare_capacity:
+        logged = self._needs_qos0(message.topic, audience)
+        if logged and not self.committer.takes_qos0:
             logged = False
-            if is_for_offline:
+            if _is_for_offline(message.topic, audience):
                 self.metrics.drop(DropReason.SLOW_CLIENT)
         kept = message
         if logged:

@@ -204,7 +204,7 @@ class Sink:
                     "set qos0: true" if can_take else "use a bridge of the option bridges",
                 )
             return
-        has_capacity = self.cursor.live and self.committer.has_spare_capacity
+        has_capacity = self.cursor.live and self.committer.takes_qos0
         if not (has_capacity and self.take(entry, qos, options)):
             self.router.metrics.drop(DropReason.SLOW_CLIENT)
 

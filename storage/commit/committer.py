@@ -53,6 +53,7 @@ from storage.commit.deletions import Deletions
 from storage.commit.fair_queue import FairQueue
 from storage.commit.fetches import Fetches
 from storage.commit.recent import Recent
+from storage.commit.stall import StallWatch
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
 
@@ -78,6 +79,9 @@ RESERVE_USE_BYTES_MAX: Final = 1 << 20
 knew, and those of the broker itself, such as wills."""
 WILLS_ROOM_BYTES: Final = 1 << 20
 """The room for wills beyond the room for small messages (``keep_room``)."""
+QOS0_EXCESS_BYTES_MAX: Final = 32 << 20
+"""So far above ``bytes_max``, QoS 0 is no longer stored. This limits the publishers that cannot be
+paused, such as plugins."""
 WAKE_PART: Final = 4
 """One turn of the loop wakes publishers for this part of the free capacity. Their data takes a few
 turns to arrive."""
@@ -255,6 +259,7 @@ class Committer:
         self._waiting: dict[tuple[Priority, bool], FairQueue[Callable[[], None]]] = {}
         """The publishers that wait for capacity, by priority and ``owes_acks``."""
         self._is_waking = False
+        self._stall = StallWatch()
         self._room_until: dict[Priority, int] = {}
         """Up to which ``appended_bytes`` a priority need not wait for retention."""
         self._watchers: list[asyncio.Future[None]] = []
@@ -675,13 +680,13 @@ class Committer:
         return not (waiting > self.bytes_max or is_ahead)
 
     @property
-    def has_spare_capacity(self) -> bool:
-        """Whether there is capacity for messages that nobody was promised (P11)."""
+    def takes_qos0(self) -> bool:
+        """Whether QoS 0 messages are stored now. If not, their publishers need not wait (P11)."""
         return (
             self.failing_since is None
-            and not self.is_nearly_full
-            and 2 * self.waiting_bytes < self.bytes_max
-            and not self._is_ahead
+            and not (self.is_nearly_full or self._stall.is_stalled)
+            and self._pace.pause_at > 0  # else the history exceeds a limit
+            and self.waiting_bytes < self.bytes_max + QOS0_EXCESS_BYTES_MAX
         )
 
     @property
@@ -702,12 +707,16 @@ class Committer:
         size: int = 0,
         *,
         owes_acks: bool = False,
+        or_stalls: bool = False,
     ) -> None:
         """Run ``call`` once, when there is capacity again and it is the caller's turn.
 
         size: about how many bytes the caller will write then.
         owes_acks: the client has deliveries in flight.
+        or_stalls: also run ``call`` if the store stalls before then (``storage.commit.stall``).
         """
+        if or_stalls:
+            self._stall.add(call)
         key = priority, owes_acks
         if key not in self._waiting:
             self._waiting[key] = FairQueue()
@@ -733,6 +742,8 @@ class Committer:
             if not queue:
                 del self._waiting[priority, owes_acks]
         self._is_waking = bool(due)
+        if due:
+            self._stall.note_turns(due)
         for call in due:
             call()
         if due:
@@ -800,6 +811,7 @@ class Committer:
         """Take no more writes. Operations that wait in the open batch fail; the store finishes the
         batch that it has."""
         self._closed = True
+        self._stall.stop()
         self.open_batch.fail_impatient(StoreUnavailable("the store is closed"))
         self.open_batch = _Open()
         self._is_due = False

@@ -31,7 +31,6 @@ async def publish(publisher: Client, *payloads: bytes, topic: bytes = b"t") -> N
 
 
 async def publish_large(publisher: Client) -> None:
-    """No faster than the store writes: QoS 0 is not queued while it is behind."""
     for start in range(0, len(LARGE), 50):
         await publish(publisher, *LARGE[start : start + 50])
         await publisher.broker.core.committer.drain()
@@ -289,14 +288,63 @@ async def test_while_the_store_cannot_write_it_flows_and_is_not_kept() -> None:
         assert told(await device.publishes(2)) == at_most_once(b"kept", b"kept, too")
 
 
-async def test_a_commit_that_hangs_leaves_room_for_what_is_promised() -> None:
+@pytest.mark.promise("P12")
+@pytest.mark.parametrize(("size", "count"), [(50, 200), (60_000, 2)])
+async def test_a_busy_store_slows_its_publishers_down_and_drops_nothing(size, count):
     async with running(commit_bytes_max=100_000) as broker:
-        await broker.sleeper(b"dev", b"t")
-        publisher = await broker.connect(b"pub", clean=True)
+        names = numbered(20)
+        await broker.sleeper(b"dev", b"#")
+        publishers = [await broker.connect(name, clean=True) for name in names]
+        peers = [broker.session(name).peer for name in names]
         gate = broker.store.hang_submit()
-        await publish(publisher, *(bytes(5000) for _ in range(40)))
-        assert 25_000 < broker.core.committer.waiting_bytes < 75_000
+        payloads = [number + bytes(size) for number in numbered(count)]
+        for publisher in publishers:
+            for payload in payloads:
+                publisher.publish(publisher.client_id, payload, 0)
+        await broker.turns(lambda: all(p.channel.paused or p.published == count for p in peers))
+        assert broker.core.committer.waiting_bytes < 250_000
         gate.release()
+        await broker.turns(lambda: all(peer.published == count for peer in peers))
+        assert broker.core.metrics.dropped_qos0 == 0
+        got = await (await broker.connect(b"dev")).publishes(len(names) * count)
+        for name in names:
+            assert [one.payload for one in got if one.topic == name] == payloads
+
+
+@pytest.mark.promise("P11")
+@pytest.mark.parametrize("size", [50, 5000])
+async def test_while_a_commit_hangs_it_flows_and_is_not_kept(size, monkeypatch):
+    monkeypatch.setattr("storage.commit.stall.STALL_S", 0.05)
+    async with running(commit_bytes_max=100_000) as broker:
+        committer = broker.core.committer
+        await broker.sleeper(b"dev", b"t", b"up")
+        here = await broker.subscriber(b"here", b"t")
+        publisher = await broker.connect(b"pub", clean=True)
+        camera = await broker.connect(b"camera", clean=True)
+        gate = broker.store.hang_submit()
+        camera.publish(b"up", bytes(100_000))
+        await broker.turns(lambda: committer.is_crowded)
+        for number in numbered(20):
+            publisher.publish(b"t", number + bytes(size), 0)
+            assert told(await here.publishes(1)) == at_most_once(number + bytes(size))
+        assert committer.waiting_bytes < 101_000
+        assert broker.core.metrics.dropped_qos0 >= 19
+        gate.release()
+        await committer.drain()
+        last = committer.last
+        await publish(publisher, b"kept")
+        assert committer.last == last + 1
+
+
+@pytest.mark.promise("P12")
+async def test_a_plugin_that_cannot_be_paused_does_not_fill_the_memory(broker):
+    await broker.sleeper(b"dev", b"t")
+    broker.store.hang_submit()
+    payload = bytes(1 << 20)
+    for _ in range(60):
+        await broker.core.router.publish_and_wait(b"t", payload, 0)
+    assert (broker.core.committer.last, broker.core.metrics.dropped_qos0) == (48, 12)
+    await broker.crash_and_restart()
 
 
 @pytest.mark.promise("P18")

@@ -47,6 +47,9 @@ JOINS_BACKLOG = cite(
     "QoS 0 in a backlog", "sessions", "later messages join it and count towards its limits"
 )
 QOS0_YIELDS = cite("QoS 0 yields", "retention", "QoS 0 messages are dropped first.")
+QOS0_NOT_QUEUED = cite(
+    "QoS 0 not queued", "details", "delivers QoS 0 messages only to online subscribers"
+)
 QOS0_ABOUT_TO_BE_SENT = cite(
     "QoS 0 about to be sent", "sessions", "loses only the QoS 0 messages that were about to be sent"
 )

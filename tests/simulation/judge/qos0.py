@@ -56,6 +56,8 @@ def _stored(evidence, message):
             stored = min(stored, later.accepted)
     is_sure = link.accepted < message.sent and message.has_id and message.topic[0] != "$"
     is_calm = not time.has_trouble(message.sent - GRACE_S, stored)
+    if stored < inf and time.has_fault(message.sent - GRACE_S, stored):
+        evidence.grants(manual.QOS0_NOT_QUEUED)
     is_denied = any(time.denials(message.publisher, message.topic, message.sent, stored))
     return stored if is_sure and is_calm and not is_denied else inf
 
