@@ -311,6 +311,30 @@ async def test_a_busy_store_slows_its_publishers_down_and_drops_nothing(size, co
             assert [one.payload for one in got if one.topic == name] == payloads
 
 
+@pytest.mark.parametrize("size", [50, 2000, 50_000])
+async def test_a_publisher_may_leave_and_return_while_the_store_is_busy(size):
+    async with running(commit_bytes_max=100_000) as broker:
+        await broker.sleeper(b"dev", b"t")
+        await broker.sleeper(b"archive", b"up")
+        sensor = await broker.connect(b"sensor", clean=True)
+        camera = await broker.connect(b"camera", clean=True)
+        gate = broker.store.hang_submit()
+        camera.publish(b"up", bytes(100_000))
+        await broker.turns(lambda: broker.core.committer.is_crowded)
+        payloads = [number + bytes(size) for number in numbered(3)]
+        for payload in payloads:
+            sensor.publish(b"t", payload, 0)
+            await asyncio.sleep(0.01)
+        leaving = asyncio.create_task(sensor.disconnect())
+        returning = asyncio.create_task(broker.connect(b"sensor", clean=True))
+        await asyncio.sleep(0.05)
+        gate.release()
+        await publish(await returning, b"last")
+        leaving.cancel()
+        device = await broker.connect(b"dev")
+        assert told(await device.publishes(4)) == at_most_once(*payloads, b"last")
+
+
 @pytest.mark.promise("P11")
 @pytest.mark.parametrize("size", [50, 5000])
 async def test_while_a_commit_hangs_it_flows_and_is_not_kept(size, monkeypatch):
