@@ -60,6 +60,7 @@ RUN_BY = {
 test has a Docker engine: the commands for Compose run outside a container. `tests/test_readme.py`
 reads the YAML blocks.
 """
+MANUAL_TESTS = sorted({test for _, named in RUN_BY.values() for test in named})
 
 
 def test_each_block_of_the_manual_has_a_test():
@@ -91,5 +92,4 @@ def test_the_manual_runs_from_a_wheel(tmp_path):
         shutil.copy(ROOT / file, copy)
     where = [python, "-c", "import broker_ext; print(broker_ext.__file__)"]
     assert subprocess.check_output(where, cwd=copy, text=True).startswith(str(packages))
-    tests = sorted({test for _, named in RUN_BY.values() for test in named})
-    subprocess.run([python, "-m", "pytest", "-n0", *tests], cwd=copy, check=True)
+    subprocess.run([python, "-m", "pytest", "-n0", *MANUAL_TESTS], cwd=copy, check=True)
