@@ -12,6 +12,9 @@ Rule 5. The keep alive does not run while a message waits. A client whose pings 
         PINGRESP all the same, or it would hang up.
 Rule 6. A retransmission of a message that still waits is not charged, and not routed. Otherwise a
         client that retransmits every second, as ESP-IDF does, would never catch up.
+Rule 7. Behind a full inbox, retransmissions are read only after the PUBACK, and have to be routed
+        as new messages [MQTT-4.3.2-2]. For the same reason as in rule 6, a limited number of exact
+        copies of a message that had to wait are not charged.
 """
 
 from __future__ import annotations
@@ -31,6 +34,12 @@ WAIT_MIN_S: Final = 0.02
 """At a high rate the messages pass in batches, and not each with a timer of its own."""
 WAIT_MAX_S: Final = 60.0
 """A long wait is made of several, each of which renews the client's problem."""
+FREE_COPIES_PER_S: Final = 8
+FREE_COPIES_MAX: Final = 16
+"""Retransmissions of one message that are routed without a charge: for each second that the message
+waits at the front of the inbox, and in total."""
+DELAYED_MAX: Final = 128
+"""How many delayed messages a connection remembers."""
 
 _REQUESTS: Final = frozenset({Subscribe, Unsubscribe, LongRequest})
 """The packets behind one of these may go into the inbox, where they are charged one by one."""
@@ -47,6 +56,7 @@ class Throttle:
         "_client_id",
         "_clock",
         "_connection",
+        "_free_copies",
         "_lifts_s",
         "_ping_s",
         "_pinged_s",
@@ -65,6 +75,8 @@ class Throttle:
         self._lifts_s = inf
         self._woken: asyncio.Event | None = None
         """Ends the present wait. None = no message waits."""
+        self._free_copies: dict[int, int] = {}
+        """Fingerprint of a delayed message -> its remaining free copies. The oldest is first."""
 
     @property
     def is_waiting(self) -> bool:
@@ -79,6 +91,8 @@ class Throttle:
             return True
         if len(sizes) < len(packets) and not _REQUESTS.isdisjoint(map(type, packets)):
             return False
+        if self._free_copies and any(type(one) is Publish and one.dup for one in packets):
+            return False
         if self._budget.debt_s(self._client_id, now_s, len(sizes) - 1, sum(sizes) - sizes[-1]):
             return False
         self._budget.charge(self._client_id, now_s, len(sizes), sum(sizes))
@@ -86,6 +100,11 @@ class Throttle:
 
     async def admit(self, packet: Publish) -> None:
         """Wait until a message may be handled, and charge it."""
+        if packet.dup and self._free_copies.get(fingerprint := _fingerprint(packet)):
+            self._free_copies[fingerprint] -= 1
+            return
+        if packet.qos == 1:
+            self._expect_copies(packet)
         while (now_s := self._clock.monotonic()) < self._lifts_s:
             debt_s = self._budget.debt_s(self._client_id, now_s)
             if not debt_s:
@@ -93,6 +112,14 @@ class Throttle:
                 return
             await self._wait(min(max(debt_s, WAIT_MIN_S), self._lifts_s - now_s), now_s)
         self._budget.advance(self._client_id, now_s)
+
+    def _expect_copies(self, packet: Publish) -> None:
+        free_copies = self._free_copies
+        wait_s = self._budget.debt_s(self._client_id, self._clock.monotonic())
+        if count := int(min(wait_s * FREE_COPIES_PER_S, FREE_COPIES_MAX)):
+            free_copies[_fingerprint(packet)] = count
+        if len(free_copies) > DELAYED_MAX:
+            del free_copies[next(iter(free_copies))]
 
     async def _wait(self, seconds: float, now_s: float) -> None:
         connection = self._connection
@@ -125,5 +152,13 @@ class Throttle:
 
 
 def _size(packet: Publish) -> int:
-    properties = b"" if packet.properties is None else packet.properties.forwarded()
-    return len(packet.topic) + len(packet.payload) + len(properties)
+    return len(packet.topic) + len(packet.payload) + len(_properties(packet))
+
+
+def _fingerprint(packet: Publish) -> int:
+    """Identify a message without keeping its payload. A collision only spares a charge."""
+    return hash((packet.packet_id, packet.qos, packet.topic, packet.payload, _properties(packet)))
+
+
+def _properties(packet: Publish) -> bytes:
+    return b"" if packet.properties is None else packet.properties.forwarded()

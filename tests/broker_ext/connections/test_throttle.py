@@ -303,3 +303,58 @@ async def test_dup_does_not_exempt_another_message_from_the_limit():
         await held_at(broker, BURST)
         broker.clock.advance(ms=1000)
         await held_at(broker, BURST + RATE)
+
+
+PICTURE = bytes(299_999)
+"""Fills the inbox, and with its topic takes three seconds of the limit below."""
+
+
+@asynccontextmanager
+async def after_a_delayed_picture(wait_s=1):
+    """The picture with packet id 2 has waited so long and is acknowledged. The client is in debt."""
+    async with limited({"bytes_per_second": 100_000}) as broker:
+        meter = await broker.connect(b"meter", version=5)
+        meter.publish(b"m", bytes((2 + wait_s) * 100_000 - 1), 1)
+        meter.publish(b"m", PICTURE, 1)
+        await held_at(broker, 1)
+        broker.clock.advance(ms=wait_s * 1000)
+        assert [(await meter.next(Puback)).packet_id for _ in range(2)] == [1, 2]
+        yield broker, meter
+
+
+@pytest.mark.parametrize("copies_at_ms", [0, 3000])
+async def test_late_retransmissions_are_routed_and_do_not_delay_the_next_message(copies_at_ms):
+    async with after_a_delayed_picture() as (broker, meter):
+        broker.clock.advance(ms=copies_at_ms)
+        for _ in range(3):
+            meter.send(Publish(8 | 2, b"m", 2, PICTURE, None))
+            await meter.next(Puback)
+        broker.clock.advance(ms=3000 - copies_at_ms)
+        await meter.deliver(b"m", b"next")
+        assert broker.core.metrics.published == 2 + 3 + 1
+
+
+@pytest.mark.parametrize(("wait_s", "free"), [(1, 8), (5, 16)])
+async def test_free_retransmissions_are_limited(wait_s, free):
+    async with after_a_delayed_picture(wait_s) as (broker, meter):
+        for _ in range(free):
+            meter.send(Publish(8 | 2, b"m", 2, PICTURE, None))
+            await meter.next(Puback)
+        meter.send(Publish(8 | 2, b"m", 2, PICTURE, None))
+        await held_at(broker, 2 + free)
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [
+        {"flags": 2},
+        {"packet_id": 1},
+        {"topic": b"other"},
+        {"payload": PICTURE[1:] + b"x"},
+        {"properties": Properties(((Property.CORRELATION_DATA, b"x"),))},
+    ],
+)
+async def test_only_an_exact_copy_of_a_delayed_message_is_free(difference):
+    async with after_a_delayed_picture() as (broker, meter):
+        meter.send(Publish(8 | 2, b"m", 2, PICTURE, None)._replace(**difference))
+        await held_at(broker, 2)
