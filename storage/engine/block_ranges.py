@@ -36,6 +36,7 @@ a fleet returns right after a start, each device needs one entry of most of thes
 class BlockRange(NamedTuple):
     """The offsets that one row of the history covers.
 
+    raw: the row. For compaction it may be only the head (storage.engine.block_heads).
     block: None means that the row is damaged, or missing if ``raw`` is empty.
     """
 

@@ -22,7 +22,7 @@ from zlib import crc32
 
 from storage.api import Prune, Pruned
 from storage.engine import index, losses, marks, tasks
-from storage.engine.block_ranges import BlockRange, block_range_at, block_ranges_after
+from storage.engine.block_ranges import BlockRange
 from storage.engine.filter_state import FilterState
 from storage.engine.history import WriterState
 from storage.engine.index import FilterIndex
@@ -158,7 +158,7 @@ class _Pruning:
         op, removal = self._op, self.removal
         if not (op.through or op.older_than_ms or op.bytes_max or op.messages_max):
             return False
-        for block_range in block_ranges_after(self._txn, self._ends, 0):
+        for block_range in self._history.heads.ranges_after(self._txn, self._ends, 0):
             block = block_range.block
             count, limit = self._forced(block_range)
             if not count or block_range.last > self._upto:
@@ -388,7 +388,7 @@ class _Pruning:
         ends = self._ends
         if not ends.floor < offset <= ends.cleaned:
             return offset
-        block_range = block_range_at(self._txn, ends, offset)
+        block_range = self._history.heads.range_at(self._txn, ends, offset)
         block = block_range.block
         if not self._is_old(block_range) or block_range.last > self._upto:
             ends.cleaned = block_range.first - 1
@@ -409,7 +409,7 @@ class _Pruning:
         """Move one frontier."""
         ends = self._ends
         frontier = ends.cleaned if cleans else ends.indexed
-        for block_range in block_ranges_after(self._txn, ends, frontier):
+        for block_range in self._history.heads.ranges_after(self._txn, ends, frontier):
             if block_range.last > self._upto or (cleans and not self._is_old(block_range)):
                 break
             if self._is_spent:

@@ -10,7 +10,8 @@ from storage.api import Entry, Subscription
 from storage.api.errors import RecordDamaged
 from storage.api.reports import AWAITED, UNRESOLVED, Reported
 from storage.engine import states
-from storage.engine.block_ranges import UnindexedBlocks
+from storage.engine.block_heads import BlockHeads
+from storage.engine.block_ranges import BlockRange, UnindexedBlocks
 from storage.engine.filter_state import FilterState, FilterStates
 from storage.engine.journal import Journal
 from storage.engine.pins import Pins
@@ -49,6 +50,7 @@ class WriterState:
         self.journal = Journal()
         self.pins = Pins()
         self.unindexed = UnindexedBlocks()
+        self.heads = BlockHeads()
         self.lends = True
         self.lent: LentPayloads = {}
         """Sessions that resume in one transaction share the read of a retained payload."""
@@ -83,6 +85,7 @@ class WriterState:
         self.journal = Journal().follow(txn, self.ends)
         self.pins = Pins(txn)
         self.unindexed = UnindexedBlocks()
+        self.heads = BlockHeads()
         self.lends = any(txn.scan(Space.LENT))
         self.unresolved = {
             key: frozenset(report.consumer_ids) for key, report in states.of_kind(txn, UNRESOLVED)
@@ -165,3 +168,12 @@ class WriterState:
         txn.put(Space.HISTORY, U64.pack(first), raw)
         self.ends.blocks += 1
         self.ends.bytes += len(raw)
+        self.heads.remember(first, raw)
+
+    def delete_block(self, txn: WriteTxn, block_range: BlockRange) -> None:
+        """Delete a row of the history, which may be damaged or missing."""
+        first, _, raw, block = block_range
+        self.heads.forget(first)
+        if txn.delete(Space.HISTORY, U64.pack(first)):
+            self.ends.blocks -= 1
+            self.ends.bytes -= len(raw) if block is None else block.raw_bytes

@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 
 from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, DropQos0, Erase, Loss
 from storage.engine import index, marks
-from storage.engine.block_ranges import BlockRange, block_range_at
+from storage.engine.block_ranges import BlockRange
 from storage.engine.filter_state import BUCKET, FilterState, OwnEntries, in_flight_offline
 from storage.engine.history import WriterState
 from storage.engine.index import FilterIndex, Measure
@@ -244,11 +244,13 @@ class Removal:
             unmark(self._txn, block, staying)
         if block_range.first <= self._visited_through:
             self._forget(block, staying, matches)
+        # this may read the bodies, so it comes before the deletion of the row
+        rewritten = block.keeping(sorted(staying)) if staying else b""
         self._take_out(block_range, block.count - len(staying))
         if not staying:
             self._leave_gap(block_range, block.stored_ms)
             return
-        self._history.put_block(self._txn, block_range.first, block.keeping(sorted(staying)))
+        self._history.put_block(self._txn, block_range.first, rewritten)
         if block_range.first <= self._ends.floor + 1:
             self._ends.floor = block.offsets[min(staying)] - 1
 
@@ -300,7 +302,7 @@ class Removal:
         for offset in offsets:
             if not max(done, ends.floor) < offset <= ends.head:
                 continue
-            block_range = block_range_at(self._txn, ends, offset)
+            block_range = self._history.heads.range_at(self._txn, ends, offset)
             done, block = block_range.last, block_range.block
             if block is None or unwanted.isdisjoint(block.offsets):
                 continue
@@ -322,7 +324,7 @@ class Removal:
         for offset in offsets:
             if not max(done, self._ends.floor) < offset <= self._ends.head:
                 continue
-            block_range = block_range_at(self._txn, self._ends, offset)
+            block_range = self._history.heads.range_at(self._txn, self._ends, offset)
             done, block = block_range.last, block_range.block
             if block is None:
                 needed.update(one for one in offsets if offset <= one <= done)
@@ -338,15 +340,10 @@ class Removal:
 
     def _take_out(self, block_range: BlockRange, messages: int) -> None:
         # also before a rewrite: a database merges thin pages only when a row is deleted
-        self._delete_row(block_range)
+        self._history.delete_block(self._txn, block_range)
         self._ends.messages = max(self._ends.messages - messages, 0)
         self._ends.watermark = max(self._ends.watermark, block_range.last)
         self.blocks += 1
-
-    def _delete_row(self, block_range: BlockRange) -> None:
-        if self._txn.delete(Space.HISTORY, U64.pack(block_range.first)):
-            self._ends.blocks -= 1
-            self._ends.bytes -= len(block_range.raw)
 
     def _leave_gap(self, block_range: BlockRange, stored_ms: int) -> None:
         """Raise the floor, or cover a deleted block and its empty neighbours with one row."""
@@ -365,16 +362,16 @@ class Removal:
         """Pass the entries that the new oldest block has lost at its beginning."""
         ends = self._ends
         if self._floor_before < ends.floor < ends.watermark:
-            block = block_range_at(self._txn, ends, ends.floor + 1).block
+            block = self._history.heads.range_at(self._txn, ends, ends.floor + 1).block
             if block is not None and block.count:
                 ends.floor = block.offsets[0] - 1
 
     def _take_gap(self, offset: int) -> Block | None:
         """Delete the block with an offset and return it, if it is empty."""
-        block_range = block_range_at(self._txn, self._ends, offset)
+        block_range = self._history.heads.range_at(self._txn, self._ends, offset)
         if block_range.block is None or block_range.block.count:
             return None
-        self._delete_row(block_range)
+        self._history.delete_block(self._txn, block_range)
         return block_range.block
 
 

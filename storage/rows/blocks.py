@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
 from itertools import accumulate
@@ -208,6 +208,17 @@ class _Decoded(NamedTuple):
     starts: list[int]
 
 
+class UnreadBodies(NamedTuple):
+    """Stands for the bodies of a block of which only the head is in memory.
+
+    block_bytes: the size of the whole block.
+    read_block: returns the whole block.
+    """
+
+    block_bytes: int
+    read_block: Callable[[], bytes]
+
+
 class Block:
     """A block as it was read. It decodes and checks its entries one by one.
 
@@ -216,9 +227,10 @@ class Block:
 
     first: the first offset that the block covers.
     last: the last offset that it covers.
+    unread: is given if ``raw`` is only the head of the block.
     """
 
-    def __init__(self, first: int, raw: bytes) -> None:
+    def __init__(self, first: int, raw: bytes, unread: UnreadBodies | None = None) -> None:
         try:
             flags, count, stored_ms, names_bytes = _HEAD.unpack_from(raw)
             (crc,) = _U32.unpack_from(raw, _HEAD.size)
@@ -241,6 +253,7 @@ class Block:
             self._distances = unpack_from(f">{count}H", raw, offsets_at + _U64.size)
             self.last = first + covered - 1
         self._raw = raw
+        self._unread = unread
         self._table_at: int = table_at
         self._bodies_at: int = bodies_at
         self._positions: dict[bytes, list[int]] | None = None
@@ -248,6 +261,16 @@ class Block:
         self._text = b""
         self._deadlines: dict[int, int] | None = None
         self._large: dict[int, Entry] = {}
+
+    @property
+    def head(self) -> bytes:
+        """Everything before the bodies."""
+        return self._raw[: self._bodies_at]
+
+    def _whole(self) -> bytes:
+        if self._unread is not None:
+            self._raw, self._unread = self._unread.read_block(), None
+        return self._raw
 
     def _decoded(self) -> _Decoded:
         if self._parts is None:
@@ -309,7 +332,8 @@ class Block:
         if size > LARGE_BYTES and position in self._large:
             return self._large[position]
         start = starts[position]
-        body = (memoryview(self._raw) if size > LARGE_BYTES else self._raw)[start : start + size]
+        raw = self._raw if self._unread is None else self._whole()
+        body = (memoryview(raw) if size > LARGE_BYTES else raw)[start : start + size]
         if crc32(body) != crc or len(body) != size:
             raise Damage(offset)
         try:
@@ -327,7 +351,7 @@ class Block:
     def pick(self, position: int) -> Entry:
         """As ``entry``, but without decoding the others: a device reads one entry of many
         blocks."""
-        if self._parts is not None:
+        if self._parts is not None or self._unread is not None:
             return self.entry(position)
         raw, offset = self._raw, self.first + self._distances[position]
         row_at = self._table_at + position * _ROW.size
@@ -429,14 +453,15 @@ class Block:
             if origin != _NONE:
                 origin = names.setdefault(old_names[origin], len(names))
             table += (size, crc, bits, topic, origin)
-        bodies = [self._raw[starts[position] : starts[position + 1]] for position in positions]
+        raw = self._whole()
+        bodies = [raw[starts[position] : starts[position + 1]] for position in positions]
         offsets = _packed_offsets(self.first, self.last, [self.offsets[at] for at in positions])
         return _joined(self.first, self.stored_ms, names, table, bodies, offsets)
 
     @property
     def raw_bytes(self) -> int:
         """Size of the whole block."""
-        return len(self._raw)
+        return len(self._raw) if self._unread is None else self._unread.block_bytes
 
 
 def _split(packed: bytes) -> list[bytes]:

@@ -183,6 +183,7 @@ CONSTANTS = {
     "storage.engine.backlogs.BATCH_EFFORT": [300, 1000],
     "storage.engine.backlogs.TURN_EFFORT": [100, 500],
     "storage.engine.block_ranges.UNINDEXED_BLOCKS_MAX": [3],
+    "storage.engine.block_heads.BLOCK_BYTES_MIN": [1, 100],
     "storage.engine.compaction.RELEASE_MAX": [2],
     "storage.engine.extension.EFFORT_MAX": [20],
     "storage.engine.history.ACQUIRED_MAX": [1, 2],

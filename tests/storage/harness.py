@@ -55,6 +55,8 @@ NOW_MS: Final = 1_700_000_000_000
 SMALL: Final = {
     "storage.rows.blocks.BLOCK_ENTRIES_MAX": 2,
     "storage.engine.reading.SLICE_BYTES_MAX": 200,
+    "storage.engine.block_heads.BLOCK_BYTES_MIN": 60,
+    "storage.engine.block_heads.MEMORY_BYTES_MAX": 2000,
     "storage.engine.block_ranges.UNINDEXED_BLOCKS_MAX": 3,
     "storage.engine.journal.CAPACITY_BYTES_MIN": 1000,
     "storage.engine.journal.ROW_CONSUMERS": 1,
