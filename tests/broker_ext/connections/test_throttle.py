@@ -311,7 +311,7 @@ PICTURE = bytes(299_999)
 
 @asynccontextmanager
 async def after_a_delayed_picture(wait_s=1):
-    """The picture with packet id 2 has waited so long and is acknowledged. The client is in debt."""
+    """The picture with packet id 2 has waited and is acknowledged. The client is in debt."""
     async with limited({"bytes_per_second": 100_000}) as broker:
         meter = await broker.connect(b"meter", version=5)
         meter.publish(b"m", bytes((2 + wait_s) * 100_000 - 1), 1)
