@@ -35,6 +35,10 @@ PACKET_BYTES_MAX: Final = REMAINING_BYTES_MAX + 5
 PACKET_BYTES_MIN: Final = 2 + 127
 """No limit can be lower: the length of such a packet takes one byte, and is not compared."""
 
+PIECE_BYTES_MIN: Final = 1 << 10
+"""An incomplete packet is kept in pieces, because growing buffers fragment the heap. A piece below
+this size is extended, so that tiny reads do not cost an object each."""
+
 # Acknowledgements of one packet identifier, by first byte.
 _ACKS: Final[dict[int, type[Puback | Pubrec | Pubrel | Pubcomp]]] = {
     0x40: Puback,
@@ -69,6 +73,8 @@ class Decoder:
         "_names",
         "_need",
         "_pending",
+        "_pieces",
+        "_pieces_bytes",
         "_server",
         "error",
         "is_buffering",
@@ -96,17 +102,19 @@ class Decoder:
         self._server = server
         self._names = TopicNames() if names is None else names
         self._pending = bytearray()
+        self._pieces: list[bytes] = []  # the later parts of the packet that begins in _pending
+        self._pieces_bytes = 0
         self._need = 0  # bytes from the start of _pending that are worth another look
 
     @property
     def pending_bytes(self) -> int:
         """The bytes that are buffered because their packet is not whole yet."""
-        return len(self._pending)
+        return len(self._pending) + self._pieces_bytes
 
     @property
     def missing_bytes(self) -> int:
         """How many bytes the incomplete packet still needs, as far as its header is known."""
-        return self._need - len(self._pending) if self._pending else 0
+        return self._need - self.pending_bytes if self._pending else 0
 
     @property
     def incomplete_qos(self) -> int | None:
@@ -139,11 +147,13 @@ class Decoder:
             pending += data
             return packets
         if pending:
-            pending += data
-            if len(pending) < self._need:
+            if len(data) < self.missing_bytes:
+                self._buffer(data)
                 return packets
-            data = bytes(pending)
+            data = b"".join((pending, *self._pieces, data))
             pending.clear()
+            self._pieces.clear()
+            self._pieces_bytes = 0
         try:
             done = self._read(data, packets) if self.version else self._read_connect(data, packets)
         except MalformedPacket as error:
@@ -153,6 +163,15 @@ class Decoder:
         if done < len(data):
             pending += data[done:] if done else data
         return packets
+
+    def _buffer(self, data: bytes) -> None:
+        """Keep a further part of an incomplete packet."""
+        pieces = self._pieces
+        if pieces and len(pieces[-1]) < PIECE_BYTES_MIN:
+            pieces[-1] += data
+        else:
+            pieces.append(data)
+        self._pieces_bytes += len(data)
 
     def accept(self) -> list[Packet]:
         """Stop buffering: the client is accepted. Return the packets behind its CONNECT."""

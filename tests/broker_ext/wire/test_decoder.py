@@ -1,5 +1,8 @@
 """State, limits and memory of the decoder; names; what a repr shows."""
 
+import tracemalloc
+from random import Random
+
 import pytest
 
 from broker_ext.wire import (
@@ -102,26 +105,22 @@ def test_before_connect_nothing_else_is_buffered() -> None:
     assert reader.error is not None
 
 
-class CountingBuffer(bytearray):
-    """Counts the bytes that are copied out of a decoder's buffer."""
-
-    copied = 0
-
-    def __bytes__(self) -> bytes:
-        CountingBuffer.copied += len(self)
-        return bytes(memoryview(self))
-
-
-def test_a_large_packet_in_small_pieces_is_copied_a_constant_number_of_times() -> None:
-    raw = encode(Publish(2, b"t", 1, bytes(8_000_000)))
-    reader = Decoder(version=4)
-    reader._pending = CountingBuffer()
-    CountingBuffer.copied = 0
-    found = []
-    for at in range(0, len(raw), 1_000):
-        found += reader.feed(raw[at : at + 1_000])
-    assert len(found) == 1
-    assert len(raw) <= CountingBuffer.copied < 2 * len(raw)
+@pytest.mark.parametrize("read_bytes", [7, 1_000, 5_000])
+def test_a_large_packet_in_small_pieces_is_not_copied_until_it_is_whole(read_bytes: int) -> None:
+    packet = Publish(2, b"t", 1, Random(1).randbytes(200_000))
+    raw = encode(packet)
+    incomplete, reader = raw[:-1], Decoder(version=4)
+    tracemalloc.start()
+    try:
+        for at in range(0, len(incomplete), read_bytes):
+            assert reader.feed(incomplete[at : at + read_bytes]) == []
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 1.5 * len(raw)
+    assert (reader.pending_bytes, reader.missing_bytes) == (len(incomplete), 1)
+    assert reader.feed(raw[-1:]) == [packet]
+    assert reader.pending_bytes == 0
 
 
 def test_an_error_does_not_keep_the_chunk_alive() -> None:
