@@ -52,7 +52,7 @@ class Batch:
 
     entries: their offsets follow the head, else AssertionError.
     stored_ms: now, for retention by age.
-    blocks: the entries as the store has them, which it adds. A batch from a log has these alone.
+    blocks: the encoded entries, which a cluster's store adds. A batch from a log has these alone.
     uses_reserve: the batch may use the space that is kept back for deletions.
     is_nearly_full: the store sets this if the commit has left the disk nearly full
         (storage.disk.space).

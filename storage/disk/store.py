@@ -462,7 +462,7 @@ class DurableStore(ABC):
         assert writer is not None, "the store is open"
 
         def work(txn: WriteTxn) -> list[Outcome]:
-            outcomes = engine.apply(txn, writer, batch)
+            outcomes = engine.apply(txn, writer, batch, keeps_blocks=confirm is not None)
             if confirm is None:
                 self.go_on()
             else:

@@ -149,13 +149,20 @@ SEEN_MS: Final = 1000
 """How exact the latest time is that the store knows (Opened.seen_ms)."""
 
 
-def apply(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
-    """Apply a batch in a transaction of ``WriterState.change``. Returns the outcomes."""
+def apply(
+    txn: WriteTxn, history: WriterState, batch: Batch, *, keeps_blocks: bool = False
+) -> list[Outcome]:
+    """Apply a batch in a transaction of ``WriterState.change``. Returns the outcomes.
+
+    keeps_blocks: set ``Batch.blocks``, for the log of a cluster.
+    """
     ends = history.ends
     if batch.stored_ms >= ends.seen_ms + SEEN_MS and not _only_polls(batch):
         ends.seen_ms = batch.stored_ms
     if batch.entries:
-        batch.blocks = history.append(txn, batch.entries, batch.stored_ms)
+        batch.blocks = history.append(
+            txn, batch.entries, batch.stored_ms, keeps_blocks=keeps_blocks
+        )
     else:
         for block in batch.blocks:
             history.append_block(txn, block)

@@ -137,8 +137,13 @@ class WriterState:
         self.ends.write(txn, self._saved)
         self._saved = self.ends.values()
 
-    def append(self, txn: WriteTxn, entries: Sequence[Entry], stored_ms: int) -> list[bytes]:
-        """Append entries, in as many blocks as they need. Returns the blocks."""
+    def append(
+        self, txn: WriteTxn, entries: Sequence[Entry], stored_ms: int, *, keeps_blocks: bool = False
+    ) -> list[bytes]:
+        """Append entries, in as many blocks as they need.
+
+        keeps_blocks: return the blocks, which are a second copy of the payloads.
+        """
         ends = self.ends
         blocks: list[bytes] = []
         at = 0
@@ -153,7 +158,8 @@ class WriterState:
             self.put_block(txn, first, raw)
             ends.head = last
             ends.messages += count
-            blocks.append(raw)
+            if keeps_blocks:
+                blocks.append(raw)
         return blocks
 
     def append_block(self, txn: WriteTxn, raw: bytes) -> None:
