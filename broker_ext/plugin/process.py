@@ -35,8 +35,12 @@ Steady traffic frees as many as it makes, and a few hundred clients that return 
 
 EXECUTOR_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 """The size of asyncio's own default executor."""
-_M_ARENA_MAX: Final = -8
-"""From glibc's malloc.h."""
+HEAP_OPTIONS: Final = {
+    "MALLOC_ARENA_MAX": (-8, 1),
+    "MALLOC_MMAP_THRESHOLD_": (-3, 32 << 20),
+    "MALLOC_TRIM_THRESHOLD_": (-1, 32 << 20),
+}
+"""glibc's environment variable -> the number of that parameter in malloc.h, and our value."""
 
 
 class Supervision(NamedTuple):
@@ -143,20 +147,25 @@ def claim_process(supervision: Supervision | None = None) -> None:
     global _supervision  # noqa: PLW0603 - it is a fact about the process
     _supervision = supervision
     _claimed.set()
-    _share_one_heap()
+    _tune_heap()
 
 
-def _share_one_heap() -> None:
-    """Let all threads allocate from one heap, unless the operator has set MALLOC_ARENA_MAX.
+def _tune_heap() -> None:
+    """Apply the HEAP_OPTIONS whose environment variables the operator has not set.
 
     glibc gives each thread a heap of its own, and each heap keeps the memory of its largest burst.
     The broker's threads gain nothing from that, because only one of them runs Python at a time.
+
+    glibc also returns the memory of a large message to the kernel at once, and the next message
+    then causes a page fault for every 4 KiB. With higher thresholds, that memory is reused.
     """
-    if sys.platform == "linux" and "MALLOC_ARENA_MAX" not in os.environ:
+    if sys.platform == "linux":
         with contextlib.suppress(ImportError, OSError, AttributeError):  # musl has no mallopt
             import ctypes  # noqa: PLC0415 - a minimal Python lacks it
 
-            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+            for variable, (parameter, value) in HEAP_OPTIONS.items():
+                if variable not in os.environ:
+                    ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def report_standby() -> None:
