@@ -1,7 +1,6 @@
 """State, limits and memory of the decoder; names; what a repr shows."""
 
 import tracemalloc
-from random import Random
 
 import pytest
 
@@ -107,7 +106,7 @@ def test_before_connect_nothing_else_is_buffered() -> None:
 
 @pytest.mark.parametrize("read_bytes", [7, 1_000, 5_000])
 def test_a_large_packet_in_small_pieces_is_not_copied_until_it_is_whole(read_bytes: int) -> None:
-    packet = Publish(2, b"t", 1, Random(1).randbytes(200_000))
+    packet = Publish(2, b"t", 1, bytes(range(251)) * 800)
     raw = encode(packet)
     incomplete, reader = raw[:-1], Decoder(version=4)
     tracemalloc.start()
