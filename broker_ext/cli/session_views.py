@@ -50,6 +50,7 @@ PROBLEMS: Final = {
     "queue_full": ProblemNames("queue full", "losing messages to a full queue"),
     "acl_drops": ProblemNames("ACL drops", "losing messages to the ACL"),
     "throttled": ProblemNames("throttled", "publishing faster than the rate limit"),
+    "upload_waits": ProblemNames("upload waits", "waiting to upload a large message"),
     "no_expiry": ProblemNames("no expiry", "MQTT 5 with Clean Start 0, but no session expiry"),
     "refused": ProblemNames("refused logins", "refused logins with the id of an online client"),
 }
@@ -124,7 +125,7 @@ def print_problems(report: dict[str, Any]) -> None:
     if report["problems"]:
         _print_problem_table(report)
     else:
-        typer.echo("no client has a problem that the broker can see")
+        typer.echo("no client has a problem that the broker can see; `history` shows lost backlogs")
     if followers := report.get("followers"):  # an older broker has none
         typer.echo()
         print_table(("follower", "state", "lag"), [_follower_cells(one) for one in followers])

@@ -36,6 +36,7 @@ SMALL_BYTES: Final = 1 << 10
 class Backpressure:
     """The flow control of what one client sends. Implements ``uploads.Uploader``.
 
+    has_pinged: the client has sent a PINGREQ on this connection.
     is_uploading: the connection counts for the budget of uploads.
     paused_at_qos0: the last pause began at a message for which the client expects no answer.
     """
@@ -45,11 +46,13 @@ class Backpressure:
         "_connection",
         "_session",
         "_uploads",
+        "has_pinged",
         "is_uploading",
         "paused_at_qos0",
     )
 
     def __init__(self, connection: Connection, session: Session) -> None:
+        self.has_pinged = False
         self.is_uploading = False
         self.paused_at_qos0 = False
         self._connection = connection

@@ -500,11 +500,13 @@ class Connection(asyncio.Protocol):
     def may_have_closed(self) -> bool:
         """Whether the client may have closed its socket behind QoS 0 messages that are not read.
 
-        Any write would then reset the TCP connection, and discard those messages.
+        Any write would then reset the TCP connection, and discard those messages. A client that
+        has pinged is expected to stay connected, and would time out without a PINGRESP.
         """
         if self.inbound is None or not self._is_unread:
             return False
-        return self.inbound.backpressure.paused_at_qos0
+        backpressure = self.inbound.backpressure
+        return backpressure.paused_at_qos0 and not backpressure.has_pinged
 
     @property
     def _is_unread(self) -> bool:
@@ -515,13 +517,17 @@ class Connection(asyncio.Protocol):
     def _answer_unread_pings(self, now_s: float) -> float:
         """Send PINGRESP to a publisher that the broker does not read, or the client would hang up.
 
-        Returns when the next PINGRESP is due.
+        An upload that waits so long is a client problem. Returns when the next PINGRESP is due.
         """
-        if not self._is_unread or self.may_have_closed:
+        if not self._is_unread:
             return inf
         if now_s >= self.timer.heard.ended_s + self._keep_alive_s / 2:
             self.timer.heard = self.connection_set.timers.tick
-            self.write(PINGRESP)
+            if not self.may_have_closed:
+                self.write(PINGRESP)
+            if self.session is not None and Pause.UPLOAD in self.channel.paused:
+                now_ms = self.registry.committer.clock.now_ms()
+                self.connection_set.events.problems.upload_waits(self.session.client_id, now_ms)
         return self.timer.heard.ended_s + self._keep_alive_s / 2
 
     def _token_due_s(self, now_s: float) -> float:

@@ -347,6 +347,7 @@ class Inbound:
             case Pubcomp():
                 subscriber.window.pubcomp(packet.packet_id)
             case Pingreq():
+                self.backpressure.has_pinged = True
                 self._connection.write(PINGRESP)
             case Auth():
                 self._auth(packet)

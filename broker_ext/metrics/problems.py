@@ -64,6 +64,8 @@ class ProblemKind(StrEnum):
     """The ACL or a topic plugin denies messages from the client, or to it."""
     THROTTLED = "throttled"
     """The client publishes more than its rate limit allows, so its messages are delayed."""
+    UPLOAD_WAITS = "upload_waits"
+    """A large message from the client has waited for memory for half of the client's keep alive."""
     NO_EXPIRY = "no_expiry"
     """The client uses MQTT 5 with Clean Start 0, but without a Session Expiry Interval."""
     REFUSED = "refused"
@@ -239,6 +241,7 @@ class ClientProblems:
         self._full_queues = _Recurrences(1, _full_queue_text)
         self._denials = _Recurrences(1, _denial_text)
         self._throttled = _Recurrences(1, _throttled_text)
+        self._waiting_uploads = _Recurrences(1, _waiting_upload_text)
         self._gaps = _Recurrences(1, _gap_text, GAP_MS)
         self.followers = Followers()
         self._recurring: dict[ProblemKind, _Recurrences[Any]] = {
@@ -247,6 +250,7 @@ class ClientProblems:
             ProblemKind.QUEUE_FULL: self._full_queues,
             ProblemKind.ACL_DROPS: self._denials,
             ProblemKind.THROTTLED: self._throttled,
+            ProblemKind.UPLOAD_WAITS: self._waiting_uploads,
         }
         self._is_no_expiry_logged = False
 
@@ -322,6 +326,10 @@ class ClientProblems:
     def throttled(self, client_id: bytes, rate: PublishRate, now_ms: int) -> None:
         """Take note of a message that has to wait for its client's rate limit."""
         self._throttled.add(client_id, rate, now_ms)
+
+    def upload_waits(self, client_id: bytes, now_ms: int) -> None:
+        """Take note of a large message that has waited long for its turn to be read."""
+        self._waiting_uploads.add(client_id, None, now_ms)
 
     def position_refused(self, client_id: bytes, code: int, now_ms: int) -> None:
         """Take note of a follower that cannot resume. The code is 409 or 410."""
@@ -462,7 +470,8 @@ def _full_queue_text(drops: _Recurrence[None]) -> str:
     messages = "1 message" if drops.times == 1 else f"{drops.times:,} messages"
     return (
         f"{messages} dropped, because the client receives too slowly and its queue in memory is "
-        "full. A persistent session with QoS 1 queues on disk instead."
+        "full (max_queued_messages, max_queued_bytes or max_total_queued_bytes). A persistent "
+        "session with QoS 1 queues on disk instead."
     )
 
 
@@ -479,6 +488,13 @@ def _throttled_text(waits: _Recurrence[PublishRate]) -> str:
     limits = {"messages": waits.last.messages_per_second, "bytes": waits.last.bytes_per_second}
     rate = " and ".join(f"{limit:,} {unit}" for unit, limit in limits.items() if limit)
     return f"The client publishes more than its rate_limit of {rate} a second, and is slowed down."
+
+
+def _waiting_upload_text(_waits: _Recurrence[None]) -> str:
+    return (
+        "A large message waited for other clients' uploads. A QoS 0 message is lost if the client "
+        "times out. Raise commit_bytes_max to allow more uploads at once."
+    )
 
 
 def _quoted(topic: bytes) -> str:

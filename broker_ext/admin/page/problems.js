@@ -17,6 +17,7 @@ const PROBLEMS = {
   hangs_up: { label: "hangs up", one: "keeps hanging up at the same message", many: "keep hanging up at the same message" },
   no_acks: { label: "no acks", one: "does not acknowledge messages", many: "do not acknowledge messages" },
   throttled: { label: "throttled", one: "publishes faster than its rate limit", many: "publish faster than their rate limits" },
+  upload_waits: { label: "upload waits", one: "waits to upload a large message", many: "wait to upload large messages" },
   queue_full: { label: "queue full", one: "loses messages to a full queue", many: "lose messages to a full queue" },
   acl_drops: { label: "ACL drops", one: "loses messages to the ACL", many: "lose messages to the ACL" },
   no_expiry: { label: "no expiry", one: "sets no session expiry", many: "set no session expiry" },

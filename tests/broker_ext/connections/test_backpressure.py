@@ -153,6 +153,28 @@ async def test_a_publisher_that_is_not_read_keeps_its_connection_and_gets_pingre
             assert type(packet) is Puback
 
 
+@pytest.mark.parametrize("has_pinged", [False, True])
+async def test_a_waiting_qos0_upload_is_listed_and_gets_pingresp_if_its_client_pings(has_pinged):
+    async with running(commit_bytes_max=BUDGET) as broker:
+        (slow, camera), (_, peer) = await fleet(broker, 2, keep_alive=10)
+        if has_pinged:
+            await camera.quiet()
+        data = upload(6 * BUDGET)
+        slow.send_bytes(data[:-1])  # too much for the pool, so this upload keeps its turn
+        decoder = broker.session(b"0").peer.decoder
+        await broker.turns(lambda: decoder.missing_bytes == 1)
+        camera.send_bytes(encode(Publish(0, b"up", 0, bytes(BUDGET), None)) + upload(1))
+        await broker.turns(lambda: Pause.UPLOAD in peer.channel.paused)
+        problems = broker.core.events.problems
+        for seconds, expected in ((1, []), (6, [("upload_waits", 1, "1")])):
+            pass_time(broker, seconds)
+            assert list(problems.current(broker.clock.now_ms(), ())) == expected
+        (problem,) = problems.of("1", broker.clock.now_ms(), is_online=True)
+        assert "commit_bytes_max" in problem.text
+        slow.send_bytes(data[-1:])
+        assert type(await camera.any()) is (Pingresp if has_pinged else Puback)
+
+
 def test_small_requests_pass_large_ones_but_not_for_ever():
     queue = FairQueue()
     for _ in range(10):
