@@ -326,6 +326,12 @@ class Logins:
                 yield "anyone whom no plugin refuses, as an anonymous client"
             else:
                 yield "anyone, as an anonymous client"
+        elif options.admits_anonymous is None and not self._needs_name:
+            # As in amqtt, the file of FileAuthPlugin has no opinion on a client without a name.
+            plugins = [_name_of(one) for one in verifiers if not isinstance(one, Users)]
+            if 0 < len(plugins) < len(verifiers):
+                names = " or ".join(plugins)
+                yield f"clients without a user name or password, if {names} accepts them"
 
 
 class _CheckedExchange:

@@ -208,6 +208,22 @@ def test_the_old_anonymous_section_opens_no_listener_beside_a_real_login():
         serving_config(config)
 
 
+class Bans(BaseAuthPlugin):
+    async def authenticate(self, *, session):
+        return session.username != "bob"
+
+
+@pytest.mark.parametrize(
+    ("access", "leftover", "is_open"),
+    [({}, {}, True), (ALLOW["false"], {}, False), ({}, LEFTOVERS["anonymous off"], False)],
+)
+async def test_a_check_says_if_a_plugin_can_bypass_the_password_file(access, leftover, is_open):
+    plugins = PLUGINS["file"] | leftover | {f"{__name__}.Bans": {}}
+    async with deployed(access=access, plugins=plugins) as broker:
+        assert await cell(broker, "default") == ("a--U-" if is_open else "---U-")
+        assert ("without a user name or password, if Bans" in broker.plugin.check()[0]) is is_open
+
+
 class Vetoes(BaseAuthPlugin):
     async def authenticate(self, *, session):
         return None if session.password == "pw" else False  # noqa: S105
