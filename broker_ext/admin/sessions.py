@@ -20,7 +20,7 @@ from broker_ext.admin.session_backlog import queued_topics
 from broker_ext.admin.session_list import SessionQuery, list_page
 from broker_ext.broker import Broker
 from broker_ext.connections.connection import Connection
-from broker_ext.history.resume import DELETION_TEXTS, Verdict, verdict
+from broker_ext.history.resume import DELETION_TEXTS, Verdict, is_blank, verdict
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private import plain_topic
 from broker_ext.sessions.line import GaveUpError
@@ -362,16 +362,22 @@ def _address(broker: Broker, client_id: bytes) -> str:
 async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     """Return what the client would get if it reconnected now without Clean Start."""
     notice = snapshot.consumer.notice
-    if notice.is_reset:
-        if not notice.code:  # the store cannot know whether there was an earlier session
-            notice = SESSION_GONE
-        return _outlook_of(notice, Verdict.RESET)
     finding = verdict(
         snapshot,
         await broker.store.log(),
         on_generation_change=broker.settings.on_generation_change,
         on_history_pruned=broker.settings.on_history_pruned,
     )
+    if notice.is_reset:
+        # Without a code, the store cannot know whether there was an earlier session.
+        outlook = _outlook_of(notice if notice.code else SESSION_GONE, Verdict.RESET)
+        if finding.verdict is not Verdict.RESET and not is_blank(snapshot):
+            cause = f"an earlier reset ({notice.reason})" if notice.code else "a possible reset"
+            outlook["text"] = (
+                "is kept, but the client gets Session Present 0 again, "
+                f"in case it has missed the report of {cause}"
+            )
+        return outlook
     if finding.verdict is Verdict.RESUME and notice.code:
         is_gap = notice.pending is Pending.GAP
         return _outlook_of(notice, Verdict.SKIP if is_gap else Verdict.REBIND)

@@ -241,3 +241,13 @@ async def test_a_session_that_was_reset_is_told_until_its_client_knows(broker: B
         410,
         "is reset: an operator has deleted the session",
     )
+
+
+async def test_a_repeated_report_is_not_described_as_another_reset(broker: Broker) -> None:
+    await broker.sleeper(b"dev", b"a")
+    assert await broker.core.forget(b"dev")
+    await broker.sleeper(b"dev", b"a")
+    now = (await told(broker, "dev"))["now"]
+    assert (now["code"], now["session_present"]) == (410, False)
+    assert now["text"].startswith("is kept, but the client gets Session Present 0 again")
+    assert now["text"].endswith("an earlier reset (deleted)")
