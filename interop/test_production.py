@@ -82,7 +82,8 @@ def server(tmp_path, monkeypatch):
     unit = server.localized((INTEROP / "deploy" / "amqtt-durable.service").read_text())
     arguments = re.search(r"(?m)^ExecStart=\S+ (.*)", unit)[1].split()
     with closing(Program(*COMMAND, *arguments)) as broker:
-        assert broker.process.stdout.readline().startswith(b"listening on")
+        line = broker.process.stdout.readline()
+        assert re.match(rb"listening on \S+ \(tcp\), \S+ \(tcp with TLS\);", line)
         yield server
 
 
@@ -91,12 +92,13 @@ def test_commands_and_replies_pass(server):
     sh("exec > output\n" + server.block("Test the broker"))
     assert Path("output").read_text() == blocks("production", "text")[-1]
 
-    login = f"client.username_pw_set(NAME, {password('dev-2')!r})\n"
-    source = (INTEROP / "examples" / "replying_device.py").read_text()
-    source = source.replace("client.connect(", login + "client.connect(")
+    login = {"MQTT_PORT": str(server.port), "MQTT_PASSWORD": password("dev-2")}
+    command = sys.executable, INTEROP / "examples" / "replying_device.py"
+    with closing(Program(*command, "dev-1", **login)) as refused:
+        assert refused.process.stdout.readline() == b"refused: Bad user name or password\n"
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "billing", protocol=mqtt.MQTTv5)
     client.username_pw_set("backend", password("backend"))
-    device = Program(sys.executable, "-c", source, "dev-2", MQTT_PORT=str(server.port))
+    device = Program(*command, "dev-2", **login)
     with (
         closing(device),
         Commander("billing.db", port=server.port, client=client, replies="replies/+") as commander,

@@ -239,12 +239,13 @@ def _with_a_port(bind: BindAddress) -> BindAddress:
 
 
 def bound(listeners: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, BindAddress]]:
-    """Yield the type and address of each listener of a serving_config that opens a socket."""
+    """Yield the transport and address of each listener of a serving_config that opens a socket."""
     for listener in listeners.values():
         kind = str(listener.get("type", "tcp"))
         if listener.get("bind") is not None and kind != "external":
             host, _, port = str(listener["bind"]).rpartition(":")
-            yield kind, BindAddress(host, int(port))
+            has_tls = listener.get("ssl", listeners.get("default", {}).get("ssl"))
+            yield f"{kind} with TLS" if has_tls else kind, BindAddress(host, int(port))
 
 
 def _admit_local_clients(

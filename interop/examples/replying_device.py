@@ -2,7 +2,8 @@
 
     python replying_device.py CLIENT_ID
 
-MQTT_PORT in the environment replaces 1883.
+MQTT_PORT in the environment replaces 1883. If MQTT_PASSWORD is set, the device logs in with that
+password, and with its client id as the user name.
 """
 
 import os
@@ -15,6 +16,13 @@ from paho.mqtt.properties import Properties
 NAME, PORT = sys.argv[1], int(os.environ.get("MQTT_PORT", "1883"))
 
 
+def on_connect(client, _userdata, _flags, reason, _properties):
+    if reason.is_failure:
+        print("refused:", reason, flush=True)
+    else:
+        client.subscribe(f"cmd/{NAME}", qos=2)
+
+
 def on_message(client, _userdata, command):
     if hasattr(command.properties, "ResponseTopic"):
         reply = Properties(PacketTypes.PUBLISH)
@@ -24,7 +32,9 @@ def on_message(client, _userdata, command):
 
 
 client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, NAME, protocol=mqtt.MQTTv5)
-client.on_connect = lambda *_: client.subscribe(f"cmd/{NAME}", qos=2)
+if "MQTT_PASSWORD" in os.environ:
+    client.username_pw_set(NAME, os.environ["MQTT_PASSWORD"])
+client.on_connect = on_connect
 client.on_subscribe = lambda *_: print("subscribed", flush=True)
 client.on_message = on_message
 session = Properties(PacketTypes.CONNECT)
