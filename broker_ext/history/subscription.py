@@ -199,7 +199,10 @@ class History:
             await committer.apply(Discard(self._consumer_id, _INCARNATION))
 
     async def note_gap(self) -> None:
-        """Refuse every position so far: messages have gone past the history. Raises StoreError."""
+        """Refuse every position so far: messages have gone past the history. Raises StoreError.
+
+        :meta private:
+        """
         if not self._kept:
             return
         await self._use_up_offset()
@@ -315,8 +318,8 @@ class HistorySubscription:
     def progress(self) -> Position:
         """Return the position to resume from: all matching messages up to it were returned.
 
-        The position also advances while no message matches, but never past the last commit. Its
-        offset is 0 until the first of ``previous`` messages is asked for.
+        The position also advances while no message matches, but never past the last commit. If you
+        subscribed with ``previous``, the offset is 0 until you begin to iterate.
         """
         if self._previous:
             return Position(self.generation, 0)

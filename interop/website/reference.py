@@ -9,19 +9,13 @@ from typing import Any
 from typer.main import get_command
 
 from broker_ext.cli import app
+from tests.releases.inside import INTERNAL
 
 PUBLIC_MODULES = {
     "broker_ext.client": "Backends and devices",
     "broker_ext.client.aiomqtt": "Devices that use aiomqtt",
     "broker_ext": "Plugins and programs that embed the broker",
 }
-
-INTERNAL_MEMBERS = {
-    "History": "checkpoint, close, closed, followed, load, note_gap",
-    "HistorySubscription": "begin, next_entry",
-    "Schedule": "settlement",
-}
-"""Methods of public classes that only the broker calls."""
 
 
 def commands_page() -> str:
@@ -38,7 +32,9 @@ def _command(name: str, command: Any) -> Iterator[str]:
     context = command.context_class(command)
     yield f"## {name}"
     yield _as_markdown(inspect.cleandoc(command.help or ""))
-    yield f"```text\namqtt-durable {name} {' '.join(command.collect_usage_pieces(context))}\n```"
+    usage = " ".join(command.collect_usage_pieces(context))
+    usage = re.sub(r"[{}]", "", usage).replace("[[", "[").replace("]]", "]")
+    yield f"```text\namqtt-durable {name} {usage}\n```"
     records = (parameter.get_help_record(context) for parameter in command.params)
     rows = [_row(*record) for record in records if record]
     if rows:
@@ -68,7 +64,9 @@ def python_api_page() -> str:
                 blocks.append(f".. autofunction:: {name}")
                 continue
             lines = [f".. autoclass:: {name}", "   :members:"]
-            if name in INTERNAL_MEMBERS:
-                lines.append(f"   :exclude-members: {INTERNAL_MEMBERS[name]}")
+            if name.endswith("Follower"):  # `position` and `stop` belong to a private base class
+                lines.append("   :inherited-members:")
+            if name in INTERNAL:
+                lines.append(f"   :exclude-members: {', '.join(INTERNAL[name].split())}")
             blocks.append("\n".join(lines))
     return "\n\n".join(blocks) + "\n"
