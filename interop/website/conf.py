@@ -9,7 +9,7 @@ from sphinx.application import Sphinx
 project = "amqtt-durable"
 release = metadata.version(project)
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "interop.website.search"]
 myst_heading_anchors = 4
 smartquotes = False  # or "--config" outside a code span would get a dash
 highlight_language = "none"
@@ -23,6 +23,8 @@ toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = f"{project} {release}"
+templates_path = ["templates"]
+html_static_path = ["static"]
 html_copy_source = False
 html_show_copyright = False
 
