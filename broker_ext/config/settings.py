@@ -284,8 +284,8 @@ class Settings:
     )
     checkpoint_interval_s: Seconds = _option(
         5.0,
-        "How often the broker saves the position of a session that has only skipped messages and "
-        "received none.",
+        "How often the broker saves the position of a session while no new message matches its "
+        "subscriptions.",
         0.1,
     )
     retain_for_s: Seconds = _option(
