@@ -104,7 +104,7 @@ class Commander:
         id: your own id of the command. Repeating a stored command sends nothing more. Using its id
             for a different command raises CommandConflict.
         topic: ``cmd/DEVICE`` by default.
-        expiry: seconds after which the command is dropped. None = it waits for its device.
+        expiry: seconds after which an undelivered command is dropped. None means never.
         response_topic: the MQTT 5 Response Topic, on which the device should publish its reply.
         """
         command = OutgoingCommand(

@@ -20,7 +20,7 @@ class Outcome(StrEnum):
     UNCHECKED = "unchecked"
     """The session resumed after a restore, so messages may be missing, or arrive again."""
     GAP = "gap"
-    """Resumed without some of its messages, under ``on_history_pruned: skip``."""
+    """The session resumed, but queued messages were deleted (``on_history_pruned: skip``)."""
     NEW = "new"
     """The broker has no earlier session to report on."""
     RESET = "reset"

@@ -49,7 +49,7 @@ async def next_batch(messages):
 
 
 async def store(db, batch, position):
-    async with db.transaction(), db.cursor() as cursor:  # both or neither
+    async with db.transaction(), db.cursor() as cursor:  # rows and position commit together
         async with cursor.copy("COPY readings (topic, payload) FROM STDIN") as copy:
             for message in batch:
                 await copy.write_row((message.topic, message.payload))
@@ -72,7 +72,7 @@ async def follow(db, port):
 
 async def main(port, database):
     async with await psycopg.AsyncConnection.connect(database, autocommit=True) as db:
-        # a second copy waits here, and so does a restart until the last commit of a killed one
+        # A second copy waits here. After a kill, the lock also waits for the old copy's commit.
         await db.execute("SELECT pg_advisory_lock(hashtext('readings'))")
         await db.execute(TABLES)
         while True:

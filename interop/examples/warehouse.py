@@ -1,7 +1,7 @@
-"""Every message of some topics in a SQLite table, exactly once, however the broker ends.
+"""An amqtt plugin that stores each message of sensors/# in SQLite exactly once, across crashes.
 
-A plugin for amqtt's YAML. The position is saved in the transaction that saves the message, so both
-are there or neither is. It begins with what is published after its first start.
+Each message and its position are saved in one transaction. The plugin stores the messages that are
+published after its first start.
 
     plugins:
       warehouse.Warehouse: {database: warehouse.db}
@@ -14,8 +14,7 @@ from dataclasses import astuple, dataclass
 import aiosqlite
 from amqtt.plugins.base import BasePlugin
 
-from broker_ext import DurableSessionPlugin
-from storage.api import Position
+from broker_ext import DurableSessionPlugin, Position
 
 TABLES = """
     CREATE TABLE IF NOT EXISTS readings (topic TEXT, payload BLOB);

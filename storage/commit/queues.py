@@ -157,11 +157,13 @@ class Worker:
         retry_at_ms: int | None = 0,
         erase: bool = False,
     ) -> State | None:
-        """Report a failed attempt. Return the new state of the message, or None if the lease has
-        ended.
+        """Report a failed attempt, and return the new state of the message.
 
-        retry_at_ms: when to try again, by the wall clock; 0 means after the next delay.
-        erase: keep no body if the message becomes a dead letter.
+        retry_at_ms: when to try again, in Unix milliseconds. With 0 or None, the worker's retry
+            delays decide.
+        erase: delete the topic and payload if the message becomes a dead letter.
+
+        Returns None if the lease has already ended.
         """
         now_ms = self._clock.now_ms()
         retry_at_ms = retry_at_ms and self._committer.timeline.time_of(retry_at_ms)
