@@ -201,7 +201,8 @@ def _print_details(session: dict[str, Any]) -> None:
     if session["losses"]:
         typer.echo("\nlosses")
         for one in session["losses"]:
-            amount = f", {one['messages']:,} messages" if one["messages"] else ""
+            noun = "message" if one["messages"] == 1 else "messages"
+            amount = f", {one['messages']:,} {noun}" if one["messages"] else ""
             print_wrapped(f"{date(one['at_ms'])} {one['kind']} ({one['reason']}){amount}", GAP)
             if one.get("publishers"):
                 print_wrapped(f"heaviest publishers: {publishers_text(one['publishers'])}", 2 * GAP)
