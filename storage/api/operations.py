@@ -429,7 +429,8 @@ class DropQos0(Operation[int]):
     client_id: the session that they are queued for, b"" = any, the fullest filters first. Its
         ``qos0_after`` rises, and the entries stay that subscribers of other filters need.
     messages: how many entries to delete.
-    bytes: how many bytes to free. The call stops when it has reached both.
+    bytes: how many bytes to free. The call stops when it has reached both. If ``bytes`` is not 0,
+        the fullest filters are those with the most bytes, otherwise those with the most QoS 0.
     Outcome: how many entries were dropped. One that was sent to all its sessions does not count.
     """
 

@@ -388,13 +388,22 @@ def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
     if op.client_id:
         return _drop_qos0_of_session(txn, history, op)
     before, removal = history.ends.messages, Removal(txn, history)
-    fullest = [filter_id for _, filter_id in islice(index.ranked(txn, Measure.QOS0), DROP_MAX)]
+    fullest = _fullest(txn, Measure.QOS0)
+    if fullest and op.bytes:
+        # Dropping many small messages frees little space. The ranking by count still follows,
+        # because the largest backlogs may contain no QoS 0.
+        fullest = _fullest(txn, Measure.BYTES) | fullest
     queued = chain.from_iterable(_queued_qos0(txn, filter_id, 0) for filter_id in fullest)
     offsets = _enough(queued, op)
     sent = removal.sent_qos0(offsets)
     removal.erase(offsets, is_loss=False)
     removal.close()
     return max(before - history.ends.messages - sent, 0)
+
+
+def _fullest(txn: WriteTxn, measure: Measure) -> dict[int, int]:
+    """Return the largest backlogs by filter id, in descending order."""
+    return {filter_id: size for size, filter_id in islice(index.ranked(txn, measure), DROP_MAX)}
 
 
 def _drop_qos0_of_session(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:

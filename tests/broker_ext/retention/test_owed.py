@@ -252,3 +252,25 @@ async def test_stored_qos0_stays_for_a_session_that_lags_but_not_for_a_group(bac
         if lagging != "group":
             slow = slow if lagging == "online" else await broker.connect(b"slow")
             assert await slow.payloads(53) == [*numbers(3), *numbers(50)]
+
+
+@pytest.mark.parametrize(
+    ("limit", "spared", "count"),
+    [({"max_bytes": 100_000}, b"sensor", 50), ({"max_messages": 50}, b"camera", 6)],
+)
+async def test_qos0_is_dropped_from_the_backlog_that_fills_the_limit(backend, limit, spared, count):
+    async with running(backend, **limit) as broker:
+        for name in (b"sensor", b"camera", b"firmware"):
+            await broker.sleeper(name, name)
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"firmware", bytes(60_000))  # the most bytes, but no QoS 0
+        await publisher.deliver(b"camera", *[bytes(6000)] * 5, qos=0)
+        await publisher.deliver(b"sensor", *numbers(50), qos=0)
+        await publisher.quiet()
+        await prune(broker)
+        await publisher.deliver(b"camera", bytes(12_000), qos=0)
+        await publisher.quiet()
+        await prune(broker)
+        assert (await broker.store.log()).messages < 57
+        assert (await broker.store.backlog(spared)).messages == count
+        assert not broker.core.metrics.resets
