@@ -48,9 +48,9 @@ async def test_the_heads_of_a_failed_commit_are_forgotten(db):
 
     def fail(txn):
         batch.apply(txn, writer, Batch([], [Erase([4])], NOW_MS))
-        raise OSError("the commit fails")
+        raise RuntimeError("the commit fails")
 
-    with pytest.raises(OSError, match="the commit fails"):
+    with pytest.raises(RuntimeError, match="the commit fails"):
         await db.store._writer.run(lambda database: writer.change(database, fail))
     await db.do(Erase([6]))
     assert await db.store.fetch([4, 5]) == ENTRIES[3:5]
