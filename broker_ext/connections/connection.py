@@ -72,6 +72,8 @@ log = logging.getLogger("amqtt_durable.connection")
 
 DRAIN_S: Final = 60.0
 """How long the packets of a client that has hung up may wait for plugins and the store."""
+SOCKET_BUFFERS_BYTES: Final = 1 << 20
+"""More than the socket buffers between a device and the broker usually hold."""
 THROTTLED_DRAIN_S: Final = 10.0
 """How long such packets may wait for the client's rate limit."""
 TOKEN_CHECK_S: Final = 600.0
@@ -500,13 +502,15 @@ class Connection(asyncio.Protocol):
     def may_have_closed(self) -> bool:
         """Whether the client may have closed its socket behind QoS 0 messages that are not read.
 
-        Any write would then reset the TCP connection, and discard those messages. A client that
-        has pinged is expected to stay connected, and would time out without a PINGRESP.
+        Any write would then reset the TCP connection, and discard those messages. A client is
+        taken to be connected if it has pinged, or if the rest of its packet exceeds usual socket
+        buffers. Such a client would time out without a PINGRESP.
         """
         if self.inbound is None or not self._is_unread:
             return False
         backpressure = self.inbound.backpressure
-        return backpressure.paused_at_qos0 and not backpressure.has_pinged
+        is_still_writing = self.decoder.missing_bytes > SOCKET_BUFFERS_BYTES
+        return backpressure.paused_at_qos0 and not (backpressure.has_pinged or is_still_writing)
 
     @property
     def _is_unread(self) -> bool:

@@ -153,8 +153,13 @@ async def test_a_publisher_that_is_not_read_keeps_its_connection_and_gets_pingre
             assert type(packet) is Puback
 
 
-@pytest.mark.parametrize("has_pinged", [False, True])
-async def test_a_waiting_qos0_upload_is_listed_and_gets_pingresp_if_its_client_pings(has_pinged):
+@pytest.mark.parametrize(
+    ("has_pinged", "size", "answer"),
+    [(False, BUDGET, Puback), (True, BUDGET, Pingresp), (False, 2 << 20, Pingresp)],
+)
+async def test_a_waiting_qos0_upload_is_listed_and_gets_pingresp_if_its_client_is_there(
+    has_pinged, size, answer
+):
     async with running(commit_bytes_max=BUDGET) as broker:
         (slow, camera), (_, peer) = await fleet(broker, 2, keep_alive=10)
         if has_pinged:
@@ -163,7 +168,7 @@ async def test_a_waiting_qos0_upload_is_listed_and_gets_pingresp_if_its_client_p
         slow.send_bytes(data[:-1])  # too much for the pool, so this upload keeps its turn
         decoder = broker.session(b"0").peer.decoder
         await broker.turns(lambda: decoder.missing_bytes == 1)
-        camera.send_bytes(encode(Publish(0, b"up", 0, bytes(BUDGET), None)) + upload(1))
+        camera.send_bytes(encode(Publish(0, b"up", 0, bytes(size), None)) + upload(1))
         await broker.turns(lambda: Pause.UPLOAD in peer.channel.paused)
         problems = broker.core.events.problems
         for seconds, expected in ((1, []), (6, [("upload_waits", 1, "1")])):
@@ -172,7 +177,7 @@ async def test_a_waiting_qos0_upload_is_listed_and_gets_pingresp_if_its_client_p
         (problem,) = problems.of("1", broker.clock.now_ms(), is_online=True)
         assert "commit_bytes_max" in problem.text
         slow.send_bytes(data[-1:])
-        assert type(await camera.any()) is (Pingresp if has_pinged else Puback)
+        assert type(await camera.any()) is answer
 
 
 def test_small_requests_pass_large_ones_but_not_for_ever():
