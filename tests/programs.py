@@ -12,6 +12,7 @@ import runpy
 import socket
 import subprocess
 import sys
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Connection
@@ -24,7 +25,7 @@ HOST: Final = "127.0.0.1"
 PORTS: Final = range(10_000, 20_000)
 """Below the ports that systems give to outgoing connections: one of those, dialled while nobody
 listens, can connect to itself and keep a broker out."""
-_given: Final[set[int]] = set()
+_given: deque[int] = deque(maxlen=800)
 
 OURS: Final = main
 """`amqtt-durable`"""
@@ -51,13 +52,13 @@ forking.set_forkserver_preload(
 
 
 def free_port() -> int:
-    """A port that nobody listens on, and that no other worker of this test run takes. No port comes
-    twice."""
+    """A port that nobody listens on, and that no other worker of this test run takes. A port is not
+    given again within 800 calls."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     for port in random.SystemRandom().sample(PORTS[worker % 10 :: 10], 1000):
         if port in _given:
             continue
-        _given.add(port)
+        _given.append(port)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind((HOST, port))
             return port

@@ -9,6 +9,7 @@ from broker_ext.wire import Connack, Connect, Decoder, Properties, Suback, Subsc
 from storage.api.outbox import SESSIONS
 from tests.broker_ext.mqtt import PATIENCE_S, Client, running
 from tests.broker_ext.sinks.steps import until
+from tests.programs import free_port
 
 SESSION = BRIDGE_PREFIX + b"up"
 OUT = {"pattern": "out/#", "qos": 2}
@@ -104,14 +105,13 @@ class Scripted:
     """Accepts connections. Each is a raw ``Client`` that reads what a client sends."""
 
     def __init__(self):
-        self.port = 0
+        self.port = free_port()
         self._accepted = asyncio.Queue()
         self._all = []
         self._server = None
 
     async def listen(self, tls=None):
         self._server = await asyncio.start_server(self._take, "127.0.0.1", self.port, ssl=tls)
-        self.port = self._server.sockets[0].getsockname()[1]
 
     def _take(self, reader, writer):
         end = Client(SimpleNamespace(hooks_by_name={}), reader, writer)

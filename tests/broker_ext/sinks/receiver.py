@@ -11,6 +11,8 @@ from typing import Any, Self
 
 from aiohttp import web
 
+from tests.programs import free_port
+
 PATIENCE_S = 20.0
 
 
@@ -51,7 +53,7 @@ class Receiver:
         self.answers: deque[Answer] = deque()
         self.default = Answer()
         self.decide: Callable[[Request], Answer] | None = None
-        self.port = 0
+        self.port = free_port()
         self.in_flight = 0
         self.most_in_flight = 0
         self._runner: web.AppRunner | None = None
@@ -69,7 +71,6 @@ class Receiver:
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", self.port)
         await site.start()
-        self.port = self._runner.addresses[0][1]
         return self
 
     async def stop(self) -> None:

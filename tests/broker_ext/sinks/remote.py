@@ -24,6 +24,7 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
+from tests.programs import free_port
 
 PATIENCE_S = 20.0
 
@@ -44,7 +45,7 @@ class Remote:
         refuse: int = 0,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        self.port = 0
+        self.port = free_port()
         self.tls = tls
         terms = (
             (Property.RECEIVE_MAXIMUM, receive_max),
@@ -72,7 +73,6 @@ class Remote:
         self._server = await loop.create_server(
             lambda: _Peer(self), "127.0.0.1", self.port, ssl=self.tls
         )
-        self.port = self._server.sockets[0].getsockname()[1]
         return self
 
     async def stop(self) -> None:
