@@ -15,6 +15,7 @@ from broker_ext.connections.ends import SHUTDOWN
 from broker_ext.delivery.queue_limit import QueueLimit
 from broker_ext.events.announcer import Announcer
 from broker_ext.events.publisher import PREFIX
+from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.subscription import History
@@ -166,6 +167,7 @@ class Broker:
             announcer.fates,
             self.events.problems,
             QueueLimit(settings),
+            CursorMoves(self.committer),
             announcer.presence,
             self.shard,
         )

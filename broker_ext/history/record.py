@@ -190,8 +190,6 @@ class Record(Ledger):
         if not consumer_id:
             return
         self.joined = False
-        if self._is_checkpoint and self._collect_position():
-            return
         changes = self.changes()
         # positional: this runs twice for each delivery of a fleet, and keywords are slow
         op = Advance(consumer_id, self.incarnation, None, changes.claims, changes.settled)
@@ -211,33 +209,21 @@ class Record(Ledger):
             op.next_packet_id = self.window.next_packet_id
         self.committer.submit(op, partial(self._saved, consumer_id, changes))
 
-    def _collect_position(self) -> bool:
-        """Write the position of a live session, or return False if there is more to write.
+    def collect_move(self, last: int) -> bool:
+        """Save the position of a session with the batch that is being closed.
 
-        Each online session does this for each commit with a stored QoS 0 message. No delivery
-        waits for this write, so the session is told only if the store refuses the write.
+        last: the highest offset of the batch.
+
+        Returns True if the only change is that the cursor moves to ``last``. The caller must write
+        that move (``history.cursor_moves``). Otherwise the record has written its own ``Advance``.
         """
-        cursor, window, committer = self.cursor, self.window, self.committer
-        if cursor is None or window is None or not cursor.live or window.has_unsent:
+        cursor, window = self.cursor, self.window
+        if self.joined or cursor is None or window is None or not cursor.live or window.has_unsent:
+            self._is_checkpoint = True
+            self.collect()
             return False
-        if self.claiming or self._dirty or self.qos0 or self._dead:
-            return False
-        if (
-            self._received
-            or self._released
-            or (self.retained is not None and self.retained.changed)
-        ):
-            return False
-        self._is_checkpoint = False
-        self.saved_at, self.saved_unsent_after = committer.last, None
-        op = Advance(self.consumer_id, self.incarnation, self.saved_at)
-        op.next_packet_id = window.next_packet_id
-        committer.submit(op, self._position_saved)
+        self.saved_at, self.saved_unsent_after = last, None
         return True
-
-    def _position_saved(self, outcome: Outcome) -> None:
-        if isinstance(outcome, BaseException):
-            self._refused(self.consumer_id, outcome)
 
     def _saved(self, consumer_id: int, changes: Changes, outcome: Outcome) -> None:
         if isinstance(outcome, BaseException):
@@ -353,9 +339,8 @@ class Record(Ledger):
     def save_position(self, *, lazy: bool) -> None:
         """Save the position, even if nothing else has changed."""
         self._is_checkpoint = True
-        if self.consumer_id and not (self.joined and lazy):
-            self.joined = True  # as in ``join``: one call less for each QoS 0 delivery
-            self.committer.join(self, lazy=lazy)
+        if not (self.joined and lazy):
+            self.join(lazy=lazy)
 
     def checkpoint(self) -> None:
         """Save the position if it has changed. A timer calls this method."""

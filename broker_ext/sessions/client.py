@@ -10,6 +10,7 @@ from broker_ext.config.settings import Settings
 from broker_ext.delivery.queue_limit import QueueLimit
 from broker_ext.events.fates import Fates
 from broker_ext.events.presence import Presence
+from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.resume import Finding, Verdict
@@ -57,6 +58,7 @@ class BrokerParts(NamedTuple):
     fates: Fates
     problems: ClientProblems
     queue_limit: QueueLimit
+    cursor_moves: CursorMoves
     presence: Presence | None = None
     shard: HomeShard | None = None
 

@@ -180,11 +180,12 @@ class Subscriber:
         """
         record = self.client.record
         assert record is not None, "only a persistent session is offered entries"
-        record.save_position(lazy=True)
         # after a crash, a bridge would not know that the remote broker has a retained value
         is_due = not entry.flags & RETAINED or is_client(self.client_id)
         if is_due and self.sender.send_at_once(entry, 0, options):
+            self.client.parts.cursor_moves.add(record)
             return True
+        record.save_position(lazy=True)
         if self.client.peer.congested or not self.window.claim_qos0(entry, options, is_due=is_due):
             return False
         self.sender.send()

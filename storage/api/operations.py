@@ -160,6 +160,20 @@ class Advance(Operation[None]):
 
 
 @dataclass(frozen=True, slots=True)
+class MoveCursors(Operation[bool]):
+    """Save the cursors of many consumers. Each move acts like an ``Advance`` with only a cursor.
+
+    cursor: the new cursor of all these consumers, which must be the end of the history.
+    incarnations: the consumers' incarnations, by consumer id.
+
+    Outcome: False if a move was refused. The other moves are still applied.
+    """
+
+    cursor: int
+    incarnations: dict[int, bytes]
+
+
+@dataclass(frozen=True, slots=True)
 class Subscribe(Operation[None]):
     """Add or replace subscriptions.
 
@@ -497,6 +511,7 @@ class TakeOver(Operation["Opened"]):
 Op: TypeAlias = (
     Acquire
     | Advance
+    | MoveCursors
     | Subscribe
     | Unsubscribe
     | Bind

@@ -88,6 +88,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.Acquire: consumers.acquire,
     api.Assign: consumers.assign,
     api.Advance: consumers.advance,
+    api.MoveCursors: consumers.move_cursors,
     api.Subscribe: consumers.subscribe,
     api.Unsubscribe: consumers.unsubscribe,
     api.Bind: consumers.bind,

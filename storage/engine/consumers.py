@@ -35,6 +35,7 @@ from storage.api import (
     Expire,
     Expired,
     LostBacklog,
+    MoveCursors,
     Notice,
     Notify,
     Pending,
@@ -245,6 +246,24 @@ def advance(txn: WriteTxn, history: WriterState, op: Advance) -> None:
         raise Fenced(op.consumer_id)
     else:
         _step(txn, history, progress, op)
+
+
+def move_cursors(txn: WriteTxn, history: WriterState, op: MoveCursors) -> bool:
+    """See storage.api.MoveCursors. The usual move only adds a step to the journal."""
+    journal, cursor = history.journal, op.cursor
+    all_moved = True
+    for consumer_id, incarnation in op.incarnations.items():
+        progress = journal.online.get(consumer_id)
+        is_watched = consumer_id in history.resting or consumer_id in history.awaited
+        if progress is not None and progress.incarnation == incarnation and not is_watched:
+            progress.cursor, progress.unsent_after = cursor, None
+            journal.steps.append((consumer_id, cursor, progress.next_packet_id))
+            continue
+        try:
+            advance(txn, history, Advance(consumer_id, incarnation, cursor))
+        except StoreRefusal:
+            all_moved = False
+    return all_moved
 
 
 def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: Advance) -> None:

@@ -100,6 +100,7 @@ NUMBERED: Final = (
     "DropState",
     "PassQos0",
     "CloseBacklog",
+    "MoveCursors",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)

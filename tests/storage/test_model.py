@@ -55,6 +55,7 @@ from storage.api import (
     Expire,
     Expired,
     LogState,
+    MoveCursors,
     Op,
     Outcome,
     Prune,
@@ -130,8 +131,14 @@ subscriptions = st.builds(
     st.sampled_from([None, 3]),
     st.sampled_from([None, 2]),
     st.sampled_from([0, 0, 5]),
-)
+).map(lambda sub: starting_at(sub, sub.from_offset))
 packet_ids = st.sampled_from([1, 2, 3, 255, 256, 65_535])
+
+
+def starting_at(sub, from_offset):
+    """The broker only raises ``from_offset``, so ``subscribed_at`` is never above it."""
+    subscribed_at = sub.subscribed_at and min(sub.subscribed_at, from_offset)
+    return sub._replace(from_offset=from_offset, subscribed_at=subscribed_at)
 
 
 class Machine(RuleBasedStateMachine):
@@ -179,7 +186,7 @@ class Machine(RuleBasedStateMachine):
             incarnation = INCARNATIONS[number]
             self.batch.ops += (
                 Acquire(CLIENTS[number - 1], incarnation, b"", self.now_ms, expiry_s=number),
-                Subscribe(number, incarnation, tuple(sub._replace(from_offset=0) for sub in subs)),
+                Subscribe(number, incarnation, tuple(starting_at(sub, 0) for sub in subs)),
             )
         self.submit()
         for entry in history:
@@ -376,6 +383,12 @@ class Machine(RuleBasedStateMachine):
         cursor = data.draw(cursors, label="cursor")
         op = Advance(snapshot.consumer.id, incarnation, cursor=cursor, checkpoint=checkpoint)
         self.add(op)
+
+    @precondition(lambda self: self.known)
+    @rule(data=st.data())
+    def move_many(self, data: st.DataObject) -> None:
+        owners = [self.someone(data) for _ in range(3)]
+        self.add(MoveCursors(self.appended, {one.consumer.id: mark for one, mark in owners}))
 
     @precondition(lambda self: self.known)
     @rule(data=st.data())

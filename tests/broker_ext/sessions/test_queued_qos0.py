@@ -523,7 +523,7 @@ async def test_switched_off_it_is_as_if_it_had_not_been() -> None:
 async def test_a_live_session_saves_its_position_with_each_stored_message(broker: Broker) -> None:
     await broker.sleeper(b"other", b"t")
     device = await broker.subscriber(b"dev", b"t")
-    for offset, qos_levels in ((1, [0]), (3, [0, 1]), (4, [0])):
+    for offset, qos_levels in ((1, [0]), (3, [0, 1]), (4, [0]), (7, [0, 0, 0])):
         for qos in qos_levels:
             broker.core.router.publish(b"t", b"m", qos)
         assert told(await device.publishes(len(qos_levels))) == [(b"m", q) for q in qos_levels]
@@ -531,6 +531,20 @@ async def test_a_live_session_saves_its_position_with_each_stored_message(broker
         await broker.core.committer.drain()
         stored = await broker.store.snapshot(b"dev")
         assert (stored.consumer.cursor, stored.claims) == (offset, ())
+
+
+@pytest.mark.promise("P18")
+async def test_a_position_is_not_undone_by_an_earlier_write_of_its_commit(broker: Broker) -> None:
+    await broker.sleeper(b"other", b"t")
+    device = await broker.subscriber(b"dev", b"t")
+    record = broker.session(b"dev").client.record
+    broker.core.router.publish(b"t", b"first", 0)
+    record.save_position(lazy=True)
+    record.collect()
+    broker.core.router.publish(b"t", b"second", 0)
+    await device.publishes(2)
+    await broker.core.committer.drain()
+    assert (await broker.store.snapshot(b"dev")).consumer.cursor == 2
 
 
 @pytest.mark.promise("P3")

@@ -37,6 +37,8 @@ def values(kind: Any) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one for each
         return st.one_of(*map(values, of))
     if origin is Sequence:
         return st.lists(values(of[0]), max_size=3)
+    if origin is dict:
+        return st.dictionaries(*map(values, of), max_size=3)
     if origin is tuple:
         if of[1:] == (...,):
             return st.lists(values(of[0]), max_size=3).map(tuple)

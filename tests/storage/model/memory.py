@@ -59,6 +59,7 @@ from storage.api import (
     Loss,
     LostBacklog,
     Missed,
+    MoveCursors,
     Notice,
     Notify,
     Op,
@@ -466,6 +467,11 @@ class MemoryStore:
             qos0_after=left.consumer.cursor,
         )
         self._save(replace(left, consumer=consumer))
+
+    @_apply.register
+    def _move_cursors(self, op: MoveCursors) -> bool:
+        outcomes = [self._outcome(Advance(*owner, op.cursor)) for owner in op.incarnations.items()]
+        return all(outcome is None for outcome in outcomes)
 
     @_apply.register
     def _advance(self, op: Advance) -> None:
