@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -111,6 +112,8 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.DropQos0: drop_qos0,
     api.TakeOver: _take_over,
 }
+_OLDER_OPERATIONS: Final = {**_OPERATIONS, api.DropQos0: partial(drop_qos0, by_count=True)}
+"""For the batches of a cluster's older owner: a standby must drop the same messages."""
 
 _OUTBOX: Final[dict[type, Callable[..., Outcome]]] = {
     outbox.Enqueue: writing.enqueue,
@@ -186,6 +189,7 @@ def _only_polls(batch: Batch) -> bool:
 def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
     outcomes: list[Outcome] = []
     tables: Tables | None = None  # shared by operations of the outbox that follow each other
+    operations = _OLDER_OPERATIONS if batch.is_of_older_owner else _OPERATIONS
     for op in succession.translated(batch.ops) if batch.is_of_older_owner else batch.ops:
         work = _OUTBOX.get(type(op))
         try:
@@ -198,7 +202,7 @@ def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome
                 tables = None
             if batch.is_of_older_owner:
                 succession.before(txn, history, op)
-            outcomes.append(_OPERATIONS[type(op)](txn, history, op))
+            outcomes.append(operations[type(op)](txn, history, op))
         except StoreRefusal as refusal:
             outcomes.append(refusal)
     if tables is not None:

@@ -383,13 +383,16 @@ def erase(txn: WriteTxn, history: WriterState, op: Erase) -> int:
     return before - history.ends.messages
 
 
-def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
-    """See storage.api.DropQos0."""
+def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0, *, by_count: bool = False) -> int:
+    """See storage.api.DropQos0.
+
+    by_count: rank the filters only by their number of messages, as store formats up to 15 did.
+    """
     if op.client_id:
         return _drop_qos0_of_session(txn, history, op)
     before, removal = history.ends.messages, Removal(txn, history)
     fullest = _fullest(txn, Measure.QOS0)
-    if fullest and op.bytes:
+    if fullest and op.bytes and not by_count:
         # Dropping many small messages frees little space. The ranking by count still follows,
         # because the largest backlogs may contain no QoS 0.
         fullest = _fullest(txn, Measure.BYTES) | fullest

@@ -1,7 +1,8 @@
 """The store operations for queued QoS 0 messages."""
 
+import pytest
 
-from storage.api import MoveCursors
+from storage.api import Batch, DropQos0, MoveCursors
 from tests.storage.engine.test_fleet import db  # noqa: F401
 from tests.storage.harness import NOW_MS, message
 
@@ -17,3 +18,15 @@ async def test_a_moved_cursor_frees_the_backlog_of_a_session_that_was_idle(db):
     assert await db.do(MoveCursors(1, {device.id: device.incarnation})) is True
     await db.prune(before_ms=NOW_MS + 1)
     assert await db.history() == []
+
+
+@pytest.mark.parametrize(("is_older", "dropped"), [(False, b"camera"), (True, b"sensor")])
+async def test_a_standby_drops_the_same_messages_as_its_owner(db, is_older, dropped):
+    for name in (b"camera", b"sensor"):
+        await db.subscriber(name, name)
+    readings = [message(b"sensor", b"21", qos=0)] * 50
+    queued = await db.append(message(b"camera", bytes(50_000), qos=0), *readings)
+    await db.prune(before_ms=NOW_MS + 1)
+    drop = DropQos0(client_id=b"", messages=0, bytes=1)
+    await db.commit(Batch([], [drop], NOW_MS, is_of_older_owner=is_older))
+    assert [entry.topic for entry in set(queued) - set(await db.history())] == [dropped]
