@@ -77,7 +77,8 @@ class MissingSessions:
 
     def returned(self, client_id: bytes) -> None:
         """Forget a client whose CONNECT was accepted."""
-        self._forget(client_digest(client_id))
+        if self._expired:
+            self._forget(client_digest(client_id))
 
     def _forget(self, digest: bytes) -> None:
         if key := self._expired.pop(digest, None):
@@ -85,7 +86,7 @@ class MissingSessions:
 
     def notice_for(self, client_id: bytes) -> Notice:
         """Return the notice for a client that asks to resume, if the client has no record."""
-        if client_digest(client_id) in self._expired:
+        if self._expired and client_digest(client_id) in self._expired:
             return SESSION_EXPIRED
         if self._committer.clock.now_ms() < self._until_ms and is_client(client_id):
             return SESSION_MAY_BE_MISSING
