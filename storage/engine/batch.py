@@ -112,7 +112,10 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.DropQos0: drop_qos0,
     api.TakeOver: _take_over,
 }
-_OLDER_OPERATIONS: Final = {**_OPERATIONS, api.DropQos0: partial(drop_qos0, by_count=True)}
+_OLDER_OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
+    **_OPERATIONS,
+    api.DropQos0: partial(drop_qos0, by_count=True),
+}
 """For the batches of a cluster's older owner: a standby must drop the same messages."""
 
 _OUTBOX: Final[dict[type, Callable[..., Outcome]]] = {
