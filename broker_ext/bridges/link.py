@@ -102,6 +102,8 @@ class BridgeLink:
 
         def ended() -> None:
             end_session()
+            if connection.is_downloading:  # a PUBCOMP may have been waiting behind the download
+                parts.stale_ids.failures = 0
             self.is_ready.set()
 
         connection.on_end = ended

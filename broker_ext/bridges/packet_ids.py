@@ -37,7 +37,8 @@ class StaleIds:
     unreleased: outbound ids that need a PUBREL (rules 1 and 2).
     doubtful: inbound ids (rule 3).
     are_void: the doubtful ids are of a session that is gone (rule 4).
-    failures: connections in a row that ended without an answer to these PUBRELs.
+    failures: connections in a row that ended without an answer to these PUBRELs, and not in the
+        middle of an inbound message.
     """
 
     unreleased: set[int] = field(default_factory=set)

@@ -99,6 +99,22 @@ async def test_a_broker_that_hangs_up_at_an_unknown_pubrel_is_a_recorded_risk(re
 
 
 @pytest.mark.usefixtures("few_ids")
+async def test_broken_downloads_do_not_cancel_the_release_of_packet_ids(remote):
+    async with gateway(remote) as edge:
+        await publish(edge, b"out/a", b"x", qos=2)
+        for _ in range(3):
+            end = await remote.accept(present=True)
+            await end.next(Pubrel)
+            end.send_bytes(encode(Publish(2, b"in/a", 1, bytes(5000)), 5)[:2000])
+            await until(lambda: bridge(edge).link.connection.is_downloading)
+            end.abort()
+        end = await remote.accept(present=True)
+        assert await release(end, 3) + await release(end, 2) == [1, 2, 3, 4, 5]
+        assert await end.payloads(1) == [b"x"]
+        assert await losses(edge) == []
+
+
+@pytest.mark.usefixtures("few_ids")
 async def test_the_ids_are_released_after_a_time_at_another_broker(remote):
     other = Scripted()
     await other.listen()
