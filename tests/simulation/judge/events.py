@@ -222,6 +222,8 @@ class _Receipts:
                 else "its QoS is 1 or 2"
             )
         ends = {end.name for one in takers for end in fates.ends(message, one, receipt.at)}
+        if "forbidden" in ends and any(one.group for one in takers):
+            ends.add("last member")  # a member that the ACL denies leaves its group
         if any(one.group for one in takers) and ends & {
             *OF_SESSIONS,
             "unsubscribed",

@@ -108,6 +108,8 @@ def _has_topic(members, link, arrival, end):
     ]
     if not same or not all(one.message and one.message.link is message.link for one in same):
         return False
+    if any(one.link is arrival.link and one.answered > message.sent for one in same):
+        return False  # the chosen member may have the topic in flight, too
     last = max(same, key=lambda one: one.message.sent)
     is_pending = bool(last.packet.qos) and last.at < end and last.answered > arrival.at
     return last.link is link and is_pending
