@@ -18,6 +18,8 @@ Rule 6. A delivery with AT_MOST_ONCE is claimed and queued like one with QoS 1. 
         0, which settles it, and never again (P18).
 Rule 7. An entry of the history with QoS 0 never overtakes. The entries that were sent are thus all
         before the unsent ones, and the cursor can go back to those without repeating any (P18).
+        While such an entry is unsent, a slow client is no reason for live QoS 0 to overtake, or a
+        topic's older value would arrive last.
 Rule 8. Under ``keep: latest``, only the newest QoS 0 message of a topic waits for a busy socket. It
         replaces the older message even in a full queue. Not so for groups and bridges.
 """
@@ -88,6 +90,7 @@ class Sender:
     shared: the send queue for deliveries of groups.
     deferred: the deferred QoS 0 deliveries (rule 2), each with the last offset before it.
     has_feed: the client reads the history from a position of its own, and must see no gap.
+    last_stored_qos0: the offset of the newest stored QoS 0 message that the session was offered.
     packet_bytes_max: the largest packet that the client takes. 0 = any.
     """
 
@@ -106,6 +109,7 @@ class Sender:
         "authorizer",
         "deferred",
         "has_feed",
+        "last_stored_qos0",
         "packet_bytes_max",
         "shared",
     )
@@ -122,6 +126,7 @@ class Sender:
         self._latest_qos0: LatestQueued[InFlightMessage] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self.has_feed = False
+        self.last_stored_qos0 = 0
         self._has_moved = False
         self._is_behind = False
         self._watches_after_answer = False
@@ -415,13 +420,20 @@ class Sender:
             self._overtake()
 
     def _waits_for_its_turn(self, batches: int, reads: int) -> bool:
-        """Whether only the socket delays the queue, or a store that has worked since the counts."""
+        """Return whether live QoS 0 keeps its place in the queue.
+
+        It does behind a busy socket, behind stored QoS 0 that waits for a slow client, and behind a
+        store that has worked since ``batches`` and ``reads`` were counted.
+        """
         window, client = self._window, self._client
         if client.peer.congested:
             return True
-        if window.sent >= window.size or client.record is None:
+        if client.record is None or (cursor := client.record.cursor) is None:
             return False
-        if client.record.cursor is not None and client.record.cursor.reading is not None:
+        if window.sent >= window.size:
+            unsent_after = window.unsent_after
+            return (cursor.at if unsent_after is None else unsent_after) < self.last_stored_qos0
+        if cursor.reading is not None:
             return client.committer.reads > reads
         return client.committer.batches > batches
 

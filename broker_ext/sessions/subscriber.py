@@ -160,6 +160,8 @@ class Subscriber:
 
     def offer(self, entry: Entry, qos: int, options: Options = PLAIN) -> None:
         """Claim an entry that is being logged, if the session has all earlier ones."""
+        if not qos:
+            self.sender.last_stored_qos0 = entry.offset
         if not self.cursor.live:
             self._last_missed = entry.offset
             return
@@ -374,6 +376,7 @@ class Subscriber:
         assert record is not None, "only a persistent session reads the history"
         if self.client.peer.congested or not window.claim_qos0(entry, options, is_due=False):
             return False
+        sender.last_stored_qos0 = max(sender.last_stored_qos0, entry.offset)
         record.save_position(lazy=False)
         return True
 

@@ -556,3 +556,22 @@ async def test_a_session_ends_if_the_store_refuses_its_position(broker: Broker) 
     broker.core.router.publish(b"t", b"m", 0)
     await broker.turns(lambda: client.state is ENDED)
     assert broker.core.metrics.fenced
+
+
+@pytest.mark.parametrize("commands", [2, 5])
+async def test_live_qos_0_does_not_overtake_stored_qos_0_of_a_slow_client(monkeypatch, commands):
+    monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 0.001)
+    async with running(max_inflight=1) as broker:
+        await broker.sleeper(b"other", b"t")
+        device = await broker.subscriber(b"dev", b"t", b"cmd")
+        publisher = await broker.connect(b"pub", clean=True)
+        await publisher.deliver(b"cmd", *numbered(commands))
+        (first,) = await device.publishes(1, ack=False)
+        await publish(publisher, b"old")
+        await broker.connect(b"other", clean=True)  # nobody is offline any more
+        await publish(publisher, b"new")
+        await asyncio.sleep(0.1)
+        monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 3600)  # a commit is no stall
+        await asyncio.sleep(0.01)
+        device.send(Puback(first.packet_id))
+        assert await device.payloads(commands + 1) == [*numbered(commands - 1, 1), b"old", b"new"]
