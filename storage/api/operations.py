@@ -441,8 +441,7 @@ class DropQos0(Operation[int]):
     """Delete indexed entries with QoS 0, the oldest of a filter first. One call is bounded.
 
     client_id: the session that they are queued for, b"" = any, the fullest filters first. Its
-        ``qos0_after`` rises. An entry stays if an online session or a subscriber of another filter
-        needs it.
+        ``qos0_after`` rises, and the entries stay that subscribers of other filters need.
     messages: how many entries to delete.
     bytes: how many bytes to free. The call stops when it has reached both. If ``bytes`` is not 0,
         the fullest filters are those with the most bytes, otherwise those with the most QoS 0.

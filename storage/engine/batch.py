@@ -114,7 +114,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
 }
 _OLDER_OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     **_OPERATIONS,
-    api.DropQos0: partial(drop_qos0, is_older=True),
+    api.DropQos0: partial(drop_qos0, by_count=True),
 }
 """For the batches of a cluster's older owner: a standby must drop the same messages."""
 

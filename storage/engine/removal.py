@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from heapq import merge
@@ -35,10 +35,10 @@ from storage.engine.records import (
 )
 from storage.engine.stale import unmark
 from storage.engine.tasks import CompactionTask
-from storage.engine.unneeded import Unneeded, online_qos0_position
+from storage.engine.unneeded import Unneeded
 from storage.rows.blocks import Block, encode_sparse
 from storage.rows.index import IndexDamaged, IndexEntry
-from storage.rows.kv import MAX_OFFSET, U64, Space, WriteTxn
+from storage.rows.kv import U64, Space, WriteTxn
 
 DROP_MAX: Final = 2048
 DROP_BYTES_MAX: Final = 4 << 20
@@ -292,12 +292,11 @@ class Removal:
         self._leave_gap(block_range, 0)
 
     def erase(
-        self, offsets: Sequence[int], *, is_loss: bool, of: Mapping[FilterState, int] | None = None
+        self, offsets: Sequence[int], *, is_loss: bool, of: Container[FilterState] | None = None
     ) -> None:
         """Delete entries, given in ascending order, unless their block is damaged.
 
-        of: the filters whose subscribers may lose entries, each up to an offset. Any other entry
-            stays if a subscriber has yet to read it. None = all subscribers may lose entries.
+        of: those stay that a subscriber of another filter than these has yet to read.
         """
         ends, unwanted, done = self._ends, set(offsets), 0
         for offset in offsets:
@@ -310,11 +309,7 @@ class Removal:
             going = [at for at, one in enumerate(block.offsets) if one in unwanted]
             matches = self._history.filter_states.in_block(block)
             if of is not None:
-                others = {
-                    one: later
-                    for one, positions in matches.items()
-                    if (later := [at for at in positions if block.offsets[at] > of.get(one, 0)])
-                }
+                others = {one: matches[one] for one in matches if one not in of}
                 going = sorted(set(going).difference(*self.ahead(block, others).values()))
                 if not going:
                     continue
@@ -388,17 +383,16 @@ def erase(txn: WriteTxn, history: WriterState, op: Erase) -> int:
     return before - history.ends.messages
 
 
-def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0, *, is_older: bool = False) -> int:
+def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0, *, by_count: bool = False) -> int:
     """See storage.api.DropQos0.
 
-    is_older: the operation comes from an owner with a store format up to 15. Such an owner ranks
-        filters only by their number of messages, and does not spare online sessions.
+    by_count: rank the filters only by their number of messages, as store formats up to 15 did.
     """
     if op.client_id:
-        return _drop_qos0_of_session(txn, history, op, spares_online=not is_older)
+        return _drop_qos0_of_session(txn, history, op)
     before, removal = history.ends.messages, Removal(txn, history)
     fullest = _fullest(txn, Measure.QOS0)
-    if fullest and op.bytes and not is_older:
+    if fullest and op.bytes and not by_count:
         # Dropping many small messages frees little space. The ranking by count still follows,
         # because the largest backlogs may contain no QoS 0.
         fullest = _fullest(txn, Measure.BYTES) | fullest
@@ -415,9 +409,7 @@ def _fullest(txn: WriteTxn, measure: Measure) -> dict[int, int]:
     return {filter_id: size for size, filter_id in islice(index.ranked(txn, measure), DROP_MAX)}
 
 
-def _drop_qos0_of_session(
-    txn: WriteTxn, history: WriterState, op: DropQos0, *, spares_online: bool
-) -> int:
+def _drop_qos0_of_session(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
     if (record := find(txn, op.client_id)) is None:
         return 0
     cursor = progress_of(txn, history.journal, record).cursor
@@ -432,8 +424,7 @@ def _drop_qos0_of_session(
     history.acquired.pop(record.id, None)
     txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
     before, removal = history.ends.messages, Removal(txn, history)
-    ends = {one: online_qos0_position(txn, one) if spares_online else MAX_OFFSET for one in starts}
-    removal.erase(offsets, is_loss=False, of=ends)
+    removal.erase(offsets, is_loss=False, of=starts)
     removal.close()
     if before - history.ends.messages < len(offsets):
         for filter_state in starts:

@@ -16,8 +16,7 @@ from typing import Final
 from storage.api import ConsumerKind
 from storage.engine import index
 from storage.engine.filter_state import FilterState
-from storage.engine.owed import start_of
-from storage.engine.records import client_id_of, records
+from storage.engine.records import records
 from storage.rows.blocks import Block
 from storage.rows.kv import MAX_OFFSET, U64, ReadTxn
 
@@ -25,19 +24,6 @@ READERS_MAX: Final = 16
 """Subscribers of a filter that are asked about QoS 0. The next one is taken to need all."""
 
 _QUEUE_QOS0: Final = {ConsumerKind.SESSION, ConsumerKind.BRIDGE}
-
-
-def online_qos0_position(txn: ReadTxn, filter_state: FilterState) -> int:
-    """Return the position of the slowest online subscriber of a filter that needs QoS 0.
-
-    MAX_OFFSET = the filter has no such subscriber.
-    """
-    online = (filter_state.online or {}).items()
-    positions = sorted((start_of(sub, one.position()), one.id) for one, sub in online)
-    for position, consumer_id in positions:
-        if ConsumerKind.of(client_id_of(txn, consumer_id)) in _QUEUE_QOS0:
-            return position
-    return MAX_OFFSET
 
 
 class Unneeded:

@@ -274,22 +274,3 @@ async def test_qos0_is_dropped_from_the_backlog_that_fills_the_limit(backend, li
         assert (await broker.store.log()).messages < 57
         assert (await broker.store.backlog(spared)).messages == count
         assert not broker.core.metrics.resets
-
-
-async def test_the_limit_of_an_offline_session_takes_no_qos0_from_an_online_session(backend):
-    async with running(backend, max_held_messages=20, max_inflight=1) as broker:
-        await broker.sleeper(b"offline", b"t", b"own")
-        slow = await broker.subscriber(b"slow", b"t", b"cmd")
-        publisher = await broker.connect(b"publisher", clean=True)
-        await publisher.deliver(b"own", *numbers(18))
-        await publisher.deliver(b"cmd", *numbers(3))
-        await publisher.deliver(b"t", *numbers(10), qos=0)
-        await publisher.quiet()
-        await prune(broker)
-        kept = (await broker.store.backlog(b"offline")).messages
-        assert kept <= 20
-        assert (await broker.store.log()).messages == 31
-        assert await slow.payloads(13) == [*numbers(3), *numbers(10)]
-        await slow.quiet()
-        await prune(broker)
-        assert (await broker.store.log()).messages == kept

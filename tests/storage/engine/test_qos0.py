@@ -2,7 +2,7 @@
 
 import pytest
 
-from storage.api import SINK_PREFIX, Batch, Detach, DropQos0, MoveCursors
+from storage.api import Batch, DropQos0, MoveCursors
 from tests.storage.engine.test_fleet import db  # noqa: F401
 from tests.storage.harness import NOW_MS, message
 
@@ -30,16 +30,3 @@ async def test_a_standby_drops_the_same_messages_as_its_owner(db, is_older, drop
     drop = DropQos0(client_id=b"", messages=0, bytes=1)
     await db.commit(Batch([], [drop], NOW_MS, is_of_older_owner=is_older))
     assert [entry.topic for entry in set(queued) - set(await db.history())] == [dropped]
-
-
-@pytest.mark.parametrize(("is_older", "left"), [(False, [b"b"]), (True, [])])
-async def test_a_session_limit_spares_only_what_an_online_session_has_not_read(db, is_older, left):
-    full = await db.subscriber(b"full", b"a", b"b")
-    await db.do(Detach(full.id, full.incarnation, NOW_MS))
-    await db.subscriber(b"online", b"b")
-    await db.subscriber(SINK_PREFIX + b"hook", b"a")
-    await db.append(message(b"a", qos=0), message(b"b", qos=0))
-    await db.prune(before_ms=NOW_MS + 1)
-    drop = DropQos0(client_id=b"full", messages=2, bytes=0)
-    assert await db.commit(Batch([], [drop], NOW_MS, is_of_older_owner=is_older)) == [2]
-    assert [entry.topic for entry in await db.history()] == left

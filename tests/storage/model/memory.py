@@ -722,16 +722,11 @@ class MemoryStore:
         return dropped
 
     def _passes_qos0_alone(self, client_id, entry):
-        """Move a session past an entry. Returns whether another filter or an online session keeps
-        the entry."""
+        """Move a session past an entry. Returns whether another filter keeps it."""
         found = self._tables.consumers[client_id]
         self._save(replace(found, consumer=replace(found.consumer, qos0_after=entry.offset)))
         return any(
-            _matches(sub.filter, entry.topic)
-            and (
-                sub.filter not in _durable_filters(found)
-                or not (name == client_id or self._tables.consumers[name].consumer.detached_ms)
-            )
+            _matches(sub.filter, entry.topic) and sub.filter not in _durable_filters(found)
             for name in self._wanted_by(entry)
             for sub in _needing(self._tables.consumers[name])
         )
