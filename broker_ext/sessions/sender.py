@@ -18,8 +18,8 @@ Rule 6. A delivery with AT_MOST_ONCE is claimed and queued like one with QoS 1. 
         0, which settles it, and never again (P18).
 Rule 7. An entry of the history with QoS 0 never overtakes. The entries that were sent are thus all
         before the unsent ones, and the cursor can go back to those without repeating any (P18).
-        While such an entry is unsent, a slow client is no reason for live QoS 0 to overtake, or a
-        topic's older value would arrive last.
+        While such an entry is unsent, live QoS 0 overtakes only if the store stalls or fails,
+        because a topic's older value then arrives last.
 Rule 8. Under ``keep: latest``, only the newest QoS 0 message of a topic waits for a busy socket. It
         replaces the older message even in a full queue. Not so for groups and bridges.
 """
@@ -324,7 +324,7 @@ class Sender:
             self.send()
         if not window.qos0_bytes:
             return
-        is_urgent = self.is_full_of_qos0 and not self._is_asking
+        is_urgent = self.is_full_of_qos0 and not (self._is_asking or self._has_stored_qos0)
         if (is_urgent or client.committer.failing_since is not None) and not client.peer.congested:
             self._overtake()
         elif self._stall_timer is None:
@@ -428,14 +428,20 @@ class Sender:
         window, client = self._window, self._client
         if client.peer.congested:
             return True
-        if client.record is None or (cursor := client.record.cursor) is None:
-            return False
-        if window.sent >= window.size:
-            unsent_after = window.unsent_after
-            return (cursor.at if unsent_after is None else unsent_after) < self.last_stored_qos0
-        if cursor.reading is not None:
+        if window.sent >= window.size or client.record is None:
+            return self._has_stored_qos0
+        if client.record.cursor is not None and client.record.cursor.reading is not None:
             return client.committer.reads > reads
         return client.committer.batches > batches
+
+    @property
+    def _has_stored_qos0(self) -> bool:
+        """Whether a stored QoS 0 message is still to be sent."""
+        record = self._client.record
+        if record is None or record.cursor is None:
+            return False
+        unsent_after = self._window.unsent_after
+        return (record.cursor.at if unsent_after is None else unsent_after) < self.last_stored_qos0
 
     def _overtake(self) -> None:
         """Move the QoS 0 messages that are not from the history ahead of the other deliveries."""

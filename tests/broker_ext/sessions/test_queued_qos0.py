@@ -559,9 +559,10 @@ async def test_a_session_ends_if_the_store_refuses_its_position(broker: Broker) 
 
 
 @pytest.mark.parametrize("commands", [2, 5])
-async def test_live_qos_0_does_not_overtake_stored_qos_0_of_a_slow_client(monkeypatch, commands):
+@pytest.mark.parametrize("queued_bytes", [1, 1 << 20])
+async def test_live_qos_0_does_not_overtake_stored_qos_0(monkeypatch, commands, queued_bytes):
     monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 0.001)
-    async with running(max_inflight=1) as broker:
+    async with running(max_inflight=1, max_queued_bytes=queued_bytes) as broker:
         await broker.sleeper(b"other", b"t")
         device = await broker.subscriber(b"dev", b"t", b"cmd")
         publisher = await broker.connect(b"pub", clean=True)
