@@ -29,6 +29,17 @@ EXAMPLES, EXAMPLES_LONG = 50, 1000
 DATABASES = Path(__file__).parent / "storage" / "disk"
 """The tests of the code that differs between SQLite and LMDB."""
 
+SLOW_FOLDERS = (
+    "interop/",
+    "tests/broker_ext/cluster/",
+    "tests/broker_ext/mosquitto/",
+    "tests/broker_ext/shards/",
+    "tests/broker_ext/sinks/",
+)
+"""In a run of the whole project, these tests count as campaigns, so that plain ``pytest`` stays
+short. PAHO_TESTS are the exception. Naming a folder runs its tests as usual."""
+PAHO_TESTS = "interop/test_paho.py"
+
 # without bytecode on disk, each worker and each of hundreds of brokers compiles the source
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -75,9 +86,13 @@ def pytest_configure(config):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Leave to the campaigns the dashboard in Chromium, and the run on LMDB of a test that also
-    runs on SQLite, unless it is about the databases themselves."""
+def pytest_collection_modifyitems(config, items):
+    """Leave to the campaigns the SLOW_FOLDERS, the dashboard in Chromium, and the run on LMDB of a
+    test that also runs on SQLite, unless it is about the databases themselves."""
+    if config.args_source == config.ArgsSource.TESTPATHS:
+        for item in items:
+            if item.nodeid.startswith(SLOW_FOLDERS) and not item.nodeid.startswith(PAHO_TESTS):
+                item.add_marker(pytest.mark.campaign)
     collected = {(item.parent, item.name) for item in items}
     for item in items:
         function, bracket, parameters = item.name.partition("[")
