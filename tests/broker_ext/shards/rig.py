@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import shutil
 import signal
 import subprocess
@@ -55,6 +56,8 @@ class Nats:
 
     def freeze(self):
         self.process.send_signal(signal.SIGSTOP)
+        # the signal is asynchronous, and a thread of the server could still answer a request
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def thaw(self):
         self.process.send_signal(signal.SIGCONT)
