@@ -200,7 +200,7 @@ class Settings:
     max_queued_bytes: Bytes = _option(
         16 << 20,
         "Maximum payload bytes queued in memory for one clean session. The limit also applies to "
-        "the QoS 0 messages waiting for any one client.",
+        "the QoS 0 messages waiting in memory for any one client.",
         1,
     )
     max_total_queued_bytes: Bytes | None = _option(
@@ -314,7 +314,7 @@ class Settings:
     )
     max_bytes: Bytes | None = _option(
         None,
-        "Maximum total size of the messages in the history. 0 means no limit. If unset, the limit "
+        "Maximum total size of the messages in the history. Only 0 means no limit. The default "
         "is about half of the disk space that was free when the store was created.",
         0,
     )
