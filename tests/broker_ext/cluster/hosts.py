@@ -22,6 +22,7 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer, NoBroker
 from broker_ext.cli import app
 from storage.log.jetstream import connect
+from storage.log.replica import STARTING
 from storage.system.unix_sockets import address
 
 BIN = Path(sys.executable).parent
@@ -127,6 +128,20 @@ class Host:
             return not await self.failing()
 
         await until(is_ready)
+
+    async def sees_started(self, other):
+        """Wait until this node knows that another node has started, with all of its shards.
+
+        A node is ready up to one heartbeat before the other nodes learn of that.
+        """
+
+        async def has_heard():
+            nodes = (await self.ask())["nodes"]
+            own = [node for node in nodes if node["node"] == self.name]
+            troubles = [node["trouble"] for node in nodes if node["node"] == other.name]
+            return len(troubles) == len(own) and STARTING not in troubles
+
+        await until(has_heard)
 
     async def owns(self):
         async def is_owner():

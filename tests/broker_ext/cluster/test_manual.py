@@ -34,6 +34,7 @@ async def test_the_hosts_start_and_the_sessions_move(idle, tmp_path, monkeypatch
         host.start("node", [*node, "--admin", "off"])
     for host in idle:
         await host.ready()
+    await idle[0].sees_started(idle[1])
     operating = block("--move").replace("/var/lib/amqtt-durable", str(idle[0].data))
     await asyncio.to_thread(sh, operating.replace("b.example", idle[1].name))
     await idle[1].owns()

@@ -83,6 +83,7 @@ async def test_an_upgraded_host_takes_shards_when_the_last_older_host_stops(tmp_
         await queue_messages(first)
         await start(upgraded)
         for host in (first, upgraded):
+            await host.sees_started(upgraded)
             with pytest.raises(OperationRefused, match="older nodes"):
                 await host.ask("cluster_move", node=upgraded.name, shard=1)
 
