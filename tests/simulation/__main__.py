@@ -8,6 +8,7 @@ import argparse
 import gc
 import itertools
 import os
+import secrets
 import signal
 import sys
 import time
@@ -137,7 +138,7 @@ def until_interrupted(plans):
 
 
 def run_seeds(given):
-    seeds = itertools.chain(*given.seeds or [itertools.count(int(time.time()))])
+    seeds = itertools.chain(*given.seeds or [itertools.count(secrets.randbits(32))])
     plans = having(given.having, (campaign.plan_of(given.kind, seed) for seed in seeds))
     reach, failures = campaign.Reach(), 0
     for plan in until_interrupted([given.plan] if given.plan else plans):
