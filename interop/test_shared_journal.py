@@ -114,8 +114,9 @@ def test_many_may_create_a_journal_at_once_and_one_gets_the_connection_lock():
         file.close()
 
 
-def test_a_journal_of_0_4_0_keeps_its_commands(port, tmp_path, caplog):
-    unpack("commands/1", tmp_path)
+@pytest.mark.parametrize("journal_format", [1, 2])
+def test_a_journal_of_each_release_keeps_its_commands(port, tmp_path, caplog, journal_format):
+    unpack(f"commands/{journal_format}", tmp_path)
     with broker(port), running([device := Device(1, port, qos=2)]):
         wait_until(lambda: device.is_subscribed)
         with Commander("makes-the-session.db", port=port) as commander:

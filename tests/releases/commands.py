@@ -1,6 +1,6 @@
-"""Run by 0.4.0: writes a command journal with a command in each state, and ends without closing it.
+"""Run by a release: writes a command journal with a command in each state, and prints its format.
 
-The commands are therefore still in SQLite's write-ahead log, as after a crash.
+The journal is not closed, so the commands are still in SQLite's write-ahead log, as after a crash.
 """
 
 import os
@@ -23,4 +23,8 @@ if __name__ == "__main__":
         journal.receipt("delivered", "dev-1", CommandState.DELIVERED, "", False)
         journal.receipt("dropped", "dev-1", CommandState.DROPPED, "session_reset", True)
         journal.end("unknown", CommandState.UNKNOWN, "gap")
+        (journal_format,) = journal._db.execute("PRAGMA user_version").fetchone()
+        if journal_format >= 2:
+            journal.replace_client_id("commander")
+    os.write(sys.stdout.fileno(), b"%d" % journal_format)
     os._exit(0)

@@ -3,17 +3,17 @@
 VENV has the release installed. `stores` writes fixtures/FORMAT-KIND-VARIANT.tar.xz: the data
 directory of a broker that was killed, its backup, its keys, and what its own code read from it.
 `surface` adds what the release offers to surface.txt.
+`commands` runs commands.py, and writes the command journal to fixtures/commands/FORMAT.tar.xz.
 
 `compacted` is for 0.2.0 alone: it upgrades two stores of format 3, and runs compacted.py on them.
 `reported` is for 0.3.0 alone: it runs reported.py on two new stores.
 `announced` is for 0.4.0 alone: it does the same with announced.py.
 `dropped` is for 0.4.0 alone: it does the same with dropped.py.
-`commands` is for 0.4.0 alone: it runs commands.py, which writes a command journal of format 1.
 `notices` is for 0.4.0 alone: it leaves each kind of pending notice.
 `bridged` is for 0.4.0 alone: it leaves a gateway with retained changes that have not crossed.
 
 Format 3 was recorded from commit 5b06100, format 12 from e2a4495, format 13 from ea253c7,
-format 14 from fc2c9a22, and format 15 from 9a024b9a.
+format 14 from fc2c9a22, format 15 from 9a024b9a, and format 16 from 80af9657.
 """
 
 import asyncio
@@ -123,9 +123,9 @@ def fill_and_archive(site, variant, job):
 
 def record_commands(python, folder):
     script = Path(__file__).with_name("commands.py")
-    subprocess.run([python, "-P", script, folder / "commands.db"], check=True)
+    journal_format = int(subprocess.check_output([python, "-P", script, folder / "commands.db"]))
     (FIXTURES / "commands").mkdir(exist_ok=True)
-    with tarfile.open(FIXTURES / "commands" / "1.tar.xz", "w:xz") as archive:
+    with tarfile.open(FIXTURES / "commands" / f"{journal_format}.tar.xz", "w:xz") as archive:
         archive.add(folder, ".")
 
 

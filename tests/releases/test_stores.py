@@ -51,6 +51,7 @@ SOME = [
     "13-lmdb-topics",
     "14-sqlite-topics",
     "15-sqlite-sealed",
+    "16-sqlite-plain",
 ]
 EACH = [name if name in SOME else pytest.param(name, marks=pytest.mark.campaign) for name in ALL]
 
