@@ -65,7 +65,6 @@ class Forwarder:
     async def _forward(self, listener: str, client: socket.socket) -> None:
         """Pass one client to the tunnel. Raises OSError."""
         tunnel = await self._open_tunnel()
-        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         tunnel.forward(client, Origin(listener, *client.getpeername()[:2]))
 
     async def _forward_passed(
@@ -74,8 +73,6 @@ class Forwarder:
         """Pass a client of another shard to the tunnel, or refuse it. Raises OSError."""
         try:
             tunnel = await self._open_tunnel()
-            if sock.family != socket.AF_UNIX:
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             tunnel.forward_passed(sock, client, first)
         except OSError:
             with suppress(BlockingIOError):

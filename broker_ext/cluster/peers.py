@@ -113,7 +113,6 @@ class PeerListener:
     ) -> None:
         if self._unauthenticated.locked():
             raise ConnectionError("too many others have not shown the key")
-        caller.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(reader)
         transport = None

@@ -181,6 +181,7 @@ class Acceptor:
             client.peer = peer
             if self._uses_spare or has_capacity(client):
                 client.setblocking(False)
+                _disable_nagle(client)
                 self._tasks[client] = schedule(self._handle(client))
             else:
                 client.close()
@@ -215,6 +216,17 @@ class Acceptor:
 
     async def wait_closed(self) -> None:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+
+def _disable_nagle(client: socket.socket) -> None:
+    """Make a socket send small packets immediately.
+
+    With Nagle's algorithm, a reply that follows a PUBACK waits for the client's delayed TCP
+    acknowledgement, which takes 40 ms on Linux. asyncio sets this option only on sockets that
+    were created with the protocol number of TCP.
+    """
+    with suppress(OSError):  # a Unix socket, or a client that has already reset the connection
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def has_capacity(client: socket.socket) -> bool:

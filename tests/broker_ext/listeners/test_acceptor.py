@@ -32,6 +32,17 @@ class Short(socket.socket):
         return super()._accept()
 
 
+async def test_an_accepted_socket_sends_small_packets_immediately() -> None:
+    accepted: asyncio.Queue[socket.socket] = asyncio.Queue()
+    listening = socket.create_server((HOST, 0))
+    opened = Acceptor([listening], accepted.put)
+    _, writer = await open_connection(listening.getsockname()[1])
+    with await asyncio.wait_for(accepted.get(), 30) as client:
+        assert client.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+    writer.close()
+    opened.close()
+
+
 async def test_a_client_that_cannot_be_accepted_now_is_accepted_later(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
