@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import re
 import textwrap
 from pathlib import Path
@@ -14,10 +13,9 @@ from typer.testing import CliRunner
 
 from broker_ext.cli import app
 from broker_ext.cli.configuration import our_plugin, serving_config
-from broker_ext.config.bridges import BridgeOptions, BridgeTopic
-from broker_ext.config.settings import OPTIONS, AdminSettings, read_settings
-from broker_ext.config.sinks import BridgeSettings, TlsSettings, WebhookSettings
+from broker_ext.config.settings import OPTIONS, read_settings
 from broker_ext.config.yaml_file import read_config
+from interop.website.options import options_page
 
 ROOT: Final = Path(__file__).parent.parent
 DOCS: Final = {
@@ -25,7 +23,6 @@ DOCS: Final = {
     for path in (ROOT / "README.md", *sorted((ROOT / "broker_ext" / "docs").glob("*.md")))
 }
 EVERYTHING: Final = "\n".join(DOCS.values())
-DAY_S: Final = 86_400
 
 
 def blocks(language: str) -> list[Any]:
@@ -38,48 +35,26 @@ def blocks(language: str) -> list[Any]:
     return [pytest.param(text, id=f"{name}-{i}") for i, (name, text) in enumerate(found)]
 
 
-def amount(name: str, value: Any) -> str:
-    """A default as the tables have it."""
-    if value is None or value in ("", ()):
-        return "none"
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, str):
-        return f"`{value}`"
-    for unit, word in ((1 << 20, "MiB"), (1 << 10, "KiB")) if "bytes" in name else ():
-        if value and value % unit == 0:
-            return f"{value // unit} {word}"
-    if value and OPTIONS[name].name.endswith("_s"):
-        return f"{value // DAY_S:g} days" if value % DAY_S == 0 else f"{value:g} s"
-    return f"{value:,}" if isinstance(value, int) else f"{value:g}"
+def test_the_page_of_options_is_up_to_date():
+    assert DOCS["options.md"] == options_page(), "run `python -m interop.website.options`"
 
 
-def row(name: str) -> str:
-    """The row of an option, made of its declaration."""
-    option = OPTIONS[name]
-    kind = str(option.type).removesuffix(" | None")
-    low, high = option.metadata["low"], option.metadata["high"]
-    if kind.startswith("Literal"):
-        values = ", ".join(f"`{word}`" for word in re.findall(r"\w+", kind)[1:])
-    elif low is not None:
-        values = f"from {low:,}" if high is None else f"{low:,} to {high:,}"
-    else:
-        values = {"bool": "true, false", "str": "text", "tuple[str, ...]": "list"}.get(
-            kind, "mapping"
-        )
-    default = amount(name, option.default)
-    return f"| `{name}` | {values} | {default} | {option.metadata['meaning']} |"
+def test_the_page_of_options_has_every_option_of_the_plugin():
+    assert OPTIONS.keys() <= set(re.findall(r"^\| `(\w+)` \|", options_page(), re.MULTILINE))
 
 
-@pytest.mark.parametrize("name", OPTIONS)
-def test_every_option_has_the_row_of_its_declaration(name: str) -> None:
-    """One that fails prints the row: it belongs into broker_ext/docs/configuration.md."""
-    assert row(name) in DOCS["configuration.md"].splitlines(), row(name)
-
-
-def test_no_row_is_left_of_an_option_that_is_gone() -> None:
-    named = re.findall(r"^\| `(\w+)` \|", DOCS["configuration.md"], re.MULTILINE)
-    assert sorted(named) == sorted(OPTIONS)
+@pytest.mark.parametrize(
+    "row",
+    [
+        "`max_bytes` | automatic",
+        "`max_age` | none",
+        "`max_held_bytes` | `1GiB`",
+        "`retry` | `[5s, 30s, 2m, 10m, 30m]`",
+        "`issuer` | required",
+    ],
+)
+def test_the_page_of_options_shows_the_default(row):
+    assert row in options_page()
 
 
 def test_limits_name_options_that_exist() -> None:
@@ -105,20 +80,6 @@ def test_every_page_is_reached_by_links_from_the_readme():
         linked = re.findall(r"\]\((?:broker_ext/docs/)?(\w+\.md)", DOCS[name])
         reached.extend(sorted({*linked} & DOCS.keys() - {*reached}))
     assert set(reached) == DOCS.keys()
-
-
-def test_every_option_of_a_mapping_is_in_its_table() -> None:
-    told = set(re.findall(r"`(\w+)`", EVERYTHING))
-    for kind in (
-        AdminSettings,
-        WebhookSettings,
-        BridgeSettings,
-        TlsSettings,
-        BridgeOptions,
-        BridgeTopic,
-    ):
-        names = {one.name for one in dataclasses.fields(kind)} - {"name"}
-        assert names <= told | {"type"}, names - told
 
 
 @pytest.mark.parametrize("text", blocks("yaml"))

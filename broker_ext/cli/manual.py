@@ -43,6 +43,7 @@ SECTIONS: Final = {
         "durability",
     ),
     "Reference": (
+        "options",
         "configuration",
         "mqtt5",
         "clients",

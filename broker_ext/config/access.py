@@ -26,18 +26,20 @@ ClientIds: TypeAlias = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class JwtOptions:
-    """Whose JSON Web Tokens are taken as passwords.
+    """Whose JSON Web Tokens are accepted as passwords.
 
-    issuer: what the claim ``iss`` must be.
-    audience: what the claim ``audience_claim`` must be or contain.
-    key_file: the issuer's public keys, in PEM or as JWKS.
-    jwks_url: where the issuer serves them, instead.
-    ca_file: the CAs to trust for ``jwks_url``, "" = those of the system.
-    user_claim: the claim that has the user name.
-    refresh: the time between two readings of the keys.
-    audience_claim: the claim that names the audience.
-    proxy: the URL of an HTTP proxy for ``jwks_url``, "" = connect directly.
-    proxy_auth_file: the file with the proxy's ``user:password``.
+    issuer: the value that the claim `iss` must have. Required.
+    audience: the value that the audience claim must equal or contain. Required.
+    key_file: a file with up to 64 public keys: a JWKS, or keys and certificates in PEM format.
+    jwks_url: the URL of the issuer's JWKS, instead of `key_file`. Plain `http://` is allowed only
+        on loopback. Redirects are not followed.
+    ca_file: the CAs to trust for `jwks_url`, instead of the system's.
+    user_claim: the claim that contains the user name, as text or as an integer.
+    refresh: how often the broker reloads the keys.
+    audience_claim: the claim that names the audience. For access tokens from Amazon Cognito, use
+        `client_id`, and set `audience` to the id of the app client.
+    proxy: the URL of an HTTP proxy for `jwks_url`. `HTTPS_PROXY` is ignored.
+    proxy_auth_file: a file that contains `user:password` for the proxy.
     """
 
     issuer: str = ""
@@ -89,20 +91,26 @@ class ListenerAccess:
     """The access options of one listener. An empty path means no file.
 
     password_file: the users and their password hashes.
-    acl_file: the ACL.
-    allow_anonymous: whether a client may connect without a user name, None = not configured.
-    require_certificate: whether a client needs a certificate from the listener's CAs.
-    request_certificate: whether a client is asked for a certificate that is not required, None =
-        only if a plugin may read the certificate.
-    user_from: the name in the client certificate that is the user name, None = CONNECT has it.
-    crl_file: the certificate revocation lists.
-    key_password_file: the pass phrase of the listener's key.
-    min_tls_version: the oldest TLS version that is accepted, None = 1.2.
-    ciphers: the cipher suites of TLS 1.2 as an OpenSSL cipher list, "" = Python's default.
-    proxy_from: the networks of load balancers, which must send a PROXY header.
-    jwt: the tokens that are taken as passwords, None = there are none.
+    acl_file: the topics that each client may publish and receive. Without an ACL, all topics are
+        allowed.
+    allow_anonymous: admit clients without a verified user name. The default is false with
+        `password_file` or `jwt`; otherwise amqtt's authentication plugins decide.
+    require_certificate: refuse clients without a certificate from the listener's `cafile` or
+        `capath`.
+    request_certificate: request an optional client certificate. By default, a listener with a CA
+        does so only if a plugin might read the certificate.
+    user_from: the certificate field that contains the user name: `cn`, `san_dns`, `san_email`,
+        `san_uri` (the first entry of that type), or `subject` (in RFC 2253 format).
+    crl_file: certificate revocation lists in PEM format. Each CA that issues client certificates
+        needs a list.
+    key_password_file: a file that contains the passphrase of the listener's `keyfile`.
+    min_tls_version: `1.2` or `1.3`. The default is 1.2.
+    ciphers: the cipher suites for TLS 1.2, as an OpenSSL cipher list. The default is Python's.
+    proxy_from: the addresses or networks of load balancers. The listener accepts only connections
+        from these addresses, and requires a PROXY header.
+    jwt: accept JSON Web Tokens as passwords.
     denied_users_file: the users who may not log in, whatever their credentials.
-    client_ids: the patterns of the client ids that each user may use. Empty = no restriction.
+    client_ids: restrict each user to the client ids that match a list of patterns.
     """
 
     password_file: str = ""

@@ -87,11 +87,12 @@ class RemoteAddress(NamedTuple):
 class BridgeTopic:
     """One topic pattern, as in Mosquitto's ``topic`` line.
 
-    pattern: a topic filter, without the prefixes. Inbound, ``$share/GROUP/`` may stand before it.
-    direction: "out" sends to the remote broker, "in" receives from it.
-    qos: the highest QoS with which a message crosses.
-    local_prefix: stands before the pattern on this broker.
-    remote_prefix: stands before the pattern on the remote broker.
+    pattern: a topic filter, without the prefixes. It may be empty if both prefixes are set. With
+        `direction: in`, it may be `$share/GROUP/FILTER`.
+    direction: `out` sends to the remote broker, `in` receives from it, and `both` does both.
+    qos: the highest QoS with which a message crosses. With 0, messages are not queued.
+    local_prefix: the text before the pattern on this broker.
+    remote_prefix: the text before the pattern on the remote broker.
     """
 
     pattern: str
@@ -137,7 +138,41 @@ class BridgeTopic:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BridgeOptions:
-    """The options of one bridge. The page ``bridges`` explains them."""
+    """The options of one bridge.
+
+    addresses: URLs that begin with `mqtt://`, `mqtts://`, `ws://` or `wss://`. The bridge tries
+        them in order. The default WebSocket path is `/mqtt`.
+    topics: the list of topic patterns that cross the bridge.
+    version: `5`, `4` for MQTT 3.1.1, or `3` for MQTT 3.1. Message properties cross only with `5`.
+    client_id: the client id on the remote broker. The default is derived from the bridge's name and
+        the store's id, so set this option if gateways share a disk image.
+    username: the user name on the remote broker.
+    password_file: a file that contains the password.
+    tls: the options for outgoing TLS.
+    clean_start: with `true`, the remote broker queues nothing, and QoS 2 is at least once.
+    session_expiry: how long the remote broker keeps the offline session, instead of for ever. MQTT
+        5 only.
+    try_private: before MQTT 5, identify as a bridge, as Mosquitto does. The remote broker then
+        echoes no message and keeps the RETAIN flag.
+    retain: whether outbound messages and the will keep the RETAIN flag.
+    retained_sync: when the bridge downloads retained messages: `auto` or `new_session`.
+    keep_alive: the longest time between two PINGREQ packets.
+    inflight: the maximum number of unacknowledged outbound messages. The default is 100, or 20
+        before MQTT 5. Raise the value to drain a backlog faster.
+    max_messages_per_second: the outbound rate limit.
+    max_packet_bytes: larger outbound messages become dead letters. With 0, the remote broker's
+        limit applies.
+    max_delivery_attempts: how many connections may end at the same message before the message
+        becomes a dead letter. 0 means no limit.
+    ack_timeout: the bridge reconnects if a message is not acknowledged in this time. Large messages
+        get more time.
+    connect_timeout: how long the bridge tries one address.
+    reconnect_delay: the first pause after all addresses have failed.
+    max_reconnect_delay: the pause doubles up to this maximum, with jitter.
+    state_topic: a topic on the remote broker that retains `1` while the bridge is connected, and
+        `0` otherwise. It uses a will.
+    local_state_topic: a topic on this broker that retains the same state.
+    """
 
     name: str
     addresses: Annotated[tuple[RemoteAddress, ...], ValueFormat((tuple,), "a list of URLs")]

@@ -15,9 +15,33 @@ LOG_NAME_CHARS_MAX: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """The options of a node. The manual's page ``cluster`` explains each of them.
+    """The options of a node. The repr leaves out ``servers``, which may contain passwords.
 
-    servers: the URLs of NATS. A URL may contain a password, so the repr leaves them out.
+    servers: all NATS servers, as `tls://HOST[:PORT]` or `nats://[USER:PASSWORD@]HOST[:PORT]`.
+    name: the name of this node, which must be unique in the cluster.
+    address: the `HOST[:PORT]` at which other nodes reach this node. By default, the node uses a
+        free port, and the local address from which it reaches a NATS server on another host.
+    server_reference: the `HOST[:PORT]` at which devices reach this node. While this node is the
+        owner, standbys redirect MQTT 5 clients here with reason code 0x9C instead of serving them.
+        Most client libraries leave it to the application to follow the redirect.
+    credentials: a NATS credentials file (`.creds`).
+    ca_file: the CA certificate of the NATS servers. If this is set, the node always uses TLS.
+    cert_file: the node's client certificate for NATS.
+    key_file: the key of that certificate.
+    handshake_first: start TLS immediately after connecting. Use this if the NATS servers have the
+        option of the same name.
+    bootstrap: whether this node may start a new log from an empty store. `cluster-init` allows this
+        only on the first host.
+    log_name: the NAME in the name of the log's stream, `CELL-NAME`. Clusters that share NATS
+        servers need different names.
+    log_max_bytes: the size of the log, which each NATS server reserves on disk. It must be at least
+        four times the sum of `commit_bytes_max` and `max_packet_bytes`. By default, a new log gets
+        10 GiB and an existing log keeps its size.
+    log_max_age: the owner deletes older records once its own store has them on disk. No record
+        expires while the cluster is down.
+    spread_after: with shards, a host that has been a ready standby for this long takes over shards
+        from hosts that own at least two shards more. 0 turns this off. Use the same value on all
+        hosts.
     """
 
     servers: tuple[str, ...] = field(repr=False)

@@ -1,4 +1,4 @@
-"""The ``rate_limit`` section of the options. The page ``configuration`` explains it."""
+"""The ``rate_limit`` section of the options."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ MESSAGES_MIN: Final = 0.001
 
 @dataclass(frozen=True, slots=True)
 class PublishRate:
-    """What one client may publish in a second. 0 = any amount.
+    """What one client may publish in a second.
 
-    bytes_per_second: of topics, payloads and properties.
+    messages_per_second: the maximum message rate of one client. 0 means no limit.
+    bytes_per_second: the maximum data rate of one client, counting topics, payloads and properties.
+        0 means no limit.
     """
 
     messages_per_second: float = 0

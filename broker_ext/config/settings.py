@@ -1,8 +1,8 @@
 """Every option once: its type, its range, its default and its meaning.
 
-An option of the YAML is the field of the same name, and a time is a field with ``_s``. The page
-``configuration`` has a row for each option, and a test compares both. So a new option needs one
-field here, a row on the page, and the code that uses it.
+An option of the YAML is the field of the same name, and a time is a field with ``_s``. The manual's
+page ``options`` is generated from these fields, and from the docstrings of the nested sections:
+run `python -m interop.website.options` after a change.
 """
 
 from __future__ import annotations
@@ -68,7 +68,16 @@ def _topic_filters(names: Iterable[str]) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class AdminSettings:
-    """The options of the dashboard and the admin API. The page ``site`` explains them."""
+    """The options of the dashboard and the admin API.
+
+    bind: the address to listen on. `:8080` listens on all interfaces.
+    token_file: the file with the admin token, a single line of at least 20 characters. The default
+        is `admin.token` in the data directory. The broker creates a missing file.
+    cert_file: the certificate for HTTPS, in PEM format.
+    key_file: the key of that certificate.
+    behind_proxy: set to true if a reverse proxy terminates TLS. The proxy must forward the `Host`
+        header.
+    """
 
     bind: str = "127.0.0.1:8080"
     token_file: str = ""
@@ -114,8 +123,8 @@ class Settings:
     )
     store: Literal["lmdb", "sqlite"] = _option(
         "sqlite",
-        "The storage backend. SQLite reports a damaged page as an error, whereas LMDB may crash "
-        "the process.",
+        "The storage backend, `sqlite` or `lmdb`. SQLite reports a damaged page as an error, "
+        "whereas LMDB may crash the process.",
     )
     durability: Literal["fsync", "os"] = _option(
         "fsync",
@@ -347,7 +356,7 @@ class Settings:
         0,
     )
     filters: tuple[FilterRule, ...] = _option(
-        (), "Expiry and last-value rules, by topic filter.", read=filter_rules
+        (), "The rules `expire_after` and `keep: latest`, by topic filter.", read=filter_rules
     )
     max_delivery_attempts: int = _option(
         0,

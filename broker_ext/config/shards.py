@@ -22,17 +22,20 @@ TOPIC_BYTES_MAX: Final = 65_000
 
 @dataclass(frozen=True, slots=True)
 class ShardSettings:
-    """The options of a sharded broker. The manual's page ``shards`` explains them.
+    """The options of a sharded broker.
 
-    count: how many shards there are.
-    port_step: shard N also listens at the port of each listener plus (N + 1) times this. With 0 the
-        shards only share the listeners' own ports.
-    log_max_bytes: the size of the shared log.
+    count: the number of shards, from 2 to 64. To raise it later, you must split the store.
+    port_step: gives each shard its own ports. Unless this is 0, shard K also listens on each
+        listener's port plus (K + 1) times `port_step`.
+    log_max_bytes: the size of the shared log, which determines how long a shard can be down. It
+        must be at least `count` times `max_packet_bytes`. If the disk is too small at startup, the
+        log gets a quarter of the available space. A lowered value takes effect once the log's
+        content fits into half of the new size.
     index: the shard that this process is. None = it is the supervisor, which sets this for each.
     servers: the URLs of NATS, which the supervisor sets. In a cluster, ``cluster.servers`` count. A
         URL may contain a password, so the repr leaves them out.
-    give_up_after: how long a shard may store nothing before it is given up, if the log is full.
-        0 = for ever.
+    give_up_after: when the log is full, a shard that has stored nothing for this long is given up.
+        With 0, all publishers wait for that shard instead.
     """
 
     count: int

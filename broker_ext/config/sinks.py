@@ -58,15 +58,14 @@ Start: TypeAlias = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class TlsSettings:
-    """The ``tls`` option of a webhook or a bridge. The fields are the arguments of
-    ``access.client_tls.client_context``.
+    """The ``tls`` option of a sink or a bridge, for ``access.client_tls.client_context``.
 
     ca_file: the CAs to trust instead of the system's.
-    cert_file: the certificate that the broker shows.
+    cert_file: the broker's client certificate.
     key_file: the key of that certificate.
-    check_hostname: False = the server's certificate may be for another host.
+    check_hostname: with `false`, the server's certificate may be for another host.
     ca_path: a directory of CAs to trust instead of the system's.
-    alpn: the protocol names to offer.
+    alpn: the list of protocol names to offer.
     """
 
     ca_file: str = ""
@@ -86,7 +85,18 @@ class TlsSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SinkSettings(ABC):
-    """The options that all sinks have. The page ``sinks`` explains them."""
+    """The options that all sinks have.
+
+    filters: the topic filters of the messages to forward.
+    start: where a new sink starts. `head` starts with the next new message. `earliest` starts as
+        far back as the history still has every message that matches the filters. A number starts
+        after that offset.
+    timeout: the time allowed for a webhook request, or for a bridge sink to connect.
+    retry: the delays before each retry of a message.
+    outstanding: the maximum number of messages in the outbox, which is also limited to 16 MiB.
+        Further messages wait in the history.
+    tls: `true`, or the options for outgoing TLS.
+    """
 
     type: ClassVar[str] = ""
 
@@ -135,7 +145,24 @@ class SinkSettings(ABC):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WebhookSettings(SinkSettings):
-    """The options of a webhook. header_files: header -> file with its value."""
+    """The options of a webhook.
+
+    url: an `https://` or `http://` URL, whose path and query are sent as written. Required.
+    body: `json` sends the payload with its topic and properties. `raw` sends only the payload.
+    workers: the number of concurrent requests. With 1, messages arrive in order, except for
+        retries.
+    qos0: also forward QoS 0 messages. They are dropped and counted while the outbox is full, the
+        sink has a backlog, or the store is stalled or full.
+    secret_file: a file with signing secrets, one per line, each at least 16 bytes long. During a
+        rotation, list both the old and the new secret.
+    headers: additional request headers, as a mapping from name to value.
+    header_files: secret request headers, as a mapping from name to the file that contains the
+        value.
+    dead_letter_on: additional status codes that make the message a dead letter instead of pausing
+        the sink, such as `[403, 404]`.
+    proxy: the URL of an HTTP proxy. `HTTPS_PROXY` is ignored.
+    proxy_auth_file: a file that contains `user:password` for the proxy.
+    """
 
     type: ClassVar[str] = "webhook"
 
@@ -184,7 +211,22 @@ class WebhookSettings(SinkSettings):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BridgeSettings(SinkSettings):
-    """The options of a bridge. version: 5, or 4 for MQTT 3.1.1."""
+    """The options of a bridge sink.
+
+    host: the host of the remote broker. Required.
+    port: the port of the remote broker. 0 means 1883, or 8883 with `tls`.
+    version: `5` for MQTT 5, or `4` for MQTT 3.1.1.
+    client_id: the client id on the remote broker. The default is derived from the sink's name and
+        the store's id.
+    username: the user name on the remote broker.
+    password_file: a file that contains the password.
+    qos: the maximum QoS, 1 or 2.
+    retain: whether to forward the RETAIN flag.
+    topic_prefix: the text to put before every topic.
+    keep_alive: the Keep Alive. A message that is still unacknowledged after two pings is resent.
+    inflight: the maximum number of messages in flight. The default is 100, or 1 with `version: 4`
+        and `qos: 2`.
+    """
 
     type: ClassVar[str] = "bridge"
 

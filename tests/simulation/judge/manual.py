@@ -1,4 +1,4 @@
-"""The sentences of the manual that the judge cites. A test finds each on its page."""
+"""The sentences that allow the judge's exemptions. A test finds each sentence in its source."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ SENTENCES = []
 
 
 class Sentence(NamedTuple):
-    """name: in the report of what was reached."""
+    """A documented exception to a promise.
+
+    name: the name in the report of what was reached.
+    source: a page of the manual, or the path of a source file or of a package's README.
+    text: a part of the sentence.
+    """
 
     name: str
-    page: str
+    source: str
     text: str
 
 
-def cite(name, page, text):
-    SENTENCES.append(Sentence(name, page, text))
+def cite(name, source, text):
+    SENTENCES.append(Sentence(name, source, text))
     return SENTENCES[-1]
 
 
