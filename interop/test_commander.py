@@ -279,18 +279,39 @@ def test_the_gap_of_a_restore_spares_commands_that_are_sent_before_it_is_read(po
             commander.outcome(later, 0)
 
 
-def test_a_command_for_a_clean_session_is_unknown_after_a_crash(port):
+def test_a_crash_makes_only_earlier_commands_for_clean_sessions_unknown(port):
     silent = wire.Connect(5, b"dev-1"), wire.Subscribe(1, (wire.SubscribeFilter(b"cmd/dev-1", 1),))
-    with Commander("j.db", port=port) as commander, socket.socket() as device:
-        with broker(port):
-            device.connect(("127.0.0.1", port))
-            for packet in silent:
-                device.sendall(wire.encode(packet, 5))
-                device.recv(4096)
-            sent = commander.send("dev-1", "open")
+    with socket.socket() as device, broker(port), Commander("j.db", port=port) as commander:
+        subscribe_and_leave(port, 2)
+        device.connect(("127.0.0.1", port))
+        for packet in silent:
+            device.sendall(wire.encode(packet, 5))
+            device.recv(4096)
+        cut_off, queued = commander.send("dev-1", "open"), commander.send("dev-2", "open")
+        wait_until_accepted(commander)
+    with broker(port), delaying_events(port) as near, Commander("j.db", port=near) as commander:
+        subscribe_and_leave(port, 1)
+        later = commander.send("dev-1", "close")
+        wait_until_accepted(commander)
+        assert outcome(commander, cut_off) == "unknown (crash)"
+        assert [str(commander.status(one)) for one in (queued, later)] == ["pending", "pending"]
+
+
+def test_a_commander_queues_no_disconnects_even_in_the_session_of_an_earlier_release(port):
+    with broker(port):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("broker_ext.client.commander.ASKS_FOR_RECEIPTS", ("tell", "nothing"))
+            with Commander("j.db", port=port) as commander:
+                device = subscribe_and_leave(port, 1)
+                queued = commander.send("dev-1", "open")
+                wait_until_accepted(commander)
+        assert "$events/disconnected/" in command("session", "commander", "--json")
+        with Commander("j.db", port=port) as commander:
             wait_until_accepted(commander)
-        with broker(port):
-            assert outcome(commander, sent) == "unknown (crash)"
+            assert str(commander.status(queued)) == "pending"
+            with running([device]):
+                assert outcome(commander, queued) == "delivered"
+        assert "$events/disconnected/" not in command("session", "commander", "--json")
 
 
 def test_a_command_that_the_broker_cannot_take_blocks_no_other(port):

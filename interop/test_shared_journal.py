@@ -39,9 +39,9 @@ def port(tmp_path, monkeypatch):
     return free_port()
 
 
-def run_script(port, text):
+def run_script(port, text, prelude=""):
     start = f"from broker_ext.client import Commander\nbackend = Commander('j.db', port={port})\n"
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", start + text]
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + start + text]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout.split()
@@ -119,8 +119,10 @@ def test_a_journal_of_each_release_keeps_its_commands(port, tmp_path, caplog, jo
     unpack(f"commands/{journal_format}", tmp_path)
     with broker(port), running([device := Device(1, port, qos=2)]):
         wait_until(lambda: device.is_subscribed)
-        with Commander("makes-the-session.db", port=port) as commander:
-            wait_until_accepted(commander)
+        with pytest.MonkeyPatch.context() as patch:  # subscribe as those releases did
+            patch.setattr("broker_ext.client.commander.ASKS_FOR_RECEIPTS", ("tell", "nothing"))
+            with Commander("makes-the-session.db", port=port) as commander:
+                wait_until_accepted(commander)
         with Commander("commands.db", port=port) as commander:
             for one in commander.commands():
                 commander.send("dev-1", one.id, id=one.id)
@@ -223,6 +225,56 @@ def test_a_second_journal_under_one_client_id_causes_a_warning(port, caplog):
                 wait_until_accepted(commander)
     (message,) = caplog.messages
     assert "two.db is new, but the client id 'commander' already has a session" in message
+
+
+def test_a_command_is_unknown_after_a_second_journal_has_taken_its_receipt(port, caplog):
+    with broker(port):
+        device = subscribe_and_leave(port, 1)
+        with Commander("one.db", port=port) as commander:
+            sent = commander.send("dev-1", "open")
+            wait_until_accepted(commander)
+        with running([device]), Commander("two.db", port=port) as commander:
+            assert outcome(commander, commander.send("dev-1", "close")) == "delivered"
+            wait_until_accepted(commander)
+        with Commander("one.db", port=port) as commander:
+            assert outcome(commander, sent) == "unknown (backend_reset)"
+            wait_until_accepted(commander)
+    assert "another journal has used the client id 'commander'" in caplog.text
+
+
+def test_a_waiting_writer_precedes_the_next_transaction_of_the_current_writer(monkeypatch):
+    monkeypatch.setattr("broker_ext.client.journal_file.QUEUE_S", PATIENCE_S)
+    order, statements = [], []
+
+    def write(file):
+        with file.transaction(writes=True):
+            order.append(file)
+
+    with closing(JournalFile("j.db")) as looping, closing(JournalFile("j.db")) as waiting:
+        waiting.db.set_trace_callback(statements.append)
+        with ThreadPoolExecutor() as pool:
+            with looping.transaction(writes=True):
+                pool.submit(write, waiting)
+                wait_until(lambda: "BEGIN IMMEDIATE" in statements)
+            write(looping)
+    assert order == [waiting, looping]
+
+
+MASTER_THAT_NEVER_YIELDS = """
+import os, time
+time.sleep(0.1)
+if os.fork() == 0:
+    print(backend.outcome(backend.send('nobody', ''), 30).state, flush=True)
+    os._exit(0)
+monkey.get_original('os', 'waitpid')(-1, 0)
+print(backend.outcome(backend.send('nobody', ''), 30).state)
+"""
+
+
+def test_a_worker_of_a_preloaded_gevent_server_sends_commands(port):
+    patch = "from gevent import monkey; monkey.patch_all()\n"
+    with broker(port):
+        assert run_script(port, MASTER_THAT_NEVER_YIELDS, patch) == ["dropped", "dropped"]
 
 
 def test_a_journal_does_not_trust_the_session_of_another_client_id(port, caplog):

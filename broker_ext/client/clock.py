@@ -3,6 +3,11 @@
 from __future__ import annotations
 
 import time
+from typing import Final
+
+block_s: Final = time.sleep
+"""Sleeps while a lock is held. If gevent patches ``time`` after this import, existing locks stay
+native, and switching to a greenlet that needs such a lock would block the process for ever."""
 
 
 def monotonic_s() -> float:

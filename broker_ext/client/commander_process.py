@@ -2,12 +2,17 @@
 
 A forked child inherits the commander but not its thread. The child starts a new thread when it
 first uses the commander, so a child with other work never takes over the connection.
+
+Under gevent, the thread is a greenlet, which runs only while its process yields. A server's master
+process does not yield, and would keep the connection without serving it. So a fork stops the
+greenlet of a commander that the parent has only created. The first use starts the greenlet again.
 """
 
 from __future__ import annotations
 
 import atexit
 import os
+import sys
 import threading
 from contextlib import ExitStack
 from typing import Final
@@ -44,10 +49,12 @@ class CommanderProcess:
         self._replies = replies
         self._pid = os.getpid()
         self._thread: CommanderThread | None = None
+        self._parent_has_greenlet = False
         with _lock:
             self.journal = CommandJournal(path, self._on_change)
             _open.add(self)
         self.thread()
+        self._was_used = False
 
     def thread(self) -> CommanderThread:
         """Return the thread of this process, and start the thread if necessary."""
@@ -56,12 +63,18 @@ class CommanderProcess:
                 "this process was forked without Python's fork hooks: "
                 "create the commander after the fork (with uWSGI, set lazy-apps)"
             )
+        self._was_used = True
         if self._thread is not None:
             return self._thread
         with _lock:
             if self not in _open:
                 raise RuntimeError("the commander is closed")
             if self._thread is None:
+                if self._parent_has_greenlet:
+                    log.warning(
+                        "the parent process used the commander before the fork, so commands may "
+                        "wait until the parent yields to gevent: use the commander only in workers"
+                    )
                 commanding = Commanding(self._client, self.journal, self._replies)
                 self._thread = CommanderThread(commanding, self.journal)
                 self._thread.start()
@@ -109,6 +122,9 @@ class CommanderProcess:
 
     def pause_for_fork(self) -> None:
         """Keep all threads away from what a child must not inherit half done."""
+        if self._thread is not None and not self._was_used and _threads_are_greenlets():
+            thread, self._thread = self._thread, None
+            thread.stop()
         if self._thread is not None and self._thread.dialling.acquire(timeout=_DIALLING_S):
             _fork.callback(self._thread.dialling.release)
         self.journal.file.before_fork()
@@ -120,8 +136,14 @@ class CommanderProcess:
         self.journal.file.release_connection_lock()
         forget_parent_process(self._client)
         if self._thread is not None:
+            self._parent_has_greenlet = _threads_are_greenlets()
             self._thread.close_sockets()
             self._thread = None
+
+
+def _threads_are_greenlets() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def _before_fork() -> None:

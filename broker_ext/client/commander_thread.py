@@ -7,6 +7,7 @@ thread polls, so there is no wake-up that a crash could lose.
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from collections.abc import Iterable
@@ -40,6 +41,7 @@ class CommanderThread:
         self.dialling = threading.Lock()
         self._commanding = commanding
         self._journal = journal
+        self._pid = os.getpid()
         self._stopping = threading.Event()
         self._alarm, self._bell = socket.socketpair()
         self._alarm.setblocking(False)
@@ -78,10 +80,15 @@ class CommanderThread:
                 if self.failure is not None:
                     self.waiters.fail(command_id, self.failure)
 
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether this is a copy in a forked child. Under gevent, threads survive a fork."""
+        return self._pid != os.getpid()
+
     def _run(self) -> None:
         failure: BaseException = RuntimeError("the commander is closed")
         try:
-            while not self._stopping.is_set():
+            while not (self._stopping.is_set() or self._is_inherited):
                 try:
                     self._step()
                 except JournalError as error:
@@ -89,15 +96,20 @@ class CommanderThread:
                     self._commanding.begin_again()
                     self._stopping.wait(RETRY_MAX_S)
         except Exception as error:  # noqa: BLE001 - the callers raise it
-            is_expected = isinstance(error, Refused)
-            log.error("no more commands are sent: %s", error, exc_info=not is_expected)
             failure = error
+            if not self._is_inherited:
+                is_expected = isinstance(error, Refused)
+                log.error("no more commands are sent: %s", error, exc_info=not is_expected)
         finally:
-            self._commanding.connection.client.disconnect()
-            self._journal.file.release_connection_lock()
-            self.failure = failure  # first, so that a caller who begins to wait now sees it
-            for command_id in self.waiters.command_ids():
-                self.waiters.fail(command_id, failure)
+            if not self._is_inherited:  # the child's own thread may be using the client by now
+                self._finish(failure)
+
+    def _finish(self, failure: BaseException) -> None:
+        self._commanding.connection.client.disconnect()
+        self._journal.file.release_connection_lock()
+        self.failure = failure  # first, so that a caller who begins to wait now sees it
+        for command_id in self.waiters.command_ids():
+            self.waiters.fail(command_id, failure)
 
     def _step(self) -> None:
         if self._journal.file.was_replaced():

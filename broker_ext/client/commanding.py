@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from paho.mqtt.client import Client, ConnectFlags, MQTTMessage
+from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
@@ -37,12 +38,9 @@ OVERDUE_S: Final = 60.0
 """Time after a command's expiry in which its receipt is still expected."""
 QUIET_S: Final = 1.0
 """A connection that has brought no event for so long has none queued."""
-FILTERS: Final = [
-    "$events/delivered/#",
-    "$events/dropped/#",
-    "$events/gap/#",
-    "$events/disconnected/#",
-]
+FILTERS: Final = ["$events/delivered/#", "$events/dropped/#", "$events/gap/#"]
+_DISCONNECTS: Final = "$events/disconnected/#"
+"""A broker before 0.6.0 reports a crash only here, among all disconnects of the fleet."""
 _LARGEST_PACKET: Final = 268_435_455
 
 
@@ -60,7 +58,7 @@ class Commanding:
         self._journal = journal
         self._publisher = client_id_of(client)
         self._replies = replies
-        self._filters = FILTERS if replies is None else [*FILTERS, replies]
+        self._filters: list[str] = []
         self._setup = SetupCheck(None, replies)
         self._changes: list[Callable[[], None]] = []
         """What has arrived, as changes of the journal."""
@@ -73,6 +71,10 @@ class Commanding:
         """Packet ids without a PUBCOMP."""
         self._has_resumed_whole = True
         """False = this connection has begun by giving up all commands that were sent (rule 3)."""
+        self._connected_at_ms = 0
+        """The broker's time of the CONNACK, or 0 if the broker does not report its time."""
+        self._sent_earlier: list[tuple[str, str]] = []
+        """The id and device of each command that awaited its receipt when this connection began."""
         self._window = 0
         self._largest_packet = _LARGEST_PACKET
         self._heard_at_s = 0.0
@@ -116,16 +118,38 @@ class Commanding:
         self._largest_packet = getattr(properties, "MaximumPacketSize", _LARGEST_PACKET)
         self._setup = SetupCheck(properties, self._replies)
         status = session_status(flags, properties)
+        self._connected_at_ms = _number(properties, "receipts-time")
         # now, since the broker takes the SUBSCRIBE as a sign that the reset is known
         with self._journal.transaction():
-            is_own = self._adopt_session(is_present=flags.session_present)
+            is_own = self._adopt_session(
+                _number(properties, "receipts-subscription"), is_present=flags.session_present
+            )
             self._has_resumed_whole = is_own and status.is_complete
             if not self._has_resumed_whole:
                 self._session_lost(status)
-        self._client.subscribe([(name, 1) for name in self._filters])
+            self._sent_earlier = self._journal.awaited()
+            subscription_id = self._journal.subscription_id()
+        self._send_subscribe(properties, subscription_id)
 
-    def _adopt_session(self, *, is_present: bool) -> bool:
-        """Store the client id. Return False if earlier commands were sent under another one."""
+    def _send_subscribe(self, connack: Properties | None, subscription_id: int) -> None:
+        self._filters = list(FILTERS)
+        if self._replies is not None:
+            self._filters.append(self._replies)
+        properties = Properties(PacketTypes.SUBSCRIBE)  # type: ignore[no-untyped-call]
+        is_older_broker = not self._connected_at_ms
+        if is_older_broker:
+            self._filters.append(_DISCONNECTS)
+        else:
+            self._client.unsubscribe(_DISCONNECTS)  # an earlier release may have subscribed
+            if getattr(connack, "SubscriptionIdentifierAvailable", True):
+                properties.SubscriptionIdentifier = subscription_id
+        self._client.subscribe([(name, 1) for name in self._filters], properties=properties)
+
+    def _adopt_session(self, subscription_id: int, *, is_present: bool) -> bool:
+        """Store the client id, and return whether all of this journal's receipts can still arrive.
+
+        subscription_id: identifies the journal that last used the session, or 0 if that is unknown.
+        """
         previous = self._journal.replace_client_id(self._publisher)
         if previous is None and is_present:
             log.warning(
@@ -142,6 +166,14 @@ class Commanding:
                 self._journal.file.path,
                 previous,
                 self._publisher,
+            )
+            return False
+        if previous is not None and subscription_id not in (0, self._journal.subscription_id()):
+            log.warning(
+                "another journal has used the client id %r, and may have taken receipts, so the "
+                "open commands of %s are unknown: give each journal a client id of its own",
+                self._publisher,
+                self._journal.file.path,
             )
             return False
         return True
@@ -245,21 +277,37 @@ class Commanding:
             return
         event: dict[str, Any] = json.loads(message.payload)
         self._read_until = event["at_ms"] / 1000
-        kind, subscriber = event["event"], event.get("client_id")
-        is_of_restore = (kind, event.get("reason")) == ("gap", "generation-changed")
-        if is_of_restore and not self._has_resumed_whole:
-            return  # it is older than this connection, and so than every command that is awaited
-        if kind == "gap" and "shard" in event:
+        if event["event"] == "gap" and "topic" not in event:  # else it is about one message
+            self._take_gap(event)
+        elif event["event"] == "disconnected":
+            if (event["reason"], event.get("session")) == ("crash", "transient"):
+                self._take_crash({event["client_id"]}, event["at_ms"])
+        elif correlation is not None and event.get("publisher") == self._publisher:
+            self._take_receipt(correlation.decode(errors="replace"), event)
+
+    def _take_gap(self, event: dict[str, Any]) -> None:
+        if event.get("reason") == "generation-changed" and not self._has_resumed_whole:
+            return  # the restore is older than this connection, and so than every awaited command
+        if "clients" in event:
+            self._take_crash(set(event["clients"]), event["at_ms"])
+        elif "shard" in event:
             for command_id, device in self._journal.awaited():
                 if _may_be_on(device, event["shard"], event["shards"]):
                     self._journal.end(command_id, CommandState.UNKNOWN, "gap")
-        elif kind == "gap" and "topic" not in event:  # else it is about one message
+        else:
+            subscriber = event["client_id"]
             self._journal.give_up("gap", None if subscriber == self._publisher else subscriber)
-        elif kind == "disconnected":
-            if (event["reason"], event.get("session")) == ("crash", "transient"):
-                self._journal.give_up("crash", subscriber)  # its receipts died with the broker
-        elif correlation is not None and event.get("publisher") == self._publisher:
-            self._take_receipt(correlation.decode(errors="replace"), event)
+
+    def _take_crash(self, devices: set[str], restarted_at_ms: int) -> None:
+        """Stop waiting for the receipts of clean sessions that ended with the broker.
+
+        A crash before this connection cannot affect the commands of this connection. With shards,
+        the device's shard can also crash while the commander stays connected.
+        """
+        is_earlier = restarted_at_ms <= self._connected_at_ms
+        for command_id, device in self._sent_earlier if is_earlier else self._journal.awaited():
+            if device in devices:
+                self._journal.end(command_id, CommandState.UNKNOWN, "crash")
 
     def _take_receipt(self, command_id: str, event: dict[str, Any]) -> None:
         if event["event"] == "gap":
@@ -272,6 +320,12 @@ class Commanding:
             event.get("reason", ""),
             event.get("in_flight", False),
         )
+
+
+def _number(connack: Properties | None, name: str) -> int:
+    """Return the value of a numeric User Property, or 0 if the property is missing."""
+    value = dict(getattr(connack, "UserProperty", ())).get(name, "")
+    return int(value) if value.isdecimal() else 0
 
 
 def _may_be_on(device: str, shard: int, shards: int) -> bool:

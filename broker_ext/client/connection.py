@@ -45,8 +45,6 @@ SILENT_S: Final = 10.0
 LATE_CONNECT_S: Final = 180.0
 """How long the network may still deliver the CONNECT of an attempt that has timed out."""
 
-_SELECTOR: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
-"""paho's own loop calls select(), which fails for a file descriptor above 1,023."""
 _TEMPORARY: Final = frozenset(
     {
         Reason.UNSPECIFIED_ERROR,
@@ -148,8 +146,11 @@ class BackendConnection:
         if self.has_unread:
             return True
         writing = selectors.EVENT_WRITE if self.client.want_write() else 0
+        # paho's own loop calls select(), which fails for a file descriptor above 1,023.
+        # The class is looked up here, because gevent may replace the class after the import.
+        selector_class = getattr(selectors, "PollSelector", selectors.SelectSelector)
         # ValueError: a publish of another thread has failed, and closed the socket
-        with _SELECTOR() as selector, suppress(ValueError):
+        with selector_class() as selector, suppress(ValueError):
             selector.register(self.fileno(), selectors.EVENT_READ | writing)
             if alarm is not None:
                 selector.register(alarm, selectors.EVENT_READ)

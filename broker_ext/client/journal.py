@@ -145,6 +145,10 @@ class CommandJournal:
             self._db.execute("INSERT INTO session VALUES (?)", (client_id,))
         return None if row is None else str(row[0])
 
+    def subscription_id(self) -> int:
+        """Return the random Subscription Identifier with which this journal marks its session."""
+        return int(self._db.execute("SELECT subscription_id FROM identity").fetchone()[0])
+
     def first_queued(self) -> OutgoingCommand | None:
         row = self._db.execute(
             f"SELECT {_MESSAGE} FROM commands WHERE NOT was_sent AND state = 'pending'"

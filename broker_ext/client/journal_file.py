@@ -1,17 +1,21 @@
 """The SQLite file of a command journal: its layout, its migration, and its locks.
 
 Any number of processes on a host may open the file. The process that holds the *connection lock*
-is the only one that talks to the broker. That lock is an exclusive transaction on a second, empty
-database, JOURNAL-lock. SQLite's locks work on every platform, end with their process, are not
-inherited by a forked child, and also exclude a second journal object in the same process.
+is the only one that talks to the broker.
 
-Format 1 (0.4.0) has the table ``commands``. Format 2 adds three columns and the table ``session``.
+SQLite's write lock is not fair: a process that writes in a loop takes the lock again before any
+waiter wakes. A writer therefore holds the *queue lock* while it waits for the write lock. The
+current writer needs the queue lock for its next transaction, so the waiter writes first.
+
+Format 1 (0.4.0) has the table ``commands``. Format 2 (0.5.0) adds three columns and the table
+``session``. Format 3 adds the table ``identity``.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
+import secrets
 import sqlite3
 import threading
 from collections.abc import Iterator
@@ -19,12 +23,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from broker_ext.client.clock import monotonic_s, sleep_s
 from broker_ext.client.errors import JournalError
+from broker_ext.client.journal_locks import ProcessLock, connect, execute_when_unlocked, is_busy
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 BUSY_S: Final = 20.0
 """The longest wait for the transaction of another process."""
+QUEUE_S: Final = 2.0
+"""The longest wait for the queue lock. A suspended waiter must not stop all writers."""
+_SUBSCRIPTION_ID_MAX: Final = 268_435_455
 _APPLICATION_ID: Final = int.from_bytes(b"AMQC")
 _FORMAT_1: Final = (
     """CREATE TABLE commands (
@@ -54,9 +61,15 @@ _FORMAT_2: Final = (
     "CREATE TABLE session (client_id TEXT NOT NULL)",
     "PRAGMA user_version = 2",
 )
+_FORMAT_3: Final = (
+    "CREATE TABLE identity (subscription_id INTEGER NOT NULL)",
+    "INSERT INTO identity VALUES (new_subscription_id())",
+    "PRAGMA user_version = 3",
+)
 _STATEMENTS_FROM_FORMAT: Final = {
-    0: (*_FORMAT_1, *_FORMAT_2),
-    1: (*_FORMAT_2, "INSERT INTO session VALUES ('')"),
+    0: (*_FORMAT_1, *_FORMAT_2, *_FORMAT_3),
+    1: (*_FORMAT_2, "INSERT INTO session VALUES ('')", *_FORMAT_3),
+    2: _FORMAT_3,
     FORMAT: (),
 }
 
@@ -64,6 +77,10 @@ _STATEMENTS_FROM_FORMAT: Final = {
 def digest(payload: bytes) -> bytes:
     """Return the hash that identifies a payload after the journal has deleted the payload."""
     return hashlib.sha256(payload).digest()
+
+
+def _new_subscription_id() -> int:
+    return 1 + secrets.randbelow(_SUBSCRIPTION_ID_MAX)
 
 
 class JournalFile:
@@ -76,7 +93,8 @@ class JournalFile:
         self.path = os.path.realpath(path)
         self._mutex = threading.Lock()
         self._db: sqlite3.Connection | None = None
-        self._lock_db: sqlite3.Connection | None = None
+        self._connection_lock = ProcessLock(f"{self.path}-lock")
+        self._queue_lock = ProcessLock(f"{self.path}-queue-lock")
         self._data_version: int | None = None
         self._inode = 0
         self._is_closed = False
@@ -96,8 +114,18 @@ class JournalFile:
     def transaction(self, *, writes: bool) -> Iterator[None]:
         """Run the block as one transaction. Changes are synced to the disk when the block ends."""
         with self._mutex, self._errors(), self.db as db:
-            db.execute("BEGIN IMMEDIATE" if writes else "BEGIN")
+            if writes:
+                self._begin_writing(db)
+            else:
+                db.execute("BEGIN")
             yield
+
+    def _begin_writing(self, db: sqlite3.Connection) -> None:
+        self._queue_lock.acquire(QUEUE_S)
+        try:
+            db.execute("BEGIN IMMEDIATE")
+        finally:
+            self._queue_lock.release()
 
     def was_changed_by_others(self) -> bool:
         """Return whether another process may have committed since the previous call."""
@@ -115,23 +143,12 @@ class JournalFile:
     def try_connection_lock(self) -> bool:
         """Take the connection lock if it is free, and return whether this object holds the lock."""
         with self._mutex, self._errors():
-            if self._lock_db is None:
-                self._lock_db = _connect(f"{self.path}-lock", timeout_s=0)
-            if not self._lock_db.in_transaction:
-                try:
-                    self._lock_db.execute("PRAGMA journal_mode = MEMORY").fetchall()
-                    self._lock_db.execute("BEGIN EXCLUSIVE")
-                except sqlite3.Error as error:
-                    if not _is_busy(error):
-                        raise
-            return self._lock_db.in_transaction
+            return self._connection_lock.acquire(timeout_s=0)
 
     def release_connection_lock(self) -> None:
         """Let another process connect to the broker."""
         with self._mutex:
-            if self._lock_db is not None:
-                self._lock_db.close()
-                self._lock_db = None
+            self._connection_lock.close()
 
     def before_fork(self) -> None:
         """Close the database, and block all threads until ``after_fork``.
@@ -152,23 +169,27 @@ class JournalFile:
             self._close_database()
 
     def _close_database(self) -> None:
+        self._queue_lock.close()
         if self._db is not None:
             self._db.close()
         self._db = self._data_version = None
 
     def _open(self) -> sqlite3.Connection:
-        db = _connect(self.path, BUSY_S)
+        db = connect(self.path, BUSY_S)
         try:
             db.execute("PRAGMA synchronous = FULL")
             db.create_function("digest", 1, digest)
+            db.create_function("new_subscription_id", 0, _new_subscription_id)
             with db:
-                db.execute("BEGIN IMMEDIATE")
+                self._begin_writing(db)
                 for statement in _STATEMENTS_FROM_FORMAT[self._format(db)]:
                     db.execute(statement)
-            _switch_to_wal(db)
+            # SQLite does not wait for other writers during this switch.
+            execute_when_unlocked(db, "PRAGMA journal_mode = WAL", BUSY_S)
             self._inode = Path(self.path).stat().st_ino
         except BaseException:
             db.close()
+            self._queue_lock.close()
             raise
         return db
 
@@ -190,35 +211,9 @@ class JournalFile:
         except (OSError, sqlite3.Error) as error:
             self._data_version = None  # the failed read may have been that of the latest changes
             why = str(error)
-            if _is_busy(error):
+            if is_busy(error):
                 why = (
                     "another program keeps the file locked, "
                     "such as a suspended process or a commander of 0.4.0"
                 )
             raise JournalError(f"cannot use {self.path}: {why}") from error
-
-
-def _connect(path: str, timeout_s: float) -> sqlite3.Connection:
-    # Only the owner may read payloads. An existing file must not be opened here: on POSIX, closing
-    # any descriptor of a file releases all locks that the process holds on that file.
-    with suppress(FileExistsError):
-        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-    return sqlite3.connect(path, timeout=timeout_s, isolation_level=None, check_same_thread=False)
-
-
-def _switch_to_wal(db: sqlite3.Connection) -> None:
-    """Enable the write-ahead log. SQLite does not wait for other writers during this switch."""
-    deadline_s = monotonic_s() + BUSY_S
-    while True:
-        try:
-            db.execute("PRAGMA journal_mode = WAL").fetchall()
-        except sqlite3.Error as error:
-            if not _is_busy(error) or monotonic_s() > deadline_s:
-                raise
-            sleep_s(0.01)
-        else:
-            return
-
-
-def _is_busy(error: Exception) -> bool:
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY

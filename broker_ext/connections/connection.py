@@ -325,8 +325,8 @@ class Connection(asyncio.Protocol):
         else:
             generation = self.registry.parts.history.generation
             reason_string = answer_bridge(connect, session, reason_string)
-            receipts = self.mqtt5.settings.receipts
-            reason_string = describe_receipts(connect, receipts, self.acl, reason_string)
+            parts = self.registry.parts
+            reason_string = describe_receipts(connect, session, parts, self.acl, reason_string)
             self.send(self.mqtt5.connack(connect, session_present, reason_string, generation))
         self.hooks.connected(session)
 

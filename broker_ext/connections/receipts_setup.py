@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 from broker_ext.connections.hooks import ClientAcl
+from broker_ext.sessions.client import BrokerParts
+from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Property, ReasonString
 
 ASKS_FOR_RECEIPTS: Final = b"tell", b"receipts"
@@ -14,11 +15,17 @@ _RECEIPT_TOPICS: Final = b"$events/delivered/", b"$events/dropped/"
 
 
 def describe_receipts(
-    connect: Connect, filters: Iterable[str], acl: ClientAcl | None, reason_string: ReasonString
+    connect: Connect,
+    session: Session,
+    parts: BrokerParts,
+    acl: ClientAcl | None,
+    reason_string: ReasonString,
 ) -> ReasonString:
     """Add the User Properties about receipts to those of a CONNACK, if the client asks for them.
 
-    filters: the option ``receipts``.
+    The broker's time lets the backend tell queued events from new events. The Subscription
+    Identifier lets the backend notice that another program has used its session.
+
     acl: None = there is no ACL, or topic plugins decide, which can refuse the SUBSCRIBE.
     """
     asked = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
@@ -26,7 +33,12 @@ def describe_receipts(
         return reason_string
     if acl is None or all(map(acl.may_receive, _RECEIPT_TOPICS)):
         pairs = [(b"receipts", b"allowed")]
-        pairs += [(b"receipts-filter", name.encode()) for name in filters]
+        pairs += [(b"receipts-filter", name.encode()) for name in parts.settings.receipts]
     else:
         pairs = [(b"receipts", b"denied")]
+    committer = parts.router.committer
+    pairs.append((b"receipts-time", b"%d" % committer.timeline.date_of(committer.clock.now_ms())))
+    subscription = session.subscriber.subscriptions.get(b"$events/delivered/#")
+    if subscription is not None and subscription.identifier:
+        pairs.append((b"receipts-subscription", b"%d" % subscription.identifier))
     return reason_string._replace(pairs=(*reason_string.pairs, *pairs))

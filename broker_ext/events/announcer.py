@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Protocol
+from typing import Final, Protocol
 
 from broker_ext.config.settings import Settings
 from broker_ext.events.fates import Fates
-from broker_ext.events.presence import Presence
+from broker_ext.events.presence import CRASH, Presence
 from broker_ext.events.publisher import EventPublisher
 from broker_ext.events.receipts import Receipts
 from broker_ext.events.reports import Reports
@@ -17,6 +17,10 @@ from broker_ext.routing.private import PRIVATE
 from broker_ext.routing.router import Router
 from storage.api import GROUP, LostBacklog, is_client
 from storage.api.reports import BRIDGE
+
+CLEAN_SESSIONS: Final = b"$clean-sessions"
+"""The subscriber in the ``gap`` of a crash. A ``client_id`` of null would mean all subscribers."""
+CLIENTS_PER_GAP_MAX: Final = 500
 
 
 class SharedSubscriptions(Protocol):
@@ -66,7 +70,9 @@ class Announcer:
         """Publish what the last run of the broker has left. Call this when the sinks and
         ``history_filters`` are in force, and before clients connect. Raises StoreError."""
         left, self._left = self._left, []
-        await self._presence.recover(left)
+        clean_sessions = await self._presence.recover(left)
+        if self._settings.receipts:
+            self._publish_crash(clean_sessions)
         filters = [name.encode() for name in self._settings.receipts]
         if self._settings.shards is not None:  # the copies of groups
             filters += [PRIVATE + b"+/" + name for name in filters]
@@ -79,6 +85,14 @@ class Announcer:
         """Publish no more receipts of reports, and stop the timers. Events are still published."""
         self.publisher.close()
         await self.reports.close()
+
+    def _publish_crash(self, clean_sessions: list[bytes]) -> None:
+        """Name the clients whose receipts a crash has lost, so that a backend that waits for
+        receipts need not subscribe to every ``disconnected`` event."""
+        names = [text_of(client_id) for client_id in clean_sessions]
+        for start in range(0, len(names), CLIENTS_PER_GAP_MAX):
+            clients = names[start : start + CLIENTS_PER_GAP_MAX]
+            self.publisher.gap(CLEAN_SESSIONS, CRASH, clients=clients)
 
     def _loss_recorded(self, lost: LostBacklog, is_remote: bool) -> None:
         name = lost.client_id

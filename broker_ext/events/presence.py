@@ -55,8 +55,11 @@ class Presence:
         self._last_row = 0
         publisher.on_collect, publisher.on_gap = self._write, self._gap_changed
 
-    async def recover(self, states: Iterable[bytes]) -> None:
-        """End the connections that the last run of the broker has left. Raises StoreError."""
+    async def recover(self, states: Iterable[bytes]) -> list[bytes]:
+        """End the connections that the last run of the broker has left. Raises StoreError.
+
+        Returns the client ids of the clean sessions that ended with that run.
+        """
         self._rows, store = JOURNAL.among(states), self._committer.store
         left: dict[bytes, bytes | None] = {}
         for row in await asyncio.gather(*(JOURNAL.read(store, key) for key in self._rows)):
@@ -67,7 +70,10 @@ class Presence:
         owners = await asyncio.gather(
             *(self._committer.store.owner(journal[key]) for key in crashed), return_exceptions=True
         )
+        clean_sessions = []
         for key, owner in zip(crashed, owners, strict=True):
+            if owner is None:
+                clean_sessions.append(journal[key])
             session = b"transient" if owner is None else b"persistent"
             journal[key] = _END.join((journal[key], CRASH.encode(), session))
         self._drop_rows()
@@ -77,6 +83,7 @@ class Presence:
             self._publisher.begin_gap(gap_reason.decode())
         else:
             self._catch_up()
+        return clean_sessions
 
     async def connected(
         self, client_id: bytes, incarnation: bytes, fields: dict[str, object]

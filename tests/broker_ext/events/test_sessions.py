@@ -67,7 +67,9 @@ async def test_after_a_crash_each_connected_has_one_disconnected(disk, clean):
         await broker.crash_and_restart()
         await settled(broker)
         await broker.crash_and_restart()
-        connected, disconnected = await heard(broker)
+        connected, disconnected, *gaps = await heard(broker)
+        expected_gaps = [("$clean-sessions", "crash", [connected["client_id"]])] if clean else []
+        assert [(gap["client_id"], gap["reason"], gap["clients"]) for gap in gaps] == expected_gaps
         assert disconnected["reason"] == "crash"
         assert disconnected["session"] == ("transient" if clean else "persistent")
         assert disconnected["connection"] == connected["connection"]
