@@ -52,8 +52,12 @@ class Acl:
         self.users: dict[bytes, Filters[int]] = {}
         self.patterns: list[tuple[bytes, int]] = []
 
-    def of(self, user: bytes, client_id: bytes) -> Permissions:
-        """Return the permissions of one client."""
+    def of(self, user: bytes, client_id: bytes, *, is_unverified: bool = False) -> Permissions:
+        """Return the permissions of one client.
+
+        is_unverified: the client only claims the name. If the file has no ``topic`` lines for that
+            user, the lines for anonymous clients apply.
+        """
         names = {b"%u": user, b"%c": client_id}
         usable = [] if is_wild(user + client_id) else self.patterns
         patterns = [
@@ -61,7 +65,8 @@ class Acl:
             for pattern, access in usable
             if user or b"%u" not in pattern
         ]
-        return Permissions(self.users.get(user), patterns)
+        fallback = self.users.get(b"") if is_unverified else None
+        return Permissions(self.users.get(user, fallback), patterns)
 
 
 class Permissions:

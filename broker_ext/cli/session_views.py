@@ -49,6 +49,7 @@ PROBLEMS: Final = {
     "no_acks": ProblemNames("no acks", "not acknowledging messages"),
     "queue_full": ProblemNames("queue full", "losing messages to a full queue"),
     "acl_drops": ProblemNames("ACL drops", "losing messages to the ACL"),
+    "name_ignored": ProblemNames("name ignored", "sending an unverified user name"),
     "throttled": ProblemNames("throttled", "publishing faster than the rate limit"),
     "upload_waits": ProblemNames("upload waits", "waiting to upload a large message"),
     "no_expiry": ProblemNames("no expiry", "MQTT 5 with Clean Start 0, but no session expiry"),

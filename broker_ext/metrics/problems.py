@@ -62,6 +62,8 @@ class ProblemKind(StrEnum):
     """Messages for the client are dropped, because its queue in memory is full."""
     ACL_DROPS = "acl_drops"
     """The ACL or a topic plugin denies messages from the client, or to it."""
+    NAME_IGNORED = "name_ignored"
+    """The client lacks the rights of the user name that it sends, because nothing verifies it."""
     THROTTLED = "throttled"
     """The client publishes more than its rate limit allows, so its messages are delayed."""
     UPLOAD_WAITS = "upload_waits"
@@ -119,6 +121,16 @@ class FirstMessage(NamedTuple):
     def is_same_as(self, other: FirstMessage) -> bool:
         """Whether both are one message. A shared subscription resends under another packet id."""
         return self._replace(packet_id=other.packet_id) == other
+
+
+class IgnoredName(NamedTuple):
+    """A user name that a client has sent, and that the broker does not use.
+
+    has_certified_id: The client id is the user instead. Otherwise the client is anonymous.
+    """
+
+    name: bytes
+    has_certified_id: bool
 
 
 class _Denial(NamedTuple):
@@ -240,6 +252,7 @@ class ClientProblems:
         self._hang_ups = _Recurrences(HANG_UPS_MIN, _hang_up_text)
         self._full_queues = _Recurrences(1, _full_queue_text)
         self._denials = _Recurrences(1, _denial_text)
+        self._ignored_names = _Recurrences(1, _ignored_name_text)
         self._throttled = _Recurrences(1, _throttled_text)
         self._waiting_uploads = _Recurrences(1, _waiting_upload_text)
         self._gaps = _Recurrences(1, _gap_text, GAP_MS)
@@ -249,6 +262,7 @@ class ClientProblems:
             ProblemKind.HANGS_UP: self._hang_ups,
             ProblemKind.QUEUE_FULL: self._full_queues,
             ProblemKind.ACL_DROPS: self._denials,
+            ProblemKind.NAME_IGNORED: self._ignored_names,
             ProblemKind.THROTTLED: self._throttled,
             ProblemKind.UPLOAD_WAITS: self._waiting_uploads,
         }
@@ -318,6 +332,17 @@ class ClientProblems:
         action: The words between "may not" and the topic.
         """
         self._denials.add(client_id, _Denial(action, topic[:TOPIC_BYTES_MAX]), now_ms)
+        if (ignored := self._ignored_names.get(client_id)) is not None:
+            ignored.last_ms = now_ms  # the likely cause stays listed as long as its effect
+
+    def name_ignored(self, client_id: bytes, ignored: IgnoredName, now_ms: int) -> None:
+        """Take note of a login whose user name is ignored."""
+        shortened = ignored._replace(name=ignored.name[:TOPIC_BYTES_MAX])
+        self._ignored_names.add(client_id, shortened, now_ms)
+
+    def name_accepted(self, client_id: bytes) -> None:
+        """Take note of a login without an ignored user name."""
+        self._ignored_names.pop(client_id, None)
 
     def queue_full(self, client_id: bytes, now_ms: int) -> None:
         """Take note of a message that is dropped, because its subscriber's queue is full."""
@@ -482,6 +507,19 @@ def _denial_text(denials: _Recurrence[_Denial]) -> str:
     if topic.startswith(b"$"):
         text += " A rule for # does not cover topics that begin with $."
     return text
+
+
+def _ignored_name_text(logins: _Recurrence[IgnoredName]) -> str:
+    ignored = f"The user name {_quoted(logins.last.name)} is ignored"
+    if logins.last.has_certified_id:
+        return (
+            f"{ignored}, because UserAuthCertPlugin verifies only the client id. The client id is "
+            "the user instead: grant the client's rights to that user, or with %c."
+        )
+    return (
+        f"{ignored}, because the name could belong to a verified user. The client has only "
+        "anonymous rights: let the client log in with a password, token or certificate."
+    )
 
 
 def _throttled_text(waits: _Recurrence[PublishRate]) -> str:

@@ -18,6 +18,7 @@ contexts. amqtt stays the broker: its YAML, certificates, authentication and top
     amqtt_config   what amqtt would ignore or override in its own options
     access         the password files, ACLs and certificates of a broker, and their reload
     logins         who may connect, and as which user
+    authenticators what each authentication plugin of amqtt verifies
     certificates   the TLS files of one listener
     file_plugins   password and ACL files as plugins of amqtt
     transports     connections that somebody else accepted

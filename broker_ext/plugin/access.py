@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from broker_ext.access.acl import AclFile, Permissions
 from broker_ext.access.hashes import Hashes
@@ -22,10 +22,11 @@ from broker_ext.config.access import AccessSettings, JwtOptions
 from broker_ext.plugin.access_server import AccessServer, is_http_plugin
 from broker_ext.plugin.amqtt_config import allows_anonymous
 from broker_ext.plugin.amqtt_plugins import Plugins
+from broker_ext.plugin.authenticators import JWT_PLUGIN, Authenticator
 from broker_ext.plugin.broker_methods import ChecksAtStart, LoginOverride, is_overridden
 from broker_ext.plugin.certificates import certificate_reader, check_options, load_tls
 from broker_ext.plugin.file_plugins import AclFilePlugin, PasswordFilePlugin, permissions_of
-from broker_ext.plugin.logins import Authenticator, LoginMechanisms, Logins
+from broker_ext.plugin.logins import LoginMechanisms, Logins
 from broker_ext.plugin.passwords import Users, file_of
 from broker_ext.plugin.views import SessionView
 from storage.system.clock import SystemClock
@@ -35,8 +36,6 @@ if TYPE_CHECKING:
     from broker_ext.access.tokens import Tokens
 
 log = logging.getLogger("amqtt_durable.access")
-
-_AMQTT_JWT: Final = "amqtt.contrib.jwt"
 
 
 class AccessControl:
@@ -63,6 +62,8 @@ class AccessControl:
             self._denied |= dict.fromkeys(listeners, DeniedUsersFile(path))
         mechanisms = self._load_mechanisms(amqtt_broker)
         self.logins = Logins(mechanisms)
+        for warning in self.logins.warnings(has_topic_plugins=plugins.filter_topics):
+            log.warning("%s", warning)
         self._acls = list(self._load_acls(plugins))
         if not self.logins.verifies_users and mechanisms.host is None:
             for acl in self._acls:
@@ -215,7 +216,7 @@ class AccessControl:
     def keeps(self, view: SessionView) -> bool:
         """Whether a client may stay: its user was not deleted or denied, its certificate not
         revoked, and the key of its token not withdrawn."""
-        if self.logins.denies(view.listener, view.user):
+        if not self.logins.keeps(view):
             return False
         if view.token and not self._tokens[view.listener].keys.has(view.token.key):
             return False
@@ -243,7 +244,7 @@ def _declared(plugin: object, name: str) -> Any:
 def _ignored_algorithm(plugin: Any) -> str:
     """Describe the mistake if one of amqtt's JWT plugins is to verify anything but HS256."""
     check = _declared(plugin, "authenticate") or _declared(plugin, "topic_filtering")
-    if getattr(check, "__module__", "") != _AMQTT_JWT:
+    if getattr(check, "__module__", "") != JWT_PLUGIN:
         return ""
     algorithm = getattr(plugin.config, "algorithm", "HS256")
     if algorithm == "HS256":

@@ -74,5 +74,8 @@ class AclFilePlugin(BaseTopicPlugin):
 
 def permissions_of(file: AclFile, view: SessionView) -> Permissions:
     """Return what a file permits a client."""
-    user = (view.username or "").encode() if file.trusts_names else view.user
-    return file.acl.of(user, str(view.client_id).encode())
+    client_id = str(view.client_id).encode()
+    if file.trusts_names:
+        return file.acl.of((view.username or "").encode(), client_id)
+    is_unverified = bool(view.claimed_name) and not view.has_certified_id
+    return file.acl.of(view.user, client_id, is_unverified=is_unverified)

@@ -16,20 +16,24 @@ from amqtt.mqtt import packet_class
 from amqtt.mqtt.packet import MQTTFixedHeader
 from amqtt.session import IncomingApplicationMessage
 
+from broker_ext.access.errors import LoginRefusedError
 from broker_ext.connections.authentication import Exchange
 from broker_ext.connections.connection import Connection, ConnectionState
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.mqtt5 import ConnectOptions
+from broker_ext.metrics.problems import IgnoredName
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context
 from broker_ext.plugin.logins import Logins
 from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
 from broker_ext.plugin.topic_checks import UNRESTRICTED, run_now
 from broker_ext.plugin.views import HandlerView, SessionView
+from broker_ext.sessions.line import GaveUpError
 from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Packet, Publish, Reason
 from storage.api import AUTHORIZED, Entry, Will
+from storage.api.errors import StoreError
 
 REVOKED: Final = End(EndKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
 
@@ -83,12 +87,43 @@ class AmqttHooks:
             view.is_awaited = view.password_bytes = None
         if user is not None:
             view.user = user
+            self._report_ignored_name(connect.client_id)
+            await self._adopt_session(connect.client_id)
             if view.token is not None and self._connection is not None:
                 self._connection.token_expires_ms = view.token.expires_ms
             self.load_acl()
             if connect.will is not None and self._plugins.filter_topics:
                 await self._authorize_will(connect.will.topic)
         return user
+
+    def _report_ignored_name(self, client_id: bytes) -> None:
+        """Tell ``problems`` whether the client lacks the rights of the user name that it sent."""
+        view, connection = self.view, self._connection
+        if connection is None or not self._plugins.filter_topics:
+            return
+        problems = connection.connection_set.events.problems
+        if view.claimed_name in ("", view.username):
+            problems.name_accepted(client_id)
+        else:
+            ignored = IgnoredName(view.claimed_name.encode(), view.has_certified_id)
+            problems.name_ignored(client_id, ignored, connection.registry.committer.clock.now_ms())
+
+    async def _adopt_session(self, client_id: bytes) -> None:
+        """Let a certified device keep a session that is stored under another of its names.
+
+        Up to 0.5.0, the claimed user name became the owner. Raises LoginRefusedError.
+        """
+        user = self.view.user
+        other_names = self.view.aliases - {user}
+        if not (user and other_names) or self._connection is None:
+            return
+        registry = self._connection.registry
+        try:
+            if await registry.committer.store.owner(client_id) in other_names:
+                await registry.assign(client_id, user)
+        except (GaveUpError, StoreError) as error:
+            text = "the store does not answer"
+            raise LoginRefusedError(Reason.SERVER_UNAVAILABLE, text, user) from error
 
     def load_acl(self) -> None:
         """Find the ACL of an authenticated client."""

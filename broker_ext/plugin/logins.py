@@ -7,10 +7,11 @@ A decision is the user name, ``ANONYMOUS``, or None for a refusal. The first ste
 3. The client sends no user name, and the listener has ``allow_anonymous: true``.
 4. A password file or an authentication plugin refuses the client.
 5. A password file or an authentication plugin verifies the user name.
-6. The client is unverified, and ``Unverified`` says what the listener does with such clients.
+6. amqtt's certificate plugin verifies the client id, which then replaces any claimed user name.
+7. The client is unverified, and ``Unverified`` says what the listener does with such clients.
 
-amqtt's ``AnonymousAuthPlugin`` checks no credentials, so its approval never counts for step 5.
-An enhanced authentication (MQTT 5) replaces steps 2 to 6. If the host program overrides
+``plugin.authenticators`` lists what each of amqtt's plugins verifies.
+An enhanced authentication (MQTT 5) replaces steps 2 to 7. If the host program overrides
 ``Broker._authenticate``, the override surrounds all steps: see ``Logins._ask_host``.
 Finally, ``denied_users_file`` and ``client_ids`` can refuse a client that any step has admitted.
 """
@@ -21,15 +22,22 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
-
-from amqtt.plugins.authentication import AnonymousAuthPlugin
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from broker_ext.access.errors import LoginRefusedError
 from broker_ext.access.identities import DeniedUsersFile, may_use_client_id
 from broker_ext.config.access import ListenerAccess
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange
 from broker_ext.plugin.access_server import AccessServer
+from broker_ext.plugin.authenticators import (
+    CERTIFICATE_PLUGIN,
+    JWT_PLUGIN,
+    Authenticator,
+    decides_as,
+    is_anonymous_plugin,
+    misleads_ldap,
+    overrides_certificate_plugin,
+)
 from broker_ext.plugin.passwords import Users
 from broker_ext.plugin.requires import check
 from broker_ext.plugin.views import SessionView
@@ -51,19 +59,13 @@ HostLogin: TypeAlias = Callable[[SessionView, Callable[[], Awaitable[bool]]], Aw
 """Calls the host program's ``_authenticate``. The second argument answers its ``super()`` call."""
 
 
-class Authenticator(Protocol):
-    """An authentication plugin of amqtt, or a password file. The answer None means no opinion."""
-
-    async def authenticate(self, *, session: SessionView) -> bool | None: ...
-
-
 class Unverified(Enum):
     """What a listener does with a client that nothing has verified and nothing has refused."""
 
     REFUSE = "refuse"
     ADMIT_ANONYMOUSLY = "admit anonymously"
     TRUST_NAME = "trust name"
-    """The claimed name is the user. Only a broker that can verify no user at all does this."""
+    """The claimed name is the user, unless the name could belong to a verified user."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,19 +97,23 @@ class LoginMechanisms:
 class Logins:
     """The login decisions of one broker. Raises SeamError.
 
-    verifies_users: some listener can verify a user name, so a claimed name must grant nothing.
+    verifies_users: some listener can verify a user name, so a claimed name may be an impostor's.
     """
 
     def __init__(self, mechanisms: LoginMechanisms) -> None:
         self._mechanisms = mechanisms
         self._options = mechanisms.options
-        anonymous_plugins: list[Any] = list(filter(_is_anonymous_plugin, mechanisms.authenticators))
+        anonymous_plugins: list[Any] = list(filter(is_anonymous_plugin, mechanisms.authenticators))
         for plugin in anonymous_plugins:
             check("AnonymousAuthPlugin", plugin)
         self._has_anonymous_plugin = bool(anonymous_plugins)
         self._needs_name = not all(plugin._allow_anonymous for plugin in anonymous_plugins)
-        self._options_verify = any(options.verifies_users for options in self._options.values())
         self.verifies_users = any(map(self._verifies, self._options))
+        self._has_unlisted_users = any(map(self._verifies_unlisted_users, self._options))
+        # Other plugins that abstain may be ban lists, beside topic plugins that need every name.
+        self._guards_names = any(one.verifies_users for one in self._options.values()) or any(
+            decides_as(one, JWT_PLUGIN) for one in mechanisms.authenticators
+        )
         self._unverified = {name: self._rule_for_unverified(name) for name in self._options}
         self._needs_advice = set(filter(self._may_rely_on_anonymous_plugin, self._options))
 
@@ -118,7 +124,7 @@ class Logins:
         return [
             authenticator
             for authenticator in self._mechanisms.authenticators
-            if not _is_anonymous_plugin(authenticator)
+            if not is_anonymous_plugin(authenticator)
             if not isinstance(authenticator, Users) or listener in authenticator.listeners
         ]
 
@@ -127,13 +133,32 @@ class Logins:
         has_plugin = bool(self._mechanisms.methods or self._verifiers(listener))
         return has_plugin or self._options[listener].verifies_users
 
+    def _verifies_unlisted_users(self, listener: str) -> bool:
+        """Whether a listener may verify users that no password file lists."""
+        options, mechanisms = self._options[listener], self._mechanisms
+        if options.jwt or options.user_from or mechanisms.methods:
+            return True
+        has_host = mechanisms.host is not None
+        return any(has_host or not isinstance(one, Users) for one in self._verifiers(listener))
+
+    def _is_reserved(self, name: str) -> bool:
+        """Whether a name could belong to a verified user, so that no other client may claim it."""
+        if not self._guards_names:
+            return False
+        files = [users.file for users in self._mechanisms.password_files]
+        return (
+            self._has_unlisted_users
+            or any(name in file.users or name in file.deleted for file in files)
+            or any(name.encode() in file.users for file in self._mechanisms.denied.values())
+        )
+
     def _rule_for_unverified(self, listener: str) -> Unverified:
         is_admitted = self._options[listener].admits_anonymous
         if is_admitted is None:
             is_admitted = self._amqtt_admits_unverified(listener)
         if not is_admitted:
             return Unverified.REFUSE
-        if self._needs_name and not self.verifies_users:
+        if self._needs_name and not (self._has_unlisted_users or self._verifies(listener)):
             return Unverified.TRUST_NAME
         return Unverified.ADMIT_ANONYMOUSLY
 
@@ -190,23 +215,36 @@ class Logins:
         Raises LoginRefusedError.
         """
         self._mechanisms.refuse_if_changed()
+        options = self._options[view.listener]
         if user == ANONYMOUS:
-            if self._options[view.listener].admits_anonymous is False:
+            if options.admits_anonymous is False:
                 return None
-            if self._options_verify:
+            if self._is_reserved(view.username or ""):
                 view.username = None  # topic plugins would grant the rights of the real user
-        if self.denies(view.listener, user):
+        elif view.claimed_name and view.has_certified_id:
+            view.username = view.client_id
+        if self._is_denied(view, user):
             raise LoginRefusedError(Reason.NOT_AUTHORIZED, "the user is in denied_users_file", user)
-        client_ids = self._options[view.listener].client_ids
-        if not may_use_client_id(client_ids, user.decode(), view.client_id or ""):
+        names = [user.decode()]
+        if view.claimed_name and view.has_certified_id:
+            names.append(view.claimed_name)  # harmless: the certificate permits only one client id
+        client_id = view.client_id or ""
+        if not any(may_use_client_id(options.client_ids, name, client_id) for name in names):
             text = "client_ids does not permit this client id for this user"
             raise LoginRefusedError(Reason.NOT_AUTHORIZED, text, user)
         return user
 
-    def denies(self, listener: str, user: bytes) -> bool:
-        """Whether a user is in the ``denied_users_file`` of a listener."""
-        file = self._mechanisms.denied.get(listener)
-        return file is not None and user in file.users
+    def _is_denied(self, view: SessionView, user: bytes) -> bool:
+        """Whether the ``denied_users_file`` of a client's listener names the client."""
+        file = self._mechanisms.denied.get(view.listener)
+        return file is not None and not file.users.isdisjoint({user, *view.aliases})
+
+    def keeps(self, view: SessionView) -> bool:
+        """Whether a client may stay after a reload, which can deny or reserve the client's name."""
+        uses_claim = view.username == view.claimed_name and not view.has_certified_id
+        if view.username and uses_claim and self._is_reserved(view.claimed_name):
+            return False
+        return not self._is_denied(view, view.user)
 
     async def _find_user(self, view: SessionView) -> bytes | None:
         if view.identity is not None:
@@ -227,17 +265,20 @@ class Logins:
         """Ask every plugin and password file, as amqtt does, but without a task for each."""
         rule = self._unverified[view.listener]
         is_accepted = rule is not Unverified.REFUSE
-        is_user = rule is Unverified.TRUST_NAME
-        is_refused = is_marked_anonymous = False
+        is_verified = is_refused = is_marked_anonymous = False
         for authenticator in self._mechanisms.authenticators:
+            if misleads_ldap(authenticator, view):
+                return None
             view.is_anonymous = False  # a plugin sets this if it has not checked the name
             answer = await authenticator.authenticate(session=view)
             is_marked_anonymous |= view.is_anonymous
             if answer is not None and not answer:
                 is_refused = True
-            elif answer and not _is_anonymous_plugin(authenticator):
+            elif answer and decides_as(authenticator, CERTIFICATE_PLUGIN):
+                is_accepted = view.has_certified_id = True
+            elif answer and not is_anonymous_plugin(authenticator):
                 is_accepted = True
-                is_user |= not view.is_anonymous
+                is_verified |= not view.is_anonymous
         view.is_anonymous = is_marked_anonymous
         if not (is_refused or is_accepted) and view.listener in self._needs_advice:
             self._needs_advice.remove(view.listener)
@@ -248,7 +289,21 @@ class Logins:
             )
         if is_refused or not is_accepted:
             return None
-        return (view.username or "").encode() if is_user else ANONYMOUS
+        if not view.username:
+            return ANONYMOUS
+        if is_verified:
+            return view.username.encode()
+        return await self._user_for_claim(view, view.username)
+
+    async def _user_for_claim(self, view: SessionView, name: str) -> bytes:
+        """Return the user of an accepted client whose user name nothing has verified."""
+        for users in self._mechanisms.password_files:
+            await users.file.refresh()
+        view.claimed_name = name
+        if view.has_certified_id:
+            return str(view.client_id).encode()
+        is_trusted = self._unverified[view.listener] is Unverified.TRUST_NAME
+        return name.encode() if is_trusted and not self._is_reserved(name) else ANONYMOUS
 
     async def _ask_host(self, host: HostLogin, view: SessionView) -> bytes | None:
         """Let the host program's ``_authenticate`` decide.
@@ -286,6 +341,24 @@ class Logins:
         """Whether no client can log in on a listener."""
         return self._mechanisms.host is None and not any(self._admitted(listener))
 
+    def warnings(self, *, has_topic_plugins: bool) -> Iterator[str]:
+        """Describe where a user name may count for less or more than the operator expects."""
+        expects_names = self._needs_name or has_topic_plugins
+        ignores_names = self._guards_names and self._has_unlisted_users
+        for listener, rule in self._unverified.items():
+            is_open = rule is Unverified.ADMIT_ANONYMOUSLY and not self._verifies(listener)
+            if is_open and expects_names and ignores_names:
+                yield (
+                    f"listener {listener!r} ignores user names, because any name could belong to "
+                    "a verified user of another listener: its clients have only anonymous rights "
+                    "until you give the listener a password_file"
+                )
+        for plugin in filter(overrides_certificate_plugin, self._mechanisms.authenticators):
+            yield (
+                f"{_name_of(plugin)}.authenticate() must check or set session.username, because "
+                "amqtt's UserAuthCertPlugin verifies only the client id"
+            )
+
     def describe(self, listener: str) -> str:
         """Say in one line who can connect to a listener."""
         options = self._options[listener]
@@ -313,12 +386,16 @@ class Logins:
             return
         if options.jwt is not None:
             yield f"users with a token from {options.jwt.issuer}"
-        if verifiers:
+        if verifiers and all(decides_as(one, CERTIFICATE_PLUGIN) for one in verifiers):
+            yield "clients with a certificate for their client id, which replaces their user name"
+        elif verifiers:
             yield f"users accepted by {' and '.join(map(_name_of, verifiers))}"
         for method in self._mechanisms.methods:
             yield f"users of the authentication method {method}"
         rule = self._unverified[listener]
-        if rule is Unverified.TRUST_NAME:
+        if rule is Unverified.TRUST_NAME and self.verifies_users:
+            yield "anyone, without a password, as any user that no password file lists"
+        elif rule is Unverified.TRUST_NAME:
             yield "anyone, as any user, without a password"
         elif rule is Unverified.ADMIT_ANONYMOUSLY:
             has_plugin = not all(isinstance(verifier, Users) for verifier in verifiers)
@@ -347,12 +424,6 @@ class _CheckedExchange:
             return outcome
         user = self._admit(outcome.user)
         return None if user is None else outcome._replace(user=user)
-
-
-def _is_anonymous_plugin(authenticator: Authenticator) -> bool:
-    """Whether this is amqtt's AnonymousAuthPlugin, or a subclass that decides in the same way."""
-    method: object = type(authenticator).authenticate
-    return method is AnonymousAuthPlugin.authenticate
 
 
 def _name_of(verifier: Authenticator) -> str:

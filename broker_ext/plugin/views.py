@@ -78,6 +78,10 @@ class SessionView(AmqttSession):
     """The user that the listener has found, in a certificate or a PROXY header."""
     user = b""
     """The verified user name; b"" = anonymous."""
+    claimed_name = ""
+    """The user name in CONNECT, if nothing has verified that name."""
+    has_certified_id = False
+    """amqtt's certificate plugin has verified the client id."""
     token: Token | None = None
     """What the client's password says, if that is a token of the option ``jwt``."""
     password_bytes: bytes | None = None
@@ -90,6 +94,13 @@ class SessionView(AmqttSession):
         self.transitions: Any = _States()
         self.shown: dict[str, int] = {}
         """The client's topic filters in ``context.subscriptions``, each with a serial number."""
+
+    @property
+    def aliases(self) -> set[bytes]:
+        """The user names that a certified device may have in stored sessions and lists of denied
+        users: its client id, and the name that the device claims."""
+        names = (self.client_id, self.claimed_name) if self.has_certified_id else ()
+        return {name.encode() for name in names if name}
 
     def copy(self) -> SessionView:
         """Return a view that keeps the present values, without the session."""

@@ -164,6 +164,17 @@ async def test_who_is_admitted_if_no_listener_verifies_users(leftover):
         assert [await cell(broker, name) for name in ALLOW] == WITHOUT_VERIFICATION[leftover]
 
 
+@pytest.mark.parametrize(
+    ("listed", "expected"),
+    [("alice", ["-----", "aaaaa", "-aaaa"]), ("bob", ["-----", "aUUUU", "-UUUU"])],
+)
+async def test_who_is_admitted_beside_a_listener_with_passwords(listed, expected):
+    write("passwd", users(listed))
+    access = ALLOW | {"devices": OPTIONS["passwords"]}
+    async with started(configured(access, leftover="anonymous off")) as broker:
+        assert [await cell(broker, name) for name in ALLOW] == expected
+
+
 @pytest.mark.parametrize("allow_anonymous", [True, False])
 async def test_a_second_anonymous_plugin_verifies_no_name(allow_anonymous):
     plugins = {ANONYMOUS: {}, f"{__name__}.Renamed": {"allow_anonymous": allow_anonymous}}

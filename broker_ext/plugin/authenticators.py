@@ -1,0 +1,61 @@
+"""What the approval of each authentication plugin of amqtt proves.
+
+AnonymousAuthPlugin    Nothing.
+UserAuthCertPlugin     The client id. The plugin never looks at the user name.
+UserAuthLdapPlugin     The user name, except for the logins that ``misleads_ldap`` describes.
+UserAuthJwtPlugin      The user name. The plugin has no opinion on a client without a password.
+
+The file, database, Django and HTTP plugins verify the user name. Any other ``authenticate`` method
+is the operator's own code, and its approval counts as a verification of the user name.
+
+The contributed plugins are recognized by module name, because importing them needs other packages.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from amqtt.plugins.authentication import AnonymousAuthPlugin
+
+from broker_ext.plugin.views import SessionView
+
+CERTIFICATE_PLUGIN: Final = "amqtt.contrib.cert"
+JWT_PLUGIN: Final = "amqtt.contrib.jwt"
+LDAP_PLUGIN: Final = "amqtt.contrib.ldap"
+
+_LDAP_FILTER_SYNTAX: Final = frozenset("*()\\")
+
+
+class Authenticator(Protocol):
+    """An authentication plugin of amqtt, or a password file. The answer None means no opinion."""
+
+    async def authenticate(self, *, session: SessionView) -> bool | None: ...
+
+
+def is_anonymous_plugin(authenticator: Authenticator) -> bool:
+    """Whether this is amqtt's AnonymousAuthPlugin, or a subclass that decides in the same way."""
+    method: object = type(authenticator).authenticate
+    return method is AnonymousAuthPlugin.authenticate
+
+
+def decides_as(authenticator: Authenticator, module: str) -> bool:
+    """Whether this is the plugin of a module, or a subclass that decides in the same way."""
+    return getattr(authenticator.authenticate, "__module__", "") == module
+
+
+def overrides_certificate_plugin(authenticator: Authenticator) -> bool:
+    """Whether this is a subclass of UserAuthCertPlugin with its own ``authenticate``."""
+    modules = {kind.__module__ for kind in type(authenticator).__mro__}
+    return CERTIFICATE_PLUGIN in modules and not decides_as(authenticator, CERTIFICATE_PLUGIN)
+
+
+def misleads_ldap(authenticator: Authenticator, view: SessionView) -> bool:
+    """Whether amqtt's LDAP plugin could approve this login without verifying the user name.
+
+    A server may accept a bind with an empty password as an anonymous bind (RFC 4513, 5.1.2). The
+    plugin also puts the name into a search filter unescaped, so ``al*`` would log in with the
+    password of ``alice``, even if ``alice`` is a denied user.
+    """
+    if not decides_as(authenticator, LDAP_PLUGIN):
+        return False
+    return not view.password or not _LDAP_FILTER_SYNTAX.isdisjoint(view.username or "")

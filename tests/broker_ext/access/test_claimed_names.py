@@ -1,0 +1,181 @@
+"""User names that nothing has verified: with amqtt's plugins, and on a trusted listener."""
+
+import sys
+from unittest.mock import MagicMock
+
+import pytest
+from amqtt.contrib.cert import UserAuthCertPlugin
+from cryptography import x509
+
+from broker_ext.cli.configuration import ANONYMOUS
+from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+CERTIFICATES = {"amqtt.contrib.cert.UserAuthCertPlugin": {"uri_domain": "fleet"}}
+NEEDS_NAME = {ANONYMOUS: {"allow_anonymous": False}}
+PASSWORDS = {"password_file": "passwd"}
+TOPIC_PLUGIN = {
+    "amqtt.plugins.topic_checking.TopicAccessControlListPlugin": {
+        "acl": {"backend": ["secret"], "sensor": ["secret"]}
+    }
+}
+
+
+@pytest.fixture(autouse=True)
+def _files(_in_its_folder):
+    write("acl", "topic public\npattern cmd/%c\nuser backend\ntopic cmd/#\n")
+    write("passwd", users("sensor"))
+    write("denied", "")
+
+
+def fleet(plugins=CERTIFICATES, **access):
+    files = {"acl_file": "acl", "denied_users_file": "denied"}
+    return deployed({"default": TLS}, files | access, plugins)
+
+
+def device(broker, ca, client_id, user):
+    uri = x509.UniformResourceIdentifier(f"spiffe://fleet/device/{client_id}")
+    tls = ca.issue(client_id, alternatives=[uri])
+    return broker.login(user, tls=tls, client_id=client_id.encode(), clean=False)
+
+
+def beside(devices, plugins=NEEDS_NAME):
+    """A broker whose default listener verifies nobody."""
+    access = {"acl_file": "acl", "listeners": {"devices": devices}}
+    return deployed({"default": TCP, "devices": TLS}, access, plugins)
+
+
+def user_of(broker, client_id):
+    return broker.plugin.context.get_session(client_id).user
+
+
+def problems_of(broker, client_id):
+    found = broker.core.events.problems.of(client_id, broker.core.clock.now_ms(), is_online=True)
+    return {problem.kind: problem.text for problem in found}
+
+
+async def test_a_certified_device_gets_only_its_own_rights(ca):
+    async with fleet() as broker:
+        backend = await device(broker, ca, "backend", b"backend")
+        await backend.subscribe(b"cmd/#")
+        lamp = await device(broker, ca, "lamp", b"backend")
+        await lamp.deliver(b"cmd/door", b"unlock")
+        await lamp.deliver(b"cmd/lamp", b"on")
+        assert await backend.payloads(1) == [b"on"]
+        assert "only the client id" in problems_of(broker, "lamp")["name_ignored"]
+        assert not problems_of(broker, "backend")
+        await device(broker, ca, "lamp", b"lamp")
+        assert "name_ignored" not in problems_of(broker, "lamp")
+
+
+async def test_topic_plugins_do_not_see_the_claim_of_a_certified_device(ca):
+    async with fleet(CERTIFICATES | TOPIC_PLUGIN) as broker:
+        for client_id, code in ("lamp", b"\x80"), ("backend", b"\x01"):
+            client = await device(broker, ca, client_id, b"backend")
+            assert await client.subscribe(b"secret") == code
+
+
+@pytest.mark.parametrize(
+    ("access", "name", "user"),
+    [
+        ({}, None, b""),
+        ({"allow_anonymous": False}, b"sensor", b"lamp"),
+        ({"client_ids": {"sensor": ["lamp"], "*": ["other"]}}, b"sensor", b"lamp"),
+        (PASSWORDS, b"sensor", b"sensor"),
+    ],
+)
+async def test_the_user_of_a_certified_device(ca, access, name, user):
+    async with fleet(**access) as broker:
+        await device(broker, ca, "lamp", name)
+        assert user_of(broker, "lamp") == user
+
+
+@pytest.mark.promise("P14")
+async def test_a_certified_device_keeps_the_session_of_its_claimed_name(ca):
+    async with fleet(NEEDS_NAME) as broker:
+        await (await device(broker, ca, "lamp", b"sensor")).subscribe(b"cmd/lamp")
+    for access in {}, PASSWORDS:
+        async with fleet(**access) as broker:
+            assert (await device(broker, ca, "lamp", b"other")).connack.reason
+            lamp = await device(broker, ca, "lamp", b"sensor")
+            assert lamp.connack.session_present
+
+
+@pytest.mark.parametrize(("denied", "name"), [("lamp", None), ("lamp", b"x"), ("x", b"x")])
+async def test_a_certified_device_is_denied_by_either_name(ca, denied, name):
+    async with fleet() as broker:
+        await device(broker, ca, "lamp", name)
+        write("denied", denied)
+        await broker.reload()
+        assert b"lamp" not in broker.core.registry.owners
+        assert (await device(broker, ca, "lamp", name)).connack.reason
+
+
+class WithRoles(UserAuthCertPlugin):
+    async def authenticate(self, *, session):
+        session.username = "lights"
+        return await super().authenticate(session=session)
+
+
+async def test_a_subclass_of_the_certificate_plugin_can_name_the_user(ca, caplog):
+    async with fleet({f"{__name__}.WithRoles": {"uri_domain": "fleet"}}) as broker:
+        await device(broker, ca, "lamp", b"backend")
+        assert user_of(broker, "lamp") == b"lights"
+        assert "must check or set session.username" in caplog.text
+
+
+async def test_the_ldap_plugin_needs_a_password_and_a_literal_name(monkeypatch):
+    monkeypatch.setitem(sys.modules, "ldap", MagicMock())  # every search and bind succeeds
+    options = ("server", "base_dn", "user_attribute", "bind_dn", "bind_password")
+    plugins = {"amqtt.contrib.ldap.UserAuthLdapPlugin": dict.fromkeys(options, "x")}
+    async with deployed(plugins=plugins) as broker:
+        assert await broker.admits(b"alice")
+        assert not await broker.admits(b"alice", password=b"")
+        assert not await broker.admits(b"al*")
+
+
+async def test_a_name_without_a_token_gets_no_rights_beside_the_jwt_plugin():
+    tokens = {"amqtt.contrib.jwt.UserAuthJwtPlugin": {"secret_key": "k" * 32, "user_claim": "sub"}}
+    async with deployed(plugins={ANONYMOUS: {}} | tokens | TOPIC_PLUGIN) as broker:
+        client = await broker.login(b"backend", password=None)
+        assert await client.subscribe(b"secret") == b"\x80"
+
+
+@pytest.mark.usefixtures("ca")
+@pytest.mark.parametrize(("name", "topic"), [(b"backend", b"cmd/lamp"), (b"script", b"public")])
+async def test_a_trusted_name_has_its_own_rules_or_else_the_anonymous_rules(name, topic):
+    async with beside(PASSWORDS) as broker:
+        reader = await broker.login(name, client_id=b"reader")
+        await reader.subscribe(topic)
+        await (await broker.login(name)).deliver(topic, b"on")
+        assert await reader.payloads(1) == [b"on"]
+        assert not problems_of(broker, "reader")
+
+
+@pytest.mark.usefixtures("ca")
+@pytest.mark.parametrize("anonymous", [NEEDS_NAME, {ANONYMOUS: {}}])
+async def test_topic_plugins_see_a_claimed_name_that_no_password_file_lists(anonymous):
+    async with beside(PASSWORDS, anonymous | TOPIC_PLUGIN) as broker:
+        assert await (await broker.login(b"backend")).subscribe(b"secret") == b"\x01"
+        assert await (await broker.login(b"sensor")).subscribe(b"secret") == b"\x80"
+
+
+@pytest.mark.usefixtures("ca")
+async def test_a_name_is_no_longer_trusted_when_it_gets_a_password():
+    async with beside(PASSWORDS) as broker:
+        await broker.login(b"backend")
+        write("passwd", users("backend"))
+        await broker.login(b"backend", client_id=b"later")
+        assert user_of(broker, "later") == b""
+        await broker.reload()
+        assert list(broker.core.registry.owners) == [b"later"]
+
+
+@pytest.mark.usefixtures("ca")
+async def test_the_operator_is_told_if_certificates_can_name_any_user(caplog):
+    async with beside(MTLS) as broker:
+        assert "listener 'default' ignores user names" in caplog.text
+        await broker.login(b"backend")
+        assert user_of(broker, "backend") == b""
+        assert "only anonymous rights" in problems_of(broker, "backend")["name_ignored"]
