@@ -25,7 +25,16 @@ SECTIONS: Final = {
     ),
     "Sessions": ("sessions", "session", "groups", "kick", "assign", "forget"),
     "Messages": ("publish", "trace", "retained", "outbox"),
-    "The store": ("backup", "restore", "check", "migrate", "upgrade", "rekey", "split"),
+    "The store": (
+        "backup",
+        "restore",
+        "new-generation",
+        "check",
+        "migrate",
+        "upgrade",
+        "rekey",
+        "split",
+    ),
 }
 """The commands under each heading of `--help`."""
 

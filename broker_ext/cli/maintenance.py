@@ -1,4 +1,4 @@
-"""The commands `backup`, `restore`, `upgrade`, `migrate` and `check`.
+"""The commands `backup`, `restore`, `upgrade`, `new-generation`, `migrate` and `check`.
 
 storage.maintenance does the work, for each shard if there are some. Results go to stdout. On a
 terminal, stderr shows the steps. If something cannot be done, CannotOperate has one line that says
@@ -42,11 +42,20 @@ from storage.maintenance.backup import Manifest, Summary, back_up
 from storage.maintenance.backup import restore as restore_backup
 from storage.maintenance.child import run_in_child
 from storage.maintenance.counts import store_counts
-from storage.maintenance.files import Kind, database_file, kind_in, locked, open_database
+from storage.maintenance.files import (
+    Kind,
+    database_file,
+    kind_in,
+    locked,
+    must_not_be_a_backup,
+    open_database,
+)
+from storage.maintenance.generation import start_new_generation
 from storage.maintenance.inspect import Inspection, inspect
 from storage.maintenance.migrate import migrate as migrate_directory
 from storage.maintenance.repair import Repaired
 from storage.maintenance.repair import repair as repair_directory
+from storage.rows.meta import FORMAT, read_format, write_format
 from storage.upgrade.backups import renew, summarize, trial_upgrade
 from storage.upgrade.directory import upgrade as upgrade_directory
 
@@ -205,11 +214,30 @@ def _upgrade(store: StoreOptions) -> bool:
         kind = kind_in(store.data)
         with locked(store.data):
             try:
-                open_database(database_file(store.data, kind), kind).close()
+                database = open_database(database_file(store.data, kind), kind)
             except StoreOfOtherVersion:
                 upgrade_directory(store.data, keyring=store.keys.read(), step=typer.echo)
                 return True
-    return False
+            with contextlib.closing(database):
+                found = database.read(read_format)
+                if found < FORMAT:
+                    must_not_be_a_backup(store.data)
+                    database.write(write_format, frees=True)
+                    typer.echo(f"upgraded {store.data} from format {found} to {FORMAT}")
+    return found < FORMAT
+
+
+def new_generation(store: StoreOptions) -> None:
+    """Start a new generation in a store, or in all shards."""
+    with _stopped_shards(store, STOP_IT) as shards, as_one_line(STOP_IT):
+        for one in shards or [store]:
+            try:
+                generation = start_new_generation(one.data)
+            except StoreOfOtherVersion:
+                _upgrade(one)
+                generation = start_new_generation(one.data)
+            typer.echo(f"{one.data}: generation {generation}")
+    typer.echo(NEW_GENERATION)
 
 
 def migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | None) -> None:

@@ -1,4 +1,4 @@
-"""`upgrade`: what the broker does by itself at start, as a step of its own."""
+"""`upgrade` and `new-generation`: steps that the broker usually takes by itself at start."""
 
 from __future__ import annotations
 
@@ -21,3 +21,17 @@ def upgrade(store: StoreOptions) -> None:
 
     if not maintenance.upgrade(store):
         typer.echo(f"the store in {store.data} has the current format")
+
+
+@app.command()
+@at_store
+def new_generation(store: StoreOptions) -> None:
+    """Tell clients that the store was rolled back.
+
+    The broker cannot notice that a snapshot of its whole machine or disk was restored. Run this
+    command after such a restore, before the broker starts. No data is deleted. Returning clients
+    and followers get a 409, as after `restore`.
+    """
+    from broker_ext.cli import maintenance  # noqa: PLC0415 - not for `--help`
+
+    maintenance.new_generation(store)

@@ -57,8 +57,8 @@ class Batch:
     is_nearly_full: the store sets this if the commit has left the disk nearly full
         (storage.disk.space).
     reports: what the operations have left for the broker to publish. The store sets it.
-    is_of_older_owner: it comes from a cluster's owner with an older store format
-        (storage.engine.succession).
+    older_format: the store format of the cluster's owner that wrote the batch, if that format is
+        not the current format (storage.engine.succession). Otherwise 0.
     sent_qos0: by incarnation, the offset up to which such an owner may have sent QoS 0.
     """
 
@@ -69,7 +69,7 @@ class Batch:
     uses_reserve: bool = field(default=False, compare=False)
     is_nearly_full: bool = field(default=False, compare=False)
     reports: Sequence[Reported] = field(default=(), repr=False, compare=False)
-    is_of_older_owner: bool = field(default=False, compare=False)
+    older_format: int = field(default=0, compare=False)
     sent_qos0: dict[bytes, int] | None = field(default=None, compare=False)
 
 

@@ -61,6 +61,7 @@ from storage.engine.lanes import Lane, lanes_of
 from storage.outbox.reads import Reads
 from storage.rows.kv import Database, ReadTxn, WriteTxn
 from storage.rows.meta import (
+    FORMAT,
     Applied,
     Ends,
     MetaDamaged,
@@ -68,7 +69,9 @@ from storage.rows.meta import (
     log_state,
     read_applied,
     read_ends,
+    read_format,
     read_timeline,
+    write_format,
     write_timeline,
 )
 from storage.system.files import make_directory, sync_directory
@@ -307,6 +310,9 @@ class DurableStore(ABC):
             is_new=is_new,
             seal_topics=self.seal_topics,
         )
+        if (found := database.read(read_format)) < FORMAT:
+            database.write(write_format, frees=True)
+            log.info("upgrade: from format %d to %d, in place", found, FORMAT)
         database = with_encryption(database, self._database_keys)
         self._history = history = database.read(WriterState.of)
         return database, history

@@ -116,7 +116,7 @@ _OLDER_OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     **_OPERATIONS,
     api.DropQos0: partial(drop_qos0, by_count=True),
 }
-"""For the batches of a cluster's older owner: a standby must drop the same messages."""
+"""For the batches of a cluster's owner up to format 15: a standby must drop the same messages."""
 
 _OUTBOX: Final[dict[type, Callable[..., Outcome]]] = {
     outbox.Enqueue: writing.enqueue,
@@ -177,7 +177,7 @@ def apply(
     history.effort = 0
     history.asked_to_end.clear()
     outcomes = _outcomes(txn, history, batch)
-    if batch.is_of_older_owner:
+    if batch.older_format:
         succession.after(txn, history)
         if batch.sent_qos0:
             succession.pass_sent_qos0(txn, history, batch.sent_qos0)
@@ -192,8 +192,9 @@ def _only_polls(batch: Batch) -> bool:
 def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
     outcomes: list[Outcome] = []
     tables: Tables | None = None  # shared by operations of the outbox that follow each other
-    operations = _OLDER_OPERATIONS if batch.is_of_older_owner else _OPERATIONS
-    for op in succession.translated(batch.ops) if batch.is_of_older_owner else batch.ops:
+    is_translated = 0 < batch.older_format <= succession.LAST_TRANSLATED_FORMAT
+    operations = _OLDER_OPERATIONS if is_translated else _OPERATIONS
+    for op in succession.translated(batch.ops) if is_translated else batch.ops:
         work = _OUTBOX.get(type(op))
         try:
             if work is not None:
@@ -203,8 +204,8 @@ def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome
             if tables is not None:
                 tables.close()
                 tables = None
-            if batch.is_of_older_owner:
-                succession.before(txn, history, op)
+            if batch.older_format:
+                succession.before(txn, history, op, batch.older_format)
             outcomes.append(operations[type(op)](txn, history, op))
         except StoreRefusal as refusal:
             outcomes.append(refusal)

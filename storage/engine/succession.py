@@ -56,6 +56,9 @@ from storage.rows.records import indexes
 FIRST_ID: Final = (FORMAT - 14) << 40
 """See rule 1. Format 14 is the first with reports."""
 
+LAST_TRANSLATED_FORMAT: Final = 15
+"""The operations of later formats have today's meaning."""
+
 _FENCED: Final = (Advance, Subscribe, Unsubscribe, Bind, Notify, Detach, Discard)
 
 
@@ -77,7 +80,7 @@ def translated(ops: Iterable[Op]) -> Iterator[Op]:
             yield DropState(op.incarnation)
 
 
-def before(txn: WriteTxn, history: WriterState, op: Op) -> None:
+def before(txn: WriteTxn, history: WriterState, op: Op, owner_format: int) -> None:
     """Prepare the records for an operation of the owner. Raises Fenced, RecordDamaged."""
     ends = history.ends
     if ends.next_consumer < FIRST_ID:
@@ -85,7 +88,7 @@ def before(txn: WriteTxn, history: WriterState, op: Op) -> None:
             ends.next_consumer = FIRST_ID
     elif isinstance(op, _FENCED) and txn.get(Space.CONSUMER, U64.pack(op.consumer_id)) is None:
         _renumber(txn, history, op.incarnation, op.consumer_id)
-    if isinstance(op, Advance) and op.next_packet_id:
+    if owner_format <= LAST_TRANSLATED_FORMAT and isinstance(op, Advance) and op.next_packet_id:
         record = load(txn, op.consumer_id)
         if record is not None and record.notice.is_reset:
             consumers.notify(txn, history, Notify(op.consumer_id, op.incarnation, NO_NOTICE))

@@ -194,7 +194,8 @@ class LogFollower:
                 self.store = store_of(op)
                 self._saw(head, at.sequence)
                 log.info("node %s has taken over (record %d)", op.node.decode(), at.sequence)
-        batch.is_of_older_owner = head.store_format < meta.FORMAT
+        if head.store_format < meta.FORMAT:
+            batch.older_format = head.store_format
         self._batches.append((batch, at))
 
     async def _apply(self) -> None:

@@ -45,7 +45,14 @@ from storage.maintenance.files import (
     silent,
 )
 from storage.maintenance.inspect import try_read
-from storage.rows.meta import FORMAT, Applied, Identity, read_applied
+from storage.rows.meta import (
+    FORMAT,
+    OLDEST_READ_FORMAT,
+    Applied,
+    Identity,
+    read_applied,
+    read_format,
+)
 from storage.system.files import make_directory, sqlite_uri, sync_directory, sync_file, write_file
 from storage.system.platform import native
 
@@ -156,7 +163,8 @@ def back_up(
             with closing(database):
                 identity, ends = identity_of(database, data)
                 applied = try_read(database, read_applied) or Applied()  # the check reports damage
-                summary = Summary(FORMAT, identity, ends.head, ends.floor, applied.sequence)
+                store_format = database.read(read_format)
+                summary = Summary(store_format, identity, ends.head, ends.floor, applied.sequence)
                 if is_checked:
                     step("checking the copy")
                     violations = opened_with(keyring, database, data).read(check)
@@ -279,7 +287,7 @@ def restore(
         if _sha256(incoming) != manifest.sha256:
             reason = "its database is not what was backed up (the SHA-256 differs): nothing changed"
             raise StoreCorrupt(str(backup), reason)
-        renew = renew_old if renew_old and manifest.format < FORMAT else _renew
+        renew = renew_old if renew_old and manifest.format < OLDEST_READ_FORMAT else _renew
         minted, head = renew(incoming, kind)
         kept = put_in_place(incoming, kind, minted, head, keep_in=keep_in)
     return manifest, kept

@@ -27,8 +27,13 @@ from storage.rows.checksum import CRC_BYTES, checked, is_sound, with_crc
 from storage.rows.kv import MAX_OFFSET, ReadTxn, Space, WriteTxn
 from storage.system.timeline import Timeline
 
-FORMAT: Final = 16
-"""The version of all layouts. storage.upgrade migrates older ones."""
+FORMAT: Final = 17
+"""The version of all layouts."""
+OLDEST_READ_FORMAT: Final = 16
+"""Later formats only add optional fields, so a store of this format needs no conversion.
+
+Opening such a store raises its format number. storage.upgrade converts older stores.
+"""
 
 _FORMAT_KEY: Final = b"format"
 _IDENTITY_KEY: Final = b"identity"
@@ -76,7 +81,7 @@ class Identity:
         packed = _IDENTITY.pack(
             bytes.fromhex(self.db_id), bytes.fromhex(self.generation), self.boot
         )
-        txn.put(Space.META, _FORMAT_KEY, with_crc(_FORMAT.pack(FORMAT)))
+        write_format(txn)
         txn.put(Space.META, _IDENTITY_KEY, with_crc(packed))
 
     def renew(self, txn: WriteTxn) -> None:
@@ -221,8 +226,14 @@ def write_timeline(timeline: Timeline, txn: WriteTxn) -> None:
 
 def check_format(txn: ReadTxn, directory: Path) -> None:
     """Refuse a database of another version. Raises StoreOfOtherVersion, MetaDamaged."""
-    if (found := read_format(txn)) != FORMAT:
+    found = read_format(txn)
+    if not OLDEST_READ_FORMAT <= found <= FORMAT:
         raise StoreOfOtherVersion(str(directory), found, FORMAT)
+
+
+def write_format(txn: WriteTxn) -> None:
+    """Store the current format, so that earlier releases refuse the database."""
+    txn.put(Space.META, _FORMAT_KEY, with_crc(_FORMAT.pack(FORMAT)))
 
 
 def read_format(txn: ReadTxn) -> int:

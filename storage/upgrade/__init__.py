@@ -12,5 +12,8 @@
     backups     backup, restore and check of a store that is not upgraded yet
 
 To change a released layout: raise storage.rows.meta.FORMAT, and add a reader of the format before
-it to ``convert.READERS``. Each release records fixtures of its format (tests/releases/record.py).
+it to ``convert.READERS``. A change that only adds optional fields needs no reader, and leaves
+``OLDEST_READ_FORMAT`` as it is. Format 17 is such a change.
+
+Each release records fixtures of its format (tests/releases/record.py).
 """

@@ -15,7 +15,7 @@ from tests.releases.deployment import Deployment, until
 
 pytestmark = pytest.mark.campaign
 
-COMMITS = {14: "fc2c9a22", 15: "9a024b9a"}
+COMMITS = {14: "fc2c9a22", 15: "9a024b9a", 16: "80af9657"}
 """The releases that have shards, by store format."""
 DEVICES = [homed(index, 2, b"device") for index in range(2)]
 

@@ -32,7 +32,7 @@ from storage.disk.space import DiskSpace
 from storage.encryption.keys import add_key
 from storage.maintenance.files import KINDS, database_file, sidecar_file, silent
 from storage.rows.checksum import with_crc
-from storage.rows.meta import FORMAT, Applied
+from storage.rows.meta import FORMAT, OLDEST_READ_FORMAT, Applied
 from storage.upgrade import convert
 from storage.upgrade.directory import upgrade
 from storage.upgrade.layouts import format_of
@@ -78,6 +78,8 @@ class Fixture(Deployment):
         self.file, self.sidecar = (at(self.data, self.kind) for at in (database_file, sidecar_file))
         place = {"path": str(self.file.resolve()), "inode": self.file.stat().st_ino}
         self.sidecar.write_text(json.dumps(json.loads(self.sidecar.read_text()) | place))
+        for marker in self.data.glob("*.marker-*"):
+            marker.unlink()
         self.content = json.loads((folder / "content.json").read_text())
         rename_fields(self.content)
         self.packet_ids = json.loads((folder / "packet_ids.json").read_text())
@@ -92,8 +94,8 @@ class Fixture(Deployment):
         found, recorded = await self.dump(), self.content
         if recorded["format"] == 3:
             recorded = in_todays_terms(recorded, found)
-        ignored = set()
-        if recorded["format"] < FORMAT:
+        ignored = {".format"}
+        if recorded["format"] < OLDEST_READ_FORMAT:
             ignored = DERIVED | REMOVED
         if recorded["format"] == 14:
             recorded = with_states(recorded)
@@ -181,7 +183,8 @@ def differences(recorded, found, ignored, path=""):
 
 def test_each_earlier_format_has_fixtures_and_a_reader():
     """The current format gets its fixtures when it is released."""
-    assert {int(name.partition("-")[0]) for name in ALL} - {FORMAT} == set(convert.READERS)
+    readable = {*convert.READERS, *range(OLDEST_READ_FORMAT, FORMAT)}
+    assert {int(name.partition("-")[0]) for name in ALL} - {FORMAT} == readable
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -189,7 +192,7 @@ async def test_a_store_has_all_that_its_own_release_read_from_it(tmp_path, name)
     """If this fails for the current format, a layout has changed: see storage/upgrade."""
     site = Fixture(tmp_path, name)
     found = await site.must_be_whole()
-    if site.content["format"] == FORMAT:
+    if site.content["format"] >= OLDEST_READ_FORMAT:
         assert list(found["ends"]) == list(site.content["ends"]), "fields were swapped or added"
     else:
         stored = site.file.read_bytes()
@@ -205,7 +208,7 @@ async def test_clients_resume_after_the_broker_has_upgraded(tmp_path, name):
         assert await traffic.resume_code(site, b"log/pruned", site.generation) == 0x83
         assert await traffic.resume_code(site, b"log/other", site.generation) == 1
         await traffic.come_back(site, site.packet_ids)
-    is_old = site.content["format"] < FORMAT
+    is_old = site.content["format"] < OLDEST_READ_FORMAT
     assert ("upgrade: copying messages: 100 %" in (tmp_path / "log").read_text()) == is_old
 
 
@@ -364,6 +367,34 @@ async def test_upgrade_and_migrate_take_an_old_store(tmp_path):
     site = Fixture(tmp_path / "b", "3-sqlite-plain")
     site.command("migrate", "--from", "sqlite", "--to", "lmdb")
     assert (await inside.dump("lmdb", site.data, ""))["history"] == site.content["history"]
+
+
+@pytest.mark.parametrize("how", ["open", "open as a replica", "upgrade"])
+async def test_format_16_is_upgraded_in_place_but_not_by_backup_or_check(tmp_path, how):
+    site = Fixture(tmp_path, "16-sqlite-plain")
+    if how == "upgrade":
+        site.command("check")
+        site.command("backup", tmp_path / "again")
+        assert json.loads((tmp_path / "again/manifest.json").read_text())["format"] == 16
+        assert "it is a backup" in site.run("upgrade", "--data", tmp_path / "again").err
+        assert f"from format 16 to {FORMAT}" in site.command("upgrade")
+    else:
+        store = open_store(site.kind, site.data)
+        await (store.open(now_ms=1) if how == "open" else store.open_replica())
+        await store.close()
+    with open_trees(site.file, site.kind) as trees:
+        assert format_of(trees) == FORMAT
+    assert not list(site.data.glob("format-*"))
+
+
+@pytest.mark.parametrize("name", ["15-sqlite-plain", "16-lmdb-sealed"])
+async def test_new_generation_takes_an_old_store(tmp_path, name):
+    site = Fixture(tmp_path, name)
+    printed = site.command("new-generation")
+    found = await site.dump()
+    assert found["log"]["generation"] in printed
+    assert found["log"]["generation"] != site.generation
+    assert found["history"] == site.content["history"]
 
 
 def test_a_command_that_upgrades_says_where_the_old_database_is(tmp_path):

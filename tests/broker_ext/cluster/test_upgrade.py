@@ -20,7 +20,13 @@ from tests.programs import free_port
 
 pytestmark = pytest.mark.campaign
 
-RELEASES = {"0.1.0": "e2a4495", "0.2.0": "ea253c7", "0.3.0": "fc2c9a22", "0.4.0": "9a024b9a"}
+RELEASES = {
+    "0.1.0": "e2a4495",
+    "0.2.0": "ea253c7",
+    "0.3.0": "fc2c9a22",
+    "0.4.0": "9a024b9a",
+    "0.5.0": "80af9657",
+}
 
 
 @pytest.fixture(params=RELEASES)

@@ -64,7 +64,7 @@ async def test_receipts_that_an_older_owner_may_not_have_published_become_one_ga
         await send(broker, topic, b"queued")
         record = (await broker.store.snapshot(b"dev")).consumer
         last_batch = Batch([], [Discard(record.id, record.incarnation)], broker.clock.now_ms())
-        last_batch.is_of_older_owner = True
+        last_batch.older_format = 16
         applied = asyncio.get_running_loop().create_future()
         broker.store.submit(last_batch, applied.set_result)
         await applied

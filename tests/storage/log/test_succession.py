@@ -53,7 +53,7 @@ async def test_sessions_have_the_ids_of_the_owner_and_nothing_is_reported_twice(
         [DropWill(b"\x001")],
     ]
     with monkeypatch.context() as patch:
-        patch.setattr(meta, "FORMAT", meta.FORMAT - 1)
+        patch.setattr(meta, "FORMAT", 14)
         for ops in batches:
             shared.records += pack(Batch([], ops, NOW_MS), digest(shared.records[-1]), A[:8], 4096)
     second = Site("second", tmp_path, shared)

@@ -1,0 +1,47 @@
+"""Starts a new generation by hand, after a restore that the store cannot notice."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from storage.api.errors import StoreUnusable
+from storage.disk.identity import Witness, mint
+from storage.maintenance.files import (
+    database_file,
+    identity_of,
+    kind_in,
+    locked,
+    must_not_be_a_backup,
+    open_database,
+    sidecar_file,
+)
+from storage.maintenance.inspect import try_read
+from storage.rows.meta import Applied, read_applied
+
+
+def start_new_generation(data: Path) -> str:
+    """Give a stopped store a new generation, and return that generation.
+
+    All sessions and messages stay. An encrypted store needs no keys for this.
+    Raises StoreLocked if a broker serves the directory, other kinds of StoreError, and OSError.
+    """
+    must_not_be_a_backup(data)
+    kind = kind_in(data)
+    file = database_file(data, kind)
+    with locked(data):
+        witness = Witness(file, sidecar_file(data, kind), is_synced=True)
+        with closing(open_database(file, kind)) as database:
+            if try_read(database, read_applied) != Applied():
+                reason = (
+                    "the store belongs to a cluster, whose log decides the generation: restore the"
+                    " cluster from a backup instead; nothing was changed"
+                )
+                raise StoreUnusable(str(data), reason)
+            identity, ends = identity_of(database, data)
+            witness.compare(identity, ends.head)
+            identity = mint(identity)
+            database.write(identity.write)
+            database.sync()
+        witness.opened(identity, ends.head, now_ms=0)
+    return identity.generation
