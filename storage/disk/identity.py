@@ -19,8 +19,8 @@ WITNESS_MS and at closing. With durability "os" a power cut also lowers the head
 used again. So after an unclean stop the generation stays only if the database has the exact head
 that was acknowledged last (storage.disk.live_head).
 
-Nobody notices if both files are restored together, in place, on the same machine, or if a machine
-is cloned with its disk.
+If both files are restored together, they agree, and ``storage.disk.marker`` notices the restore.
+Nothing reveals a snapshot of the whole machine or disk (see ``storage.maintenance.generation``).
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from storage.api import CREATED
 from storage.api.errors import StoreUnusable
 from storage.api.generations import later_generation
 from storage.disk import live_head
+from storage.disk.marker import Markers
 from storage.disk.ownership import open_own, open_regular
 from storage.rows.meta import Identity
 from storage.system.files import write_file
@@ -113,7 +114,7 @@ class Sidecar:
 
 
 class Witness:
-    """Keeps the sidecar of a database current, from one opening to its close.
+    """Keeps the sidecar and the marker of a database current, from one opening to its close.
 
     The constructor reads the sidecar, before the database is touched. It raises StoreUnusable,
     OSError.
@@ -127,6 +128,7 @@ class Witness:
         self._database = database
         self._path = sidecar
         self._is_synced = is_synced
+        self._markers = Markers(database)
         self._found: Sidecar | None = None
         self._damage = ""
         self._written: Sidecar | None = None
@@ -145,6 +147,7 @@ class Witness:
             now.write(self._path)
             return CREATED
         finding = self._damage or changed(self._found, now)
+        finding = finding or self._markers.why_restored(identity.boot, head)
         if not finding:
             now.write(self._path)
         if self._found is not None:
@@ -158,6 +161,7 @@ class Witness:
             self._live = live_head.LiveHead(head)
             sidecar = replace(sidecar, live_head=self._live.name)
         sidecar.write(self._path)
+        self._markers.write(identity.boot, head)
         self._written, self._written_ms = sidecar, now_ms
 
     def committed(self, head: int, now_ms: int) -> None:
@@ -177,6 +181,7 @@ class Witness:
         sidecar, self._written, self._live = self._written, None, None
         if sidecar is not None and self._update(replace(sidecar, head=head, live_head="")):
             live_head.remove(sidecar.live_head)
+            self._markers.write(sidecar.boot, head)
 
     def _update(self, sidecar: Sidecar) -> bool:
         try:

@@ -1,8 +1,8 @@
 """The files of a data directory, for operations on it while no broker serves it.
 
 A directory holds one database, ``history.mdb`` or ``history.sqlite``, and the files that belong to
-it: the sidecar (storage.disk.identity), LMDB's ``-lock``, SQLite's ``-wal`` and ``-shm``. The name
-of a database that is being built ends with ``.incoming``.
+it: the sidecar (storage.disk.identity), the marker (storage.disk.marker), LMDB's ``-lock``,
+SQLite's ``-wal`` and ``-shm``. The name of a database that is being built ends with ``.incoming``.
 
 ``put_in_place`` is the last step of a restore, a migration and a repair. At each moment the
 directory holds a whole database, the old one or the new one; or one of each kind, which no broker

@@ -12,6 +12,7 @@ from typing import TypeVar
 from storage.api import ConsumerKind, LogState
 from storage.api.errors import StoreCorrupt, StoreFull
 from storage.disk.identity import Sidecar, changed
+from storage.disk.marker import Markers
 from storage.encryption.cipher import is_encrypted
 from storage.encryption.database import key_ids
 from storage.encryption.keys import Keyring
@@ -73,6 +74,7 @@ def inspect(data: Path, keyring: Keyring | None = None) -> Inspection:
 def inspect_locked(data: Path, kind: Kind, keyring: Keyring | None) -> Inspection:
     """Inspect a directory whose lock is held."""
     found = Inspection(kind)
+    markers = Markers(database_file(data, kind))
     try:
         database = open_database(database_file(data, kind), kind)
     except StoreCorrupt as error:
@@ -88,7 +90,9 @@ def inspect_locked(data: Path, kind: Kind, keyring: Keyring | None) -> Inspectio
             found.applied = (try_read(database, read_applied) or Applied()).sequence
             if not found.applied:
                 now = Sidecar.of(identity, ends.head, database_file(data, kind))
-                found.mints = damage or changed(sidecar, now)
+                found.mints = (
+                    damage or changed(sidecar, now) or markers.why_restored(now.boot, now.head)
+                )
             database = opened_with(keyring, database, data)
         _walk(database, found)
     return found

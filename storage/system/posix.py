@@ -11,6 +11,8 @@ import os
 import pwd
 import resource
 import stat
+import struct
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -26,6 +28,9 @@ HAS_LMDB: Final[bool] = True
 OPEN_FILES_MAX: Final = 1 << 20
 """Some systems have a hard limit of 2**63, and size their tables by the soft limit."""
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
+_LONG_BYTES: Final = struct.calcsize("l")
+_FS_IOC_GETVERSION: Final = 0x8000_7601 | _LONG_BYTES << 16
+"""``_IOR('v', 1, long)`` of linux/fs.h, on x86, ARM and RISC-V."""
 
 
 # -------------------------------------------------------------------------------------- durability
@@ -58,6 +63,24 @@ def disk_bytes(directory: Path) -> tuple[int, int]:
     """Return the size of a directory's file system, and how much is free for this user."""
     disk = os.statvfs(directory)
     return disk.f_frsize * disk.f_blocks, disk.f_frsize * disk.f_bavail
+
+
+def inode_generation(file: Path) -> int:
+    """Return the number that tells a file from earlier files with its inode, or 0 if it is unknown.
+
+    ext4 and XFS reuse inode numbers at once, and keep this number for the life of a file. Network,
+    overlay and FUSE file systems may move a file behind its inode, so only a file system on a
+    block device is asked. Not for a SQLite database that is open in this process.
+    """
+    with suppress(OSError):  # many file systems have no such number
+        if sys.platform == "linux" and os.major(file.stat().st_dev):
+            fd = os.open(file, os.O_RDONLY | OPEN_FLAGS)
+            try:
+                answer = fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(_LONG_BYTES))
+            finally:
+                os.close(fd)
+            return int.from_bytes(answer[:4], sys.byteorder)
+    return 0
 
 
 def replace(source: Path, target: Path) -> None:

@@ -92,6 +92,12 @@ def disk_bytes(directory: Path) -> tuple[int, int]:
     return total, free
 
 
+def inode_generation(file: Path) -> int:
+    """Return 0. On NTFS, ``st_ino`` already includes a number that changes with each reuse."""
+    del file
+    return 0
+
+
 def replace(source: Path, target: Path) -> None:
     """Move a file or a directory, and return when the new name is on disk.
 

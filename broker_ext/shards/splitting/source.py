@@ -15,6 +15,7 @@ from broker_ext.shards.rows import LogPosition
 from broker_ext.shards.stopped import position_in
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnusable
 from storage.disk.identity import Sidecar, changed
+from storage.disk.marker import Markers
 from storage.disk.ownership import open_own, open_regular
 from storage.encryption.database import key_rows, unlock, with_encryption
 from storage.encryption.keys import Keyring
@@ -107,6 +108,7 @@ def copy_source(directory: Path, scratch: Path, keyring: Keyring | None, step: S
         raise
     sidecar, damage = read_sidecar(directory, kind)
     mints = damage or changed(sidecar, Sidecar.of(identity, ends.head, original))
+    mints = mints or Markers(original).why_restored(identity.boot, ends.head)
     return SourceStore(directory, file, kind, keyring, keys, mints, position)
 
 

@@ -1,0 +1,92 @@
+"""Notices a data directory that was restored whole, with cp, tar or rsync.
+
+Such a restore puts back a database and a sidecar that agree (``storage.disk.identity``). So each
+opening and each close also leaves a *marker*, an empty file with all its facts in its name:
+
+    history.sqlite.marker-BOOT-HEAD-INODE-INODE_GENERATION
+
+- A copy over the directory leaves the newer marker in place, because the backup has no file of
+  that name. The marker is then ahead of the database.
+- After the directory was deleted, the restored database often gets its old inode number again. The
+  backup's own marker then has that number with another inode generation.
+
+A false alarm can reset every session, so only these two findings count. A missing marker means
+nothing, and file times are not used, because chown and backup tools change them.
+
+The marker keeps its name while the store is open. Otherwise a backup of the whole machine would
+often fail with a file that has vanished.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from storage.disk.ownership import open_own
+from storage.system.files import sync_directory
+from storage.system.platform import native
+
+log = logging.getLogger("amqtt_durable.store")
+
+
+class Marker(NamedTuple):
+    """The facts in a marker's name. An inode generation of 0 is unknown."""
+
+    boot: int
+    head: int
+    inode: int
+    inode_generation: int
+
+
+class Markers:
+    """The markers of one database. The caller must hold the lock of the directory.
+
+    Create this object before the database is opened: the constructor opens and closes the file,
+    which would drop SQLite's locks.
+    """
+
+    def __init__(self, database: Path) -> None:
+        self._directory = database.parent
+        self._prefix = f"{database.name}.marker-"
+        self._database = database
+        self._inode_generation = native.inode_generation(database)
+
+    def why_restored(self, boot: int, head: int) -> str:
+        """Return the evidence that the database was restored, or "". Raises OSError."""
+        now = self._marker(boot, head)
+        for was in self._read().values():
+            if (was.boot, was.head) > (boot, head):
+                return (
+                    f"restored from a copy: boot {boot} and head {head}, but this directory has had"
+                    f" boot {was.boot} and head {was.head}"
+                )
+            is_comparable = was.inode == now.inode and was.inode_generation and now.inode_generation
+            if is_comparable and was.inode_generation != now.inode_generation:
+                return "copied: the database is another file than before"
+        return ""
+
+    def write(self, boot: int, head: int) -> None:
+        """Replace all markers with a marker for a boot and a head that are committed."""
+        try:
+            name = self._prefix + "-".join(map(str, self._marker(boot, head)))
+            # delete first: a missing marker is harmless, but an old marker would repeat its alarm
+            for path in self._read():
+                path.unlink()
+            os.close(open_own(self._directory / name))
+            sync_directory(self._directory)
+        except OSError as error:
+            log.warning("the marker that reveals a restore was not written: %s", error.strerror)
+
+    def _marker(self, boot: int, head: int) -> Marker:
+        return Marker(boot, head, self._database.stat().st_ino, self._inode_generation)
+
+    def _read(self) -> dict[Path, Marker]:
+        pattern = re.escape(self._prefix) + r"(\d+)-(\d+)-(\d+)-(\d+)"
+        return {
+            path: Marker(*map(int, match.groups()))
+            for path in sorted(self._directory.iterdir())
+            if (match := re.fullmatch(pattern, path.name))
+        }
