@@ -98,7 +98,7 @@ class Fates:
         if isinstance(what, InFlightMessage):
             offset = 0 if what.state & RETAINED_COPY else what.offset
             self.passed_over(what.group_name or name, offset, reason)
-            command, in_flight = self.prepare(what) if what.qos else None, what.may_be_sent
+            command, in_flight = self.prepare(what) if what.qos else None, self._may_be_sent(what)
         else:
             self.passed_over(name, what.offset, reason)
             command, in_flight = Command.of(what) if self.has_receipt(what) else None, False
@@ -108,6 +108,16 @@ class Fates:
             entry = what.entry if isinstance(what, InFlightMessage) else what
             if entry is not None and entry.topic.startswith(PREFIX):
                 self.receipts.publisher.gap(name, reason.name.lower(), 1)  # it may be a receipt
+
+    def _may_be_sent(self, inflight: InFlightMessage) -> bool:
+        """Return whether any client may have received the message of a delivery.
+
+        Neither a session's stored copy of a group's message nor the shared log of shards records
+        whether the message was sent to an earlier member.
+        """
+        if inflight.may_be_sent or inflight.state & GROUP_COPY:
+            return True
+        return bool(inflight.group_name) and self.receipts is not None and self.receipts.has_shards
 
     def sent_with_qos0(self, name: bytes, inflight: InFlightMessage) -> None:
         """Note the end of a delivery with AT_MOST_ONCE, which nobody will acknowledge."""

@@ -185,17 +185,11 @@ class Pages:
         entries, at, lost = await reader.next(consumer.cursor)
         if lost is not None and isinstance(lost.__cause__, EntryDamaged):
             self._receipts.publisher.gap(name, "damaged")
-        stale = StaleMessages(router)
-        while any(stale.why(entry) and stale.must_end(entry) for entry in entries):
-            ended = asyncio.Event()
-            stale.end(entries, ended.set)
-            await ended.wait()
-        await committer.deletions.wait()
+        entries = await self._without_stale(entries)
         after = committer.deletions.through  # a limit has reported the others meanwhile
         subscriptions = by_filter(snapshot.subscriptions)
         for entry in entries:
-            is_unreported = after < entry.offset <= through and not stale.why(entry)
-            if is_unreported and _is_lost(entry, name, subscriptions):
+            if after < entry.offset <= through and _is_lost(entry, name, subscriptions):
                 if self.is_full:
                     at = entry.offset - 1
                     break
@@ -204,6 +198,22 @@ class Pages:
         if at < through:  # else the caller deletes the backlog with this batch
             committer.submit(Advance(consumer.id, DROPPED_INCARNATION, cursor=at), ignore)
         return at >= through
+
+    async def _without_stale(self, entries: list[Entry]) -> list[Entry]:
+        """Have the store report the stale entries, and return the other entries.
+
+        The caller must use the result without waiting, and without asking the clock again. An
+        entry that was fresh here and stale there would get its receipt from neither side.
+        """
+        stale = StaleMessages(self._receipts.publisher.router)
+        while True:
+            await self._committer.deletions.wait()
+            outdated = {entry.offset: entry for entry in entries if stale.why(entry)}
+            if not any(map(stale.must_end, outdated.values())):
+                return [entry for entry in entries if entry.offset not in outdated]
+            ended = asyncio.Event()
+            stale.end(entries, ended.set)
+            await ended.wait()
 
 
 def ignore(_outcome: object) -> None:

@@ -58,7 +58,7 @@ class Receipts:
         *,
         has_shards: bool = False,
     ) -> None:
-        self._has_shards = has_shards
+        self.has_shards = has_shards
         self.restored_through = 0
         self.publisher = publisher
         wanted = Filters[bool]()
@@ -90,7 +90,7 @@ class Receipts:
 
         in_flight: False = the message was never sent.
         """
-        in_flight |= self._has_shards and is_shared(name)
+        in_flight |= self.has_shards and is_shared(name)
         in_flight |= 0 < command.offset <= self.restored_through
         return self.add("dropped", name, command, reason=reason, in_flight=in_flight, **more)
 
@@ -126,7 +126,7 @@ class Receipts:
 
     def rerouted(self, message: Entry, audience: Audience) -> None:
         """Like ``routed``, for a message that was logged for a subscription that has failed."""
-        if not self._has_shards:
+        if not self.has_shards:
             self.routed(message, audience)
         elif not granted_qos(audience):  # but this shard has answered that it has a subscriber
             self.unknown(Command.of(message))

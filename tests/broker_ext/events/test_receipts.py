@@ -325,6 +325,23 @@ async def test_an_expired_command_has_one_receipt_for_each_who_waited(broker, fi
     ]
 
 
+async def test_a_command_that_expires_while_its_backlog_is_reported(broker, monkeypatch):
+    await broker.sleeper(b"dev", b"cmd/dev")
+    await send(broker, b"cmd/dev", b"1")
+    await send(broker, b"cmd/dev", b"2", expiry=5)
+    publish_receipt = pages.Pages._dropped
+
+    def publish_slowly(*args, **named):
+        broker.clock.advance(ms=6000)
+        publish_receipt(*args, **named)
+
+    monkeypatch.setattr(pages.Pages, "_dropped", publish_slowly)
+    await broker.core.forget(b"dev")
+    await settled(broker)
+    await compact(broker, 0)
+    assert await receipts(broker) == [("dev", one, "session_reset") for one in (b"1", b"2")]
+
+
 @pytest.mark.parametrize("commits", range(1, 5))
 async def test_a_crash_repeats_no_receipt_of_an_expired_broadcast(broker, commits, monkeypatch):
     monkeypatch.setattr(pages, "PAGE", 50)

@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.config.filters import filter_rules
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.wire import Property, Puback
+from broker_ext.wire import Properties, Property, Puback, Publish
 from tests.broker_ext.bridges.steps import IN, OUT, bridged, connected
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
@@ -62,6 +62,29 @@ async def test_receipts_of_a_session_and_a_member_reach_another_shard(tmp_path):
         }
         await shards.settle()
         await backend.quiet()
+
+
+async def test_a_job_that_was_sent_by_another_shard_expires_with_in_flight(tmp_path):
+    rules = filter_rules({"t/job": {"expire_after": 60}})
+    one_at_a_time = Properties(((Property.RECEIVE_MAXIMUM, 1),))
+    async with sharded(tmp_path, receipts=("t/#",), filters=rules) as shards:
+        backend = await shards.subscriber(0, b"$events/dropped/#")
+        first = await shards.subscriber(0, GROUP)
+        second = await shards.subscriber(1, b"own", version=5, properties=one_at_a_time)
+        await backend.deliver(b"own", b"fills the window")
+        await backend.deliver(b"t/job", b"job")
+        await first.next(Publish)
+        own = await second.next(Publish)
+        await second.subscribe(GROUP)
+        await first.disconnect()
+        await until(lambda: shards[1].core.groups.groups[GROUP].in_flight)
+        await shards.settle()
+
+        shards[1].clock.advance(ms=61_000)
+        second.send(Puback(own.packet_id))
+
+        (receipt,) = map(json.loads, await backend.payloads(1))
+        assert (receipt["reason"], receipt["in_flight"]) == ("expired", True)
 
 
 async def test_the_rules_of_a_topic_hold_for_the_private_copies_of_a_group(tmp_path):
