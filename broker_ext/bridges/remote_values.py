@@ -9,6 +9,8 @@ duplicate and no loss, so a message with QoS 1 is not skipped after the download
 Conflicts. While a topic is not settled (see ``retained``), an inbound value may be older or newer
 than the local value. It is delivered but not retained, and its topic has a *conflict*. Once the
 topic is settled, the bridge reads it again, and the answer is the remote broker's final value.
+Only the first retained message after that request can be the answer. If the topic is not settled
+at that moment, the message may also be a new command with a familiar payload, so it is delivered.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class RemoteValues:
     up_to_date: the remote filters that need no download.
     copies: None = no copy is expected.
     conflicts: topic -> the hash of the payload that local subscribers have received last.
-    reading: the conflicts that are being read again, each with the hashes of both known payloads.
+    reading: the conflicts that are being read again.
     of_outage: the topics that were changed at the CONNACK, until the remote backlog has arrived.
     is_retain_cleared: the remote broker sets RETAIN only in copies [MQTT-3.3.1-9].
     """
@@ -76,7 +78,7 @@ class RemoteValues:
         self.up_to_date: set[bytes] = set()
         self.copies: Copies | None = None
         self.conflicts: dict[bytes, int] = {}
-        self.reading: dict[bytes, tuple[int, int]] = {}
+        self.reading: set[bytes] = set()
         self.of_outage: set[bytes] = set()
         self.is_retain_cleared = False
         self._router = router
@@ -84,6 +86,8 @@ class RemoteValues:
         self._topics = topics
         self._notes = notes
         self._local = local
+        self._unanswered: set[bytes] = set()
+        """The topics of ``reading`` on which no retained message has arrived yet."""
         self._without_room: dict[int, int] = {}
         """Hash of a topic -> hash of its value, which was delivered but could not be retained."""
         local.on_conflict = self._note_conflict
@@ -125,11 +129,13 @@ class RemoteValues:
         is_copy = self._count_copy(packet, topic)
         if packet.qos == 1 and not (self._running_copies or self.is_retain_cleared):
             is_copy = False
+        is_answer = topic in self._unanswered
+        self._unanswered.discard(topic)
         if not self.is_settled(topic):
             return self._treatment_in_conflict(packet, topic, is_copy=is_copy)
         inbound, local = hash(packet.payload), self._local_hash(topic)
         delivered = self.conflicts.pop(topic, local)
-        if not (is_copy or topic in self.reading):
+        if not (is_copy or is_answer):
             return Treatment.PUBLISH
         if inbound == local:
             return Treatment.SKIP if inbound == delivered else Treatment.DELIVER_ONLY
@@ -157,9 +163,8 @@ class RemoteValues:
         return True
 
     def _treatment_in_conflict(self, packet: Publish, topic: bytes, *, is_copy: bool) -> Treatment:
-        inbound, copies = hash(packet.payload), self._running_copies
-        is_downloaded = is_copy and copies and copies.replaced.get(topic, inbound) == inbound
-        if is_downloaded or inbound in self.reading.get(topic, ()):
+        inbound = hash(packet.payload)
+        if is_copy and self._is_downloaded(packet, topic):
             if inbound != self._local_hash(topic):
                 self._router.metrics.drop(DropReason.SUPERSEDED)
                 self._note_conflict(topic)
@@ -171,6 +176,14 @@ class RemoteValues:
             return Treatment.PUBLISH
         return Treatment.DELIVER_ONLY
 
+    def _is_downloaded(self, packet: Publish, topic: bytes) -> bool:
+        """Return whether a possible copy on a topic that is not settled is from the download."""
+        inbound, copies = hash(packet.payload), self._running_copies
+        if copies is None:
+            return False
+        may_be_queued = packet.qos and Todo.DOWNLOAD not in self._notes and not copies.is_answered
+        return not may_be_queued and copies.replaced.get(topic, inbound) == inbound
+
     def _note_conflict(self, topic: bytes, delivered: int | None = None) -> None:
         """Note a conflict. delivered: the hash of a payload that local subscribers get now."""
         self._notes.add(Todo.RESOLVE)
@@ -181,15 +194,26 @@ class RemoteValues:
         else:
             self.conflicts[topic] = delivered
 
+    def may_have_delivered_loser(self, topic: bytes) -> bool:
+        """Return whether subscribers last received another value than a confirmed local change."""
+        is_confirmed = topic in self._local.recent and topic not in self._notes.topics
+        return is_confirmed and self.conflicts[topic] != self._local_hash(topic)
+
     def begin_reading(self, topics: Iterable[bytes]) -> None:
         """Note that a SUBSCRIBE asks for the final values of some conflicts."""
-        for topic in topics:
-            self.reading[topic] = self.conflicts[topic], self._local_hash(topic)
+        self.reading = set(topics)
+        self._unanswered = set(self.reading)
 
     def end_reading(self) -> None:
-        """End the conflicts that got no answer: the local value stays, and is delivered last."""
-        for topic in filter(self.is_settled, self.reading):
-            local = self._local_hash(topic)
-            if self.conflicts.pop(topic, local) != local and hash(topic) not in self._without_room:
+        """Deliver the local value last on each topic that got no answer.
+
+        The conflict of a topic that is not settled stays, so that the topic is read once more.
+        """
+        for topic in sorted(self._unanswered & self.conflicts.keys()):
+            delivered, local = self.conflicts.pop(topic), self._local_hash(topic)
+            if not self.is_settled(topic):
+                self.conflicts[topic] = local
+            if delivered != local and hash(topic) not in self._without_room:
                 self._local.publish(self._store.get(topic) or Entry(0, topic, b"", 1))
         self.reading.clear()
+        self._unanswered.clear()

@@ -50,6 +50,8 @@ class Synchronizer:
         self._store = link.session.client.router.retained
         self._second = asyncio.Event()
         self._has_begun_download = False
+        self._backlog_end_s = 0.0
+        """Until when a busy connection may still bring the backlog, 0 = no backlog is expected."""
 
     def next_second(self) -> None:
         """Note that a second has passed."""
@@ -98,11 +100,11 @@ class Synchronizer:
         await link.forget_removed()
         if Todo.DRAIN in notes:
             await self._until(lambda: link.has_sent_backlog)
-            await self._catch_up(STEP_S)
+            await self._catch_up()
             notes.done(Todo.DRAIN)
         if not self._subscriptions.wanted:
             return
-        await self._catch_up(BACKLOG_S)
+        await self._await_backlog()
         values.of_outage.clear()
         if self._due and not self._has_begun_download:
             await self._download(self._due)
@@ -111,6 +113,35 @@ class Synchronizer:
         changed.clear()
         await self._unsubscribe(self._subscriptions.covered)
         await self._keep_in_step()
+
+    async def _await_backlog(self) -> None:
+        """Wait for the end of the remote broker's backlog.
+
+        Steady traffic looks like a backlog, and a device must not keep the losing value of a
+        conflict for that long. So such topics are read meanwhile. The answers are only delivered:
+        the topics are not settled, because the backlog may still have older values for them.
+        """
+        values = self._values
+        self._backlog_end_s = self._connection.now_s + BACKLOG_S
+        # A reading also removes the outdated filters, whose backlog the remote broker may drop.
+        may_read = not (values.reading or self._link.stored.outdated)
+        answers: dict[bytes, int | None] = {}
+
+        def is_due(topic: bytes) -> bool:
+            is_new = answers.get(topic) != values.conflicts[topic]
+            return is_new and values.may_have_delivered_loser(topic)
+
+        await self._catch_up()
+        while self._backlog_end_s:
+            if may_read and (due := self._conflicts(is_due)):
+                await self._read_again(due)
+                answers |= {topic: values.conflicts.get(topic) for topic in due}
+            else:
+                await self._catch_up()
+
+    def _conflicts(self, is_due: Callable[[bytes], bool]) -> list[bytes]:
+        """Return the topics for the next reading."""
+        return list(islice(filter(is_due, self._values.conflicts), READ_TOPICS_MAX))
 
     @property
     def _due(self) -> list[bytes]:
@@ -126,7 +157,7 @@ class Synchronizer:
         self._notes.add(Todo.END_DOWNLOAD)
         await self._notes.saved()  # so that the copies are expected after a crash, too
         self.begin_download(filters)
-        await self._catch_up(STEP_S)
+        await self._catch_up()
 
     def _end_download(self) -> None:
         self._values.end_reading()
@@ -157,10 +188,10 @@ class Synchronizer:
                     await self._unsubscribe(subscriptions.covered)
                 pause_s = min(2 * pause_s, pause_s_max)
                 retry_at_s = self._connection.now_s + pause_s
-            elif due := list(islice(filter(values.is_settled, values.conflicts), READ_TOPICS_MAX)):
+            elif due := self._conflicts(values.is_settled):
                 await self._read_again(due)
             elif self._local.recent:
-                await self._catch_up(STEP_S)
+                await self._catch_up()
             else:
                 await self._pause(QUIET_S_MIN)
 
@@ -179,31 +210,34 @@ class Synchronizer:
         temporary = [name for name in names if name not in subscriptions.wanted]
         if await link.stored.remember(link.session, temporary):
             subscriptions.subscribe(names, downloads=True)
-            await self._catch_up(STEP_S)
+            await self._catch_up()
             await self._unsubscribe([])
             values.end_reading()
         else:
             await self._pause(STEP_S)
 
-    async def _catch_up(self, patience_s: float) -> None:
+    async def _catch_up(self) -> None:
         """Wait for what the remote broker has queued so far, and settle the recent topics.
 
-        patience_s: how long to wait on a busy connection. It starts over while copies arrive.
+        A busy connection waits for STEP_S after the last copy of a download, and settles nothing
+        while a backlog is expected.
         """
         connection, receiver, copies = self._connection, self._link.receiver, self._values.copies
         await self._answered()
-        end_s = connection.now_s + patience_s
+        end_s = connection.now_s + STEP_S
         while True:
             confirmations, seen = self._local.confirmations, len(copies.seen) if copies else 0
             is_quiet = await self._is_quiet()
             # A stalled connection ignores messages, and leaves everything to the next connection.
             await self._until(lambda: not receiver.is_stalled)
             if copies and len(copies.seen) > seen and Todo.END_DOWNLOAD in self._notes:
-                end_s = max(end_s, connection.now_s + STEP_S)
+                end_s = connection.now_s + STEP_S
             if is_quiet or connection.now_s >= end_s:
-                # A topic that has changed while it is being read needs a later reading.
-                self._local.settle(confirmations, but=self._values.reading)
-                return
+                break
+        if is_quiet or connection.now_s >= self._backlog_end_s:
+            self._backlog_end_s = 0.0
+            # A topic that has changed while it is being read needs a later reading.
+            self._local.settle(confirmations, but=self._values.reading)
 
     async def _is_quiet(self) -> bool:
         connection, receiver = self._connection, self._link.receiver

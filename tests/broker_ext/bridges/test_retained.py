@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from broker_ext.bridges.notes import drop_others
+from broker_ext.bridges.notes import Todo, drop_others
+from broker_ext.bridges.remote_values import Copies
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason, Subscribe
 from storage.api.outbox import Reissue
@@ -164,6 +165,58 @@ async def test_a_second_conflict_while_a_topic_is_read_has_it_read_again(broker)
         await both.settle()
         await both.settle()
         assert both.values() == 2 * [{b"a": b"theirs 2"}]
+
+
+@pytest.mark.parametrize("switches_back", [False, True])
+async def test_a_familiar_payload_is_delivered_while_its_topic_is_read(broker, switches_back):
+    async with site(broker) as both:
+        await both.edge.sleeper(b"device", b"a")
+        await both.settle()
+        up = bridge(both.edge)
+        await retain(both.edge, a=b"ON")
+        await until(lambda: up.metrics.sent)
+        await retain(broker, a=b"OFF")
+        await in_time(both.edge, lambda: up.link.receiver.messages == 2, broker)
+        if switches_back:
+            await retain(both.edge, a=b"ON")
+            await until(lambda: up.metrics.sent == 2)
+        await retain(broker, a=b"OFF")
+        await until(lambda: up.link.receiver.messages == 3)
+        assert up.metrics.received == 2
+
+
+async def test_a_message_ahead_of_a_download_is_delivered_on_a_changed_topic(broker):
+    async with site(broker) as both:
+        await both.settle()
+        up = bridge(both.edge)
+        await retain(both.edge, a=b"ON")
+        await until(lambda: up.metrics.sent)
+        up.parts.notes.add(Todo.END_DOWNLOAD)
+        up.parts.remote_values.copies = Copies([b"#"], 0)  # its SUBSCRIBE is still on the link
+        await retain(broker, a=b"OFF")
+        await until(lambda: up.link.receiver.messages)
+        assert up.metrics.received == 1
+
+
+@pytest.mark.parametrize(("version", "ours"), [(4, b"closed"), (5, b"closed"), (5, b"")])
+async def test_a_busy_link_soon_corrects_the_losing_value(broker, monkeypatch, version, ours):
+    async with site(broker, version=version) as both:
+        await both.edge.sleeper(b"device", b"a")
+        await both.settle()
+        monkeypatch.setattr("broker_ext.bridges.syncing.QUIET_MESSAGES_MAX", 0)
+        async with both.outage():
+            await retain(broker, a=b"open")
+            await retain(both.edge, a=ours)
+        for _ in range(3):
+            await both.settle()
+        assert await both.edge.history() == [ours, b"open", ours]
+        await retain(broker, a=b"newer")
+        for _ in range(3):
+            await both.settle()
+        assert both.values()[0].get(b"a", b"") == ours, "the message may be from the backlog"
+        monkeypatch.setattr("broker_ext.bridges.syncing.QUIET_MESSAGES_MAX", 20)
+        await in_time(both.edge, lambda: both.values() == 2 * [{b"a": b"newer"}], broker)
+        assert (await both.edge.history())[3:] == [b"newer", b"newer"]
 
 
 @pytest.mark.parametrize("is_reading", [False, True])
