@@ -8,6 +8,8 @@ every method is in one of three tables, and a test fails if amqtt has a method t
     KEPT        is harmless, or ends in a REPLACED method is called
     REPLACED    reaches our engine                        stops the start
     DISABLED    raises RuntimeError                       stops the start
+
+An override of a TEARDOWN method causes only a warning.
 """
 
 from __future__ import annotations
@@ -101,6 +103,17 @@ DISABLED: Final = {
 }
 """Method -> what to use instead of a call or an override."""
 
+TEARDOWN: Final = (
+    "_stop_handler",
+    "_handle_disconnect",
+    "_cleanup_session",
+    "_delete_session",
+    "_del_all_subscriptions",
+    "_del_subscription",
+    "_session_monitor",
+)
+"""Programs override these methods to fix amqtt's cleanup. The methods decide no access."""
+
 CONTEXT_METHODS: Final = (
     "__init__",
     "broadcast_message",
@@ -163,7 +176,10 @@ def _is_from_host(method: object) -> bool:
 
 
 def check_overrides(amqtt_broker: Any) -> None:
-    """Raise ValueError if the host program overrides methods that our engine would not call."""
+    """Raise ValueError if the host program overrides methods that our engine would not call.
+
+    For a TEARDOWN method, log a warning instead.
+    """
     never_called = REPLACED | DISABLED
     never_called["_matches"] = "MQTT's own wildcards, and a topic plugin to restrict deliveries"
     never_called["_stop_handler"] = _DISCONNECT
@@ -175,15 +191,18 @@ def check_overrides(amqtt_broker: Any) -> None:
         ("Broker", amqtt_broker, never_called),
         ("PluginManager", amqtt_broker.plugins_manager, _MANAGER_CHECKS),
     )
-    mistakes = [
-        f"the program overrides {kind}.{name}(), which DurableSessionPlugin does not call for "
-        f"clients: use {replacement}"
+    mistakes = {
+        name: f"the program overrides {kind}.{name}(), which DurableSessionPlugin does not call "
+        f"for clients: use {replacement}"
         for kind, owner, replacements in owners
         for name, replacement in replacements.items()
         if is_overridden(owner, name)
-    ]
+    }
+    for name in TEARDOWN:
+        if name in mistakes:
+            log.warning("%s", mistakes.pop(name))
     if mistakes:
-        raise ValueError(f"{'; '.join(mistakes)} (see `amqtt-durable docs embedding`)")
+        raise ValueError(f"{'; '.join(mistakes.values())} (see `amqtt-durable docs embedding`)")
 
 
 class ChecksAtStart:

@@ -16,7 +16,7 @@ from amqtt.contexts import Action
 from amqtt.errors import BrokerError, PluginInitError
 from amqtt.plugins.base import BasePlugin
 
-from broker_ext.plugin.broker_methods import CONTEXT_METHODS, DISABLED, KEPT, REPLACED
+from broker_ext.plugin.broker_methods import CONTEXT_METHODS, DISABLED, KEPT, REPLACED, TEARDOWN
 from broker_ext.wire import Connect, Reason, encode
 from tests.broker_ext.access.deployment import TCP, Deployment, dial, users, write
 from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, DURABLE
@@ -78,7 +78,20 @@ async def test_a_replaced_method_takes_amqtts_arguments():
             assert ["self", *ours] == list(inspect.signature(getattr(Broker, name)).parameters)
 
 
-@pytest.mark.parametrize("name", [*REPLACED, *DISABLED, "stream_connected", "_matches"])
+async def test_an_override_of_the_teardown_causes_only_a_warning(caplog):
+    calls = []
+    overrides = dict.fromkeys(TEARDOWN, lambda *arguments: calls.append(arguments))
+    async with hosting(make(type("Mine", (Broker,), overrides))) as host:
+        reader = await host.subscriber(b"reader", b"a")
+        await reader.deliver(b"b", b"served")
+    assert not calls
+    for name in TEARDOWN:
+        assert caplog.text.count(f"overrides Broker.{name}()") == 1
+
+
+@pytest.mark.parametrize(
+    "name", sorted({*REPLACED, *DISABLED, "stream_connected", "_matches"} - {*TEARDOWN})
+)
 @pytest.mark.parametrize("where", ["subclass", "instance", "class"])
 async def test_an_override_that_would_be_ignored_stops_the_start(name, where, monkeypatch):
     override = functools.wraps(getattr(Broker, name))(lambda *_: None)
