@@ -10,6 +10,13 @@ def _by_name(reasons: dict[str, str]) -> dict[str, str]:
 
 
 PLUGIN: Final = "Mosquitto's plugins do not run here"
+_USER_AS_CLIENT_ID: Final = (
+    "this broker keeps the client id that a device sends. Mosquitto has stored each session under"
+    " the user name, so every device whose client id differs from its user name would miss its"
+    " session, and %c in an ACL would be an id of the device's choice. Set the client id of these"
+    ' devices to their user name, and add `client_ids: {"*": ["%u"]}` to the listener under'
+    " `access`, which refuses any other id"
+)
 
 HARMLESS: Final = _by_name(
     {
@@ -48,9 +55,8 @@ RESTRICTING: Final = _by_name(
         "the remote broker's certificate would not be checked by OCSP": "bridge_require_ocsp",
         "TLS-PSK is not supported": "psk_file psk_hint",
         "its clients would see the topics of all others": "mount_point",
-        "clients could choose any client id": """
-            allow_zero_length_clientid clientid_prefixes use_username_as_clientid
-        """,
+        "clients could connect without a client id": "allow_zero_length_clientid",
+        _USER_AS_CLIENT_ID: "use_username_as_clientid",
         "name the interface's address in `listener` instead": "bind_interface",
         "all MQTT versions would be accepted": "accept_protocol_versions",
         "pages of any origin could connect": "websockets_origin",
@@ -82,8 +88,8 @@ OF_SECURITY: Final = frozenset({"acl_file", "allow_anonymous", "password_file"})
 """Of a listener with `per_listener_settings true`, else of the broker."""
 OF_BROKER: Final = frozenset(
     """
-    max_inflight_messages max_keepalive max_packet_size max_queued_bytes max_queued_messages
-    per_listener_settings persistence persistence_file persistence_location
+    clientid_prefixes max_inflight_messages max_keepalive max_packet_size max_queued_bytes
+    max_queued_messages per_listener_settings persistence persistence_file persistence_location
     persistent_client_expiration queue_qos0_messages retain_available sys_interval
     """.split()  # noqa: SIM905
 )

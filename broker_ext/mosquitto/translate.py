@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from broker_ext.access.identities import OTHER_USERS
 from broker_ext.config.settings import Settings
 from broker_ext.config.validation import MQTT_PORT, BindAddress
 from broker_ext.mosquitto.bridges import convert_bridges
@@ -87,7 +88,7 @@ class _Translator:
         self._queues()
         self._sys_topics()
         self._persistence()
-        self._out.options["access"] = {"listeners": {}}
+        self._out.options["access"] = self._client_ids() | {"listeners": {}}
         # amqtt's listeners inherit from the one named "default": a plain one has least to pass on
         listeners.sort(key=lambda one: len(one.files.keys() & {"certfile", "cafile"}))
         for listener in listeners:
@@ -127,6 +128,17 @@ class _Translator:
                 options[option] = highest
                 if directive.number() != highest:
                     self._out.drop(directive, f"{option} is {highest} for all listeners")
+
+    def _client_ids(self) -> dict[str, Any]:
+        """Translate ``clientid_prefixes``, whose whole value is one prefix for all listeners."""
+        directive = self._broker.get("clientid_prefixes")
+        if directive is None:
+            return {}
+        prefix = directive.text()
+        if "*" in prefix or "%u" in prefix:
+            self._out.drop(directive, "client_ids cannot match a literal * or %u", widens=True)
+            return {}
+        return {"client_ids": {OTHER_USERS: [f"{prefix}*"]}}
 
     def _queues(self) -> None:
         broker, out = self._broker, self._out

@@ -6,6 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from broker_ext.access.identities import may_use_client_id
+from broker_ext.config.access import access_settings
 from broker_ext.config.settings import read_settings
 from broker_ext.mosquitto import conf, directives
 from broker_ext.mosquitto.translate import translate
@@ -105,6 +107,8 @@ def test_included_files_are_read_in_order_and_end_their_listeners(translated, tm
         ("plugin /dynamic_security.so", [True]),
         ("mount_point tenant/", [True]),
         ("use_username_as_clientid true", [True]),
+        ("clientid_prefixes %u-", [True]),
+        ("clientid_prefixes a*", [True]),
         ("require_certificate true", [True]),
         ("of_the_future yes", [True]),
         ("bridge_cafile /ca.pem", [False]),
@@ -114,6 +118,22 @@ def test_included_files_are_read_in_order_and_end_their_listeners(translated, tm
 )
 def test_a_dropped_directive_says_whether_it_restricted_access(translated, line, widens):
     assert [one.widens for one in translated(f"listener 1\n{line}").dropped] == widens
+
+
+@pytest.mark.parametrize("user", ["", "ann"])
+def test_a_client_id_prefix_applies_to_every_listener(translated, user):
+    found = translated(f"{SECURE}clientid_prefixes secure-\n")
+    assert not found.dropped
+    for listener in ("default", "listener-2"):
+        client_ids = access_settings(found.options["access"]).of(listener).client_ids
+        assert may_use_client_id(client_ids, user, "secure-1")
+        assert not may_use_client_id(client_ids, user, "ann")
+
+
+def test_user_names_as_client_ids_get_the_remedy_and_its_cost(translated):
+    (dropped,) = translated("listener 1\nuse_username_as_clientid true").dropped
+    assert 'client_ids: {"*": ["%u"]}' in dropped.reason
+    assert "would miss its session" in dropped.reason
 
 
 @pytest.mark.parametrize(
