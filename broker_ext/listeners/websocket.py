@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import struct
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -36,6 +37,11 @@ SUBPROTOCOLS: Final = (Subprotocol("mqtt"), Subprotocol("mqttv3.1"))
 SPARE_BYTES: Final = 1 << 20
 """A message may be this much larger than ``max_packet_bytes``."""
 HEARTBEAT_S: Final = 20.0
+
+_LONG_HEADER: Final = struct.Struct("!BBQ")
+"""The header of an unmasked frame with more than 65,535 bytes (RFC 6455, 5.2)."""
+_FINAL_BINARY: Final = 0x82
+_LONG_LENGTH: Final = 127
 
 _NO_BODY: Final = re.compile(rb"content-length:[ \t]*0+[ \t]*\r\n", re.IGNORECASE)
 
@@ -94,6 +100,7 @@ class WebSocket(asyncio.Protocol):
     __slots__ = (
         "_connection",
         "_fragmenter",
+        "_frame_bytes_left",
         "_heartbeat",
         "_is_lost",
         "_protocol",
@@ -105,6 +112,8 @@ class WebSocket(asyncio.Protocol):
         self._socket = socket
         self._request = _UpgradeRequest()
         self._fragmenter = Fragmenter()
+        self._frame_bytes_left = 0
+        """What the frame of ``begin_message`` still lacks. No other frame may come between."""
         self._is_lost = False
         connection = make(self)
         self._connection: MqttProtocol | None = connection
@@ -123,7 +132,8 @@ class WebSocket(asyncio.Protocol):
         responses = self._receive(data)
         connection = self._connection  # the data may have led to ``set_protocol``
         assert connection is not None
-        if responses and not connection.congested:  # else pongs would pile up without a limit
+        # Pongs would pile up without a limit on a congested socket.
+        if responses and not (connection.congested or self._frame_bytes_left):
             self._socket.write(b"".join(responses))
         if SEND_EOF in responses:
             connection.eof_received()
@@ -191,13 +201,28 @@ class WebSocket(asyncio.Protocol):
         )
 
     def _flush(self) -> None:
-        if not self._is_lost:
-            self._socket.write(b"".join(self._protocol.data_to_send()))
+        frames = self._protocol.data_to_send()
+        if not (self._is_lost or self._frame_bytes_left):
+            self._socket.write(b"".join(frames))
 
     # ----------------------------------------------------------------------- from the connection
 
+    def begin_message(self, size: int) -> None:
+        """Send the next ``size`` bytes, more than 65,535, as a single frame.
+
+        websockets could stream only continuation frames, at which Paho for Java disconnects.
+        """
+        if self._protocol.state is OPEN and not self._is_lost:
+            self._socket.write(_LONG_HEADER.pack(_FINAL_BINARY, _LONG_LENGTH, size))
+            self._frame_bytes_left = size
+
     def write(self, data: bytes | memoryview) -> None:
-        if self._protocol.state is OPEN:
+        if self._protocol.state is not OPEN or self._is_lost:
+            return
+        if self._frame_bytes_left:
+            self._frame_bytes_left -= len(data)
+            self._socket.write(bytes(data))
+        else:
             self._protocol.send_binary(bytes(data))
             self._flush()
 

@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Callable
 from typing import Final
 
-from amqtt.adapters import ReaderAdapter, WebSocketsReader, WriterAdapter
+from amqtt.adapters import ReaderAdapter, StreamWriterAdapter, WebSocketsReader, WriterAdapter
 from websockets.exceptions import ConnectionClosed
 
 from broker_ext.connections.channel import LINGER_S
@@ -23,6 +23,8 @@ from storage.system.tasks import spawn
 
 HIGH_BYTES: Final = 128 << 10
 """The queue is sent in the next turn of the loop. Further messages wait in their session."""
+MESSAGE_BYTES_MAX: Final = 1 << 20
+"""The largest packet that an adapter gets in one write, which costs a copy for each client."""
 
 _BROKEN: Final = (ConnectionClosed, OSError, EOFError)
 
@@ -40,6 +42,8 @@ class _StreamTransport:
     ) -> None:
         self._queue: list[bytes | memoryview] = []
         self._unsent_bytes = 0
+        self._may_be_websocket = not isinstance(writer, StreamWriterAdapter)
+        self._message_bytes_left = 0
         self._is_closing = False
         self._has_work = asyncio.Event()
         self._may_read = asyncio.Event()
@@ -77,11 +81,19 @@ class _StreamTransport:
         if self.connection.congested and has_capacity:
             self.connection.resume_writing()
 
+    def begin_message(self, size: int) -> None:
+        """Take the next ``size`` bytes without congestion, so that they leave in one write."""
+        if self._may_be_websocket and size <= MESSAGE_BYTES_MAX:
+            self._message_bytes_left = size
+
     def write(self, data: bytes | memoryview) -> None:
         if self._is_closing:
             return
         self._queue.append(data)
         self._unsent_bytes += len(data)
+        self._message_bytes_left = max(self._message_bytes_left - len(data), 0)
+        if self._message_bytes_left:
+            return
         self._has_work.set()
         if self._unsent_bytes > HIGH_BYTES and not self.connection.congested:
             self.connection.pause_writing()
