@@ -131,7 +131,12 @@ class Broker:
         await self._fit_limits(opened.bytes_max)
         settings, losses = self.settings, self.losses
         self.committer = Committer(
-            self.store, self.clock, head=log_state.head, bytes_max=settings.commit_bytes_max
+            self.store,
+            self.clock,
+            head=log_state.head,
+            bytes_max=settings.commit_bytes_max,
+            # a shard reads messages from the shared log, and cannot tell which publishers wait
+            interval_s=settings.commit_interval_s if settings.shards is None else 0,
         )
         self.committer.timeline = opened.timeline
         self.committer.is_replicated = self.cluster is not None

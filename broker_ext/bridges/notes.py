@@ -22,6 +22,7 @@ import msgspec
 
 from storage.api import DropState, PutState, StateKind
 from storage.commit.committer import Committer
+from storage.commit.policy import Wait
 
 NOTES: Final = b"\0bridge/"
 READS_MAX: Final = 256
@@ -111,7 +112,7 @@ def drop_others(committer: Committer, keys: Iterable[bytes], names: Container[by
     """
     for key in _TODO.among(keys):
         if key.removeprefix(NOTES).partition(b"/")[0] not in names:
-            committer.submit(DropState(key), lazy=True)
+            committer.submit(DropState(key), wait=Wait.BRIEFLY)
 
 
 class BridgeNotes:
@@ -154,7 +155,7 @@ class BridgeNotes:
             states = await asyncio.gather(*map(store.state, some))
             for key, packed in zip(some, states, strict=True):
                 if not self._load_one(key, packed):
-                    self._committer.submit(DropState(key), lazy=True)
+                    self._committer.submit(DropState(key), wait=Wait.BRIEFLY)
 
     def _load_one(self, key: bytes, packed: bytes | None) -> bool:
         """Take the note of a topic or packet id. Returns False if it is damaged or obsolete."""
@@ -202,7 +203,7 @@ class BridgeNotes:
     def save(self) -> None:
         """Store what there is to do, so that the notes are not new at the next start."""
         todo = {one.value for one in self._todo}
-        self._committer.submit(_TODO.put(todo, self._prefix), lazy=True)
+        self._committer.submit(_TODO.put(todo, self._prefix), wait=Wait.BRIEFLY)
 
     async def saved(self) -> None:
         """Wait until the notes are stored."""
@@ -233,13 +234,13 @@ class BridgeNotes:
         if self.contents.get(packet_id) != checksum:
             self.contents[packet_id] = checksum
             key = self._content_prefix + packet_id.to_bytes(2)
-            self._committer.submit(_CONTENT.put(checksum, key), lazy=True)
+            self._committer.submit(_CONTENT.put(checksum, key), wait=Wait.BRIEFLY)
 
     def remove_content(self, packet_id: int) -> None:
         """Forget the message of an inbound packet id, if it is noted."""
         if self.contents.pop(packet_id, None) is not None:
             key = self._content_prefix + packet_id.to_bytes(2)
-            self._committer.submit(DropState(key), lazy=True)
+            self._committer.submit(DropState(key), wait=Wait.BRIEFLY)
 
     def base_of(self, topic: bytes) -> int:
         """Return the checksum of the remote value that a change is meant to replace, or NO_BASE."""
@@ -253,7 +254,7 @@ class BridgeNotes:
             self._last_number += 1
             self._remember(topic, base)
             key = _key(self._prefix, self._last_number)
-            self._committer.submit(_TOPIC.put(_TopicNote(topic, base), key), lazy=True)
+            self._committer.submit(_TOPIC.put(_TopicNote(topic, base), key), wait=Wait.BRIEFLY)
 
     def _remember(self, topic: bytes, base: int) -> None:
         self.topics[topic] = self._last_number, base
@@ -264,4 +265,4 @@ class BridgeNotes:
         if topic in self.topics:
             number, _ = self.topics.pop(topic)
             self.topic_bytes -= len(topic)
-            self._committer.submit(DropState(_key(self._prefix, number)), lazy=True)
+            self._committer.submit(DropState(_key(self._prefix, number)), wait=Wait.BRIEFLY)

@@ -138,6 +138,14 @@ class Settings:
         "whichever is smaller.",
         1 << 20,
     )
+    commit_interval_s: Seconds = _option(
+        0.01,
+        "How long a message may wait to share a commit with the messages of other publishers. A "
+        "longer interval means fewer disk writes and more latency. With 0, every message is "
+        "committed immediately, even with QoS 0. Shards always commit immediately.",
+        0,
+        1,
+    )
     commit_bytes_max: Bytes = _option(
         16 << 20,
         "Maximum amount of data waiting to be committed. At this limit, the broker stops reading "

@@ -19,6 +19,7 @@ from typing import Final
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport
+from storage.commit.policy import ReactionTime
 
 SLICE_BYTES: Final = 64 << 10
 """About the size of one write. A transport may copy so much beyond WRITE_HIGH_BYTES."""
@@ -79,6 +80,7 @@ class Channel:
         "_large",
         "_parts",
         "_parts_bytes",
+        "_reaction",
         "_timer",
         "_transport",
         "_unread_bytes",
@@ -97,6 +99,7 @@ class Channel:
         deque would take 760 bytes for each client."""
         self._connection_set = connection_set
         self._committer = connection_set.registry.committer
+        self._reaction = ReactionTime()
         self._timer = timer
         self._transport: Transport | None = transport
         """None once the channel is closed."""
@@ -172,7 +175,8 @@ class Channel:
                 waiting[-1][1].extend(data)
             else:
                 waiting.append((batch, bytearray(data)))
-                self._committer.after(self._committed)
+                patience = self._reaction.note_publish(self._committer.clock.monotonic())
+                self._committer.after(self._committed, patience)
         elif waiting:
             waiting[-1][1].extend(data)
             if len(waiting[-1][1]) > ANSWERS_BYTES_MAX:
@@ -198,6 +202,7 @@ class Channel:
         transport = self._transport
         if not data or transport is None:
             return
+        self._reaction.sent_s = self._committer.clock.monotonic()
         if self.on_sent is not None:
             self.on_sent(data)
         if self._connection_set.traffic is not None:

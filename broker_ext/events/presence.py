@@ -20,6 +20,7 @@ from broker_ext.events.publisher import EventPublisher
 from broker_ext.metrics.events import text_of
 from storage.api import DropState, StateKind
 from storage.api.errors import StoreUnavailable
+from storage.commit.policy import Wait
 from storage.rows.kv import U64
 
 JOURNAL: Final = StateKind[dict[bytes, bytes | None]](b"\x00online\x00", dict[bytes, bytes | None])
@@ -147,7 +148,7 @@ class Presence:
         else:
             self._open[key] = value
         self._changes[key] = value
-        self._committer.join(self._publisher, lazy=True)
+        self._committer.join(self._publisher, Wait.BRIEFLY)
 
     def _write(self) -> None:
         """Add the changes to the batch that has their events, and is being closed."""

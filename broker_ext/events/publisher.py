@@ -138,7 +138,7 @@ class EventPublisher:
         if not self._waiting:
             # first, so that the subscribers' claims are in the same batch as a rule
             asyncio.get_running_loop().call_soon(self.flush)
-            committer.join(self, lazy=False)
+            committer.join(self)
         self._waiting.append((topic, payload, properties))
 
     def collect(self) -> None:

@@ -140,6 +140,7 @@ class Cursor:
         """Begin to lag: the consumer has no send quota for an entry that is being stored."""
         self.live = False
         self._at = entry.offset - 1
+        self._committer.request_commit()  # uncommitted claims may be using up the send quota
 
     def go_back(self, offset: int) -> None:
         """Offer the entries after this offset again."""

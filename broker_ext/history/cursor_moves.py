@@ -12,6 +12,7 @@ from functools import partial
 from broker_ext.history.record import Record
 from storage.api import MoveCursors, Outcome
 from storage.commit.committer import Committer
+from storage.commit.policy import Wait
 
 
 class CursorMoves:
@@ -24,7 +25,7 @@ class CursorMoves:
     def add(self, record: Record) -> None:
         """Save the position of a session with the open batch."""
         if not self._records:
-            self._committer.join(self, lazy=True)
+            self._committer.join(self, Wait.UNAWAITED)
         self._records[record] = None
 
     def collect(self) -> None:

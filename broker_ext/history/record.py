@@ -44,6 +44,7 @@ from storage.api.errors import (
     ResumeHistoryUnavailable,
 )
 from storage.commit.committer import Committer
+from storage.commit.policy import Wait
 from storage.system.tasks import spawn
 
 FETCH_MAX: Final = 128
@@ -174,15 +175,22 @@ class Record(Ledger):
     def _join_at_once(self) -> None:
         if not self.joined:
             self.join(lazy=False)
-        self.committer.commit_soon()
+        self.committer.request_commit()
 
     # ----------------------------------------------------------------------------- saving
 
     def join(self, *, lazy: bool) -> None:
         """Have ``collect`` called when the open batch is closed."""
-        if self.consumer_id:
-            self.joined = True
-            self.committer.join(self, lazy=lazy)
+        if not self.consumer_id:
+            return
+        self.joined = True
+        if self.cursor is None or not self.cursor.live:  # a backlog advances only with commits
+            wait = Wait.BRIEFLY if lazy else Wait.NEVER
+        elif lazy:
+            wait = Wait.SETTLEMENT
+        else:  # the claim of a new message can wait as long as that message
+            wait = Wait.INTERVAL if self.committer.open_batch.entries else Wait.NEVER
+        self.committer.join(self, wait)
 
     def collect(self) -> None:
         """Write all changes with the open batch (the committer calls this)."""

@@ -18,6 +18,7 @@ from broker_ext.routing.options import options_of
 from broker_ext.routing.topics import LOOKS_MAX, TopicTree
 from storage.api import Entry, Retain, RetainedDue, Store, Subscription
 from storage.commit.committer import Committer
+from storage.commit.policy import Wait
 from storage.topics.filters import is_wild
 
 log = logging.getLogger("amqtt_durable.retained")
@@ -217,7 +218,7 @@ class RetainedStore:
         else:
             self._refuse()
             return self.keep(topic, b"", 0)
-        self.committer.submit(Retain(message))
+        self.committer.submit(Retain(message), wait=Wait.INTERVAL if qos else Wait.UNAWAITED)
         if self.on_change is not None:
             self.on_change(message)
         return True

@@ -45,6 +45,7 @@ from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
 from storage.api import AT_MOST_ONCE, RETAINED, RETAINED_COPY, Entry, is_client
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.api.outbox import DeadLetter, Failure
+from storage.commit.policy import Wait
 
 if TYPE_CHECKING:
     from broker_ext.sessions.authorizer import Authorizer
@@ -192,7 +193,7 @@ class Sender:
     def send_after_commit(self, inflight: InFlightMessage) -> None:
         """Keep a delivery that has no claim in its queue until the open batch is committed."""
         inflight.is_due = False
-        self._client.committer.after(partial(self._committed, inflight))
+        self._client.committer.after(partial(self._committed, inflight), patience=1)
 
     def _committed(self, inflight: InFlightMessage) -> None:
         inflight.is_due = True
@@ -281,7 +282,7 @@ class Sender:
         if due is NOW:
             self.pubrel(packet_id)
         elif due is AFTER_NEXT_COMMIT:
-            self._client.committer.commit_with_next()
+            self._client.committer.request_commit(Wait.NEXT_MESSAGE)
 
     def pubrel(self, packet_id: int) -> None:
         self._has_moved = True

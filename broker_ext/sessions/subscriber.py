@@ -187,7 +187,7 @@ class Subscriber:
         if is_due and self.sender.send_at_once(entry, 0, options):
             self.client.parts.cursor_moves.add(record)
             return True
-        record.save_position(lazy=True)
+        record.save_position(lazy=is_due)
         if self.client.peer.congested or not self.window.claim_qos0(entry, options, is_due=is_due):
             return False
         self.sender.send()

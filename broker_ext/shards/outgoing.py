@@ -20,6 +20,7 @@ from broker_ext.shards.records import LoggedMessage, PollAnswer, RecordCodec
 from broker_ext.shards.writer import MESSAGE_BYTES, SharedLogWriter
 from storage.api import DropState, Outcome, StateKind
 from storage.commit.committer import Committer
+from storage.commit.policy import Wait
 from storage.rows.kv import U64
 
 ANSWER_BYTES: Final = 64
@@ -136,4 +137,4 @@ class OutgoingRows:
         """Delete the rows that the log has. An earlier process may have sent them."""
         for key in keys:
             self._left.pop(key, None)
-            self._committer.submit(DropState(key), lazy=True)
+            self._committer.submit(DropState(key), wait=Wait.BRIEFLY)

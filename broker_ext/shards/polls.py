@@ -33,6 +33,7 @@ from broker_ext.shards.seats import SeatTable
 from broker_ext.shards.writer import MESSAGE_BYTES
 from storage.api import NO_LOCAL, DropState, Entry, StateKind
 from storage.api.errors import StoreError
+from storage.commit.policy import Wait
 from storage.rows.kv import U64
 from storage.topics.filters import matches
 
@@ -176,7 +177,7 @@ class Polls:
 
     def _answer(self, answer: PollAnswer) -> None:
         self._answers.append(answer)
-        self._committer.join(self, lazy=True)
+        self._committer.join(self, Wait.BRIEFLY)
 
     def _subscribers(self, contents: Contents) -> dict[int, int]:
         found = {}

@@ -17,6 +17,7 @@ from broker_ext.shards.seats import Seats, SeatTable
 from storage.api import Outcome, StateKind, Store
 from storage.api.errors import StoreUnusable
 from storage.commit.committer import Committer
+from storage.commit.policy import Wait
 
 T = TypeVar("T")
 
@@ -92,7 +93,7 @@ class PositionKeeper:
     def save(self) -> None:
         """Commit the position, if it has moved."""
         if self._has_moved:
-            self._committer.join(self, lazy=True)
+            self._committer.join(self, Wait.BRIEFLY)
 
     async def update_needs(self) -> None:
         """Release the records whose effects are on the disk. Raises StoreUnavailable."""

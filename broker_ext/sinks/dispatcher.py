@@ -40,7 +40,9 @@ from storage.api.outbox import (
     Settle,
     State,
 )
-from storage.commit.committer import Committer, Done
+from storage.commit.committer import Committer
+from storage.commit.pending import Done
+from storage.commit.policy import Wait
 from storage.commit.queues import next_attempt_ms
 from storage.system.tasks import Tasks
 
@@ -397,7 +399,7 @@ class Dispatcher:
     def _submit_settlements(self) -> None:
         settlements, self._settlements = self._settlements, []
         for op, done in settlements:
-            self._committer.submit(op, done, lazy=True)
+            self._committer.submit(op, done, wait=Wait.BRIEFLY)
 
     def _settled(self, message: Message, sent: Sent, state: Outcome) -> None:
         metrics, body = self._metrics, message.message
@@ -436,7 +438,7 @@ class Dispatcher:
     def _release(self, message: Message) -> None:
         self._forget(message)
         op = Release(message.credential, self._clock.now_ms())
-        self._committer.submit(op, self._released, lazy=True)
+        self._committer.submit(op, self._released, wait=Wait.BRIEFLY)
 
     def _released(self, _: Outcome) -> None:
         self._metrics.released += 1

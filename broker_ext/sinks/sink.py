@@ -47,6 +47,7 @@ from storage.api import (
 )
 from storage.api.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import Backlog
+from storage.commit.policy import Wait
 from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.sinks")
@@ -230,7 +231,7 @@ class Sink:
             return True
         if not self.record.taken:
             self.dispatcher.is_due = True
-            self._join()
+            self.committer.join(self, Wait.INTERVAL if self.cursor.live else Wait.NEVER)
         self.record.taken.append(entry)
         self._outstanding += 1
         self._outstanding_bytes += len(entry.payload)
@@ -260,7 +261,7 @@ class Sink:
         return Reader(self.committer, self._subscriptions)
 
     def _join(self) -> None:
-        self.committer.join(self, lazy=False)
+        self.committer.join(self)
 
     def checkpoint(self) -> None:
         """Save the position, if it has moved without a message (by the clock)."""

@@ -1,21 +1,15 @@
 """Group commit: the event loop collects writes while the store commits the previous batch.
 
-Rule 1. Batches are first in, first out. A batch is tried again until the store takes it, so an
-        offset never goes to another message, and no promised write is dropped. Only operations
-        that free space on a full disk go first (``delete``).
-Rule 2. ``lazy`` operations (settlements) go with the next batch, or alone after LAZY_MS. An answer
-        (PUBREC) goes with the next message while messages come close together
-        (``commit_with_next``).
-Rule 3. A batch is closed at the last moment. Then each participant adds its operations
-        (``Participant.collect``), so that a consumer writes once for each batch.
-Rule 4. The bytes that wait for the disk are bounded. Above ``bytes_max`` a connection stops reading
-        until the committer calls it back (P12). So it does while retention is behind (``pace``).
-        Publishers are called back in turn, only as many as the store has room for.
-Rule 5. After a commit for several clients, the next batch *gathers*: it stays open for some turns
-        of the loop, so that work which is in flight gets in. Nothing sleeps: on an idle loop this
-        takes microseconds.
-Rule 6. The owner of a cluster may have been replaced without knowing it. Only a commit shows that
-        it has not, so an answer that stores nothing needs one, too (``confirm_ownership``).
+Batches are committed in order. A batch is retried until the store takes it, so an offset never goes
+to another message, and no promised write is dropped. Only operations that free space on a full disk
+go first (``delete``).
+
+Each write says how long it can wait, and ``storage.commit.policy`` decides when the batch closes.
+Participants add their operations only then, so that a consumer writes once per batch.
+
+The bytes that wait for the disk are bounded (P12). Above ``bytes_max``, or while retention is
+behind (``pace``), a connection stops reading until the committer calls it back. Publishers are
+called back in turn, only as many as the store has room for.
 
 Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
 caller has an answer of its own for that (``retry=False``: CONNECT, SUBSCRIBE) leave the batch and
@@ -33,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import IntEnum, auto
 from functools import cache, partial
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from storage.api import (
     Batch,
@@ -52,23 +46,19 @@ from storage.api.reports import Reported
 from storage.commit.deletions import Deletions
 from storage.commit.fair_queue import FairQueue
 from storage.commit.fetches import Fetches
+from storage.commit.pending import Done, Participant, PendingBatch, call_done
+from storage.commit.policy import CommitPolicy, Wait
 from storage.commit.recent import Recent
 from storage.commit.stall import StallWatch
+from storage.commit.timer import BatchTimer
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
 
-LAZY_MS: Final = 10
-"""How long a settlement waits for a batch. Under a fleet's load its own batch then gathers (rule
-5). After a crash meanwhile, its message is sent again."""
-SOON_MS: Final = 1
-"""How long an answer waits for the next message (``commit_with_next``), or as long as the last
-commit took, if that was longer."""
-GATHER_WAITERS_MIN: Final = 5
-"""Operations and acknowledgements in a batch: more than one publisher and its subscriber make."""
-GATHER_TURNS: Final = 8
-"""Enough for a device to get from its accept to its first write."""
-GATHER_S_MAX: Final = 0.02
-"""After this time a batch waits for no further turn."""
+LARGE_BATCH_BYTES: Final = 64 << 10
+"""A batch of this size waits for no further writes. Sharing its commit would save little, and a
+longer commit would hold up live traffic."""
+MANY_PARTICIPANTS: Final = 32
+"""For the same reason, a batch with so many participants waits only briefly."""
 RETRY_MS_MIN: Final = 50
 RETRY_MS_MAX: Final = 1000
 RECENT_BYTES_MAX: Final = 4 << 20
@@ -86,20 +76,9 @@ WAKE_PART: Final = 4
 """One turn of the loop wakes publishers for this part of the free capacity. Their data takes a few
 turns to arrive."""
 
-Done: TypeAlias = Callable[[Outcome], None]
-"""Called in the event loop with the outcome of an operation, or the exception that it met."""
-
 T = TypeVar("T")
 
 log = logging.getLogger("amqtt_durable.store")
-
-
-class Participant(Protocol):
-    """A consumer that writes once for each batch."""
-
-    def collect(self) -> None:
-        """Add operations to the open batch, which is closed right after."""
-        ...
 
 
 class Priority(IntEnum):
@@ -126,67 +105,6 @@ class Pace(NamedTuple):
     hears_subscribers: bool = False
 
 
-class _Open:
-    """A batch that is being filled."""
-
-    __slots__ = (
-        "after",
-        "appended_bytes",
-        "barriers",
-        "confirms_ownership",
-        "done",
-        "entries",
-        "ops",
-        "participants",
-        "retry",
-    )
-
-    def __init__(self) -> None:
-        self.entries: list[Entry] = []
-        self.ops: list[Op] = []
-        self.done: list[Done] = []
-        self.retry: list[bool] = []
-        self.after: list[Callable[[], None]] = []
-        self.barriers: list[asyncio.Future[None]] = []
-        self.participants: dict[Participant, None] = {}
-        self.appended_bytes = 0
-        self.confirms_ownership = False
-
-    @property
-    def is_one_message_write(self) -> bool:
-        """Whether it only appends to the history, or only stores one retained message."""
-        return not self.ops or (not self.entries and [type(op) for op in self.ops] == [Retain])
-
-    def fail_impatient(self, error: StoreError) -> None:
-        """Remove the operations that are not tried again, and fail them and the barriers."""
-        while self.barriers:
-            settle(self.barriers.pop(), error)
-        gone = [done for done, retry in zip(self.done, self.retry, strict=True) if not retry]
-        if not gone:
-            return
-        keep = [i for i, retry in enumerate(self.retry) if retry]
-        self.ops = [self.ops[i] for i in keep]
-        self.done = [self.done[i] for i in keep]
-        self.retry = [True] * len(keep)
-        for done in gone:
-            _call(done, error)
-
-    def taken_apart(self) -> list[_Open]:
-        """Return a batch of the entries, and one for each operation. The last one has the callbacks
-        of the whole batch."""
-        parts = [_Open() for _ in (*self.ops, *self.entries[:1])]
-        if self.entries:
-            parts[0].entries = self.entries
-        for part, op, done, retry in zip(
-            parts[-len(self.ops) :], self.ops, self.done, self.retry, strict=True
-        ):
-            part.ops, part.done, part.retry = [op], [done], [retry]
-        parts[-1].after = self.after
-        parts[-1].barriers = self.barriers
-        parts[-1].appended_bytes = self.appended_bytes
-        return parts
-
-
 def _log_error(name: str, outcome: Outcome) -> None:
     if isinstance(outcome, BaseException):
         log.error("%s failed: %s", name, outcome)
@@ -197,21 +115,24 @@ def _error_logger(name: str) -> Done:
     return partial(_log_error, name)
 
 
-def _call(done: Done, outcome: Outcome) -> None:
-    try:
-        done(outcome)
-    except Exception:
-        # a bug in one session: the others of this batch still get their outcomes
-        log.exception("a completion failed")
-
-
 class Committer:
-    """The queue of everything that is written. All methods are called from the event loop."""
+    """The queue of everything that is written. All methods are called from the event loop.
+
+    interval_s: see ``CommitPolicy``.
+    """
 
     is_replicated = False
     """The store is that of a cluster."""
 
-    def __init__(self, store: Store, clock: Clock, *, head: int, bytes_max: int = 16 << 20) -> None:  # noqa: PLR0915 - only fields
+    def __init__(  # noqa: PLR0915 - only fields
+        self,
+        store: Store,
+        clock: Clock,
+        *,
+        head: int,
+        bytes_max: int = 16 << 20,
+        interval_s: float = 0.0,
+    ) -> None:
         self.store = store
         self.fetches = Fetches(store)
         self.clock = clock
@@ -237,18 +158,16 @@ class Committer:
         self.on_reports: Callable[[Sequence[Reported]], None] = lambda _: None
         """Called with ``Batch.reports``, after the outcomes of that batch."""
         self._loop = asyncio.get_running_loop()
-        self.open_batch = _Open()
+        self.open_batch = PendingBatch()
         """The batch that is being filled. For others it is an identity."""
-        self._committing: _Open | None = None
-        self._parts: deque[_Open] = deque()
+        self._committing: PendingBatch | None = None
+        self._parts: deque[PendingBatch] = deque()
         """The rest of a batch that was taken apart. It goes before the open batch."""
         self._deleting: set[asyncio.Future[list[Outcome]]] = set()
         """Deletions that have gone before the waiting batches, on a full disk."""
         self._bytes = self.reserved_bytes = 0
-        self._handle: asyncio.Handle | None = None
-        self._is_due = self._waits_for_next = self._gathers = False
-        self._sent_s = self._took_s = 0.0
-        self._gap_s = 1.0
+        self._policy = CommitPolicy(interval_s)
+        self._timer = BatchTimer(self._policy, clock, self._close_batch)
         self._retry_ms = RETRY_MS_MIN
         self.appended_bytes = 0
         """About how much the committed batches have added to the history since the start."""
@@ -263,8 +182,7 @@ class Committer:
         self._room_until: dict[Priority, int] = {}
         """Up to which ``appended_bytes`` a priority need not wait for retention."""
         self._watchers: list[asyncio.Future[None]] = []
-        self._idle: asyncio.Event = asyncio.Event()
-        self._idle.set()
+        self._batch_ended = asyncio.Event()
         self._closed = False
 
     # ------------------------------------------------------------------ filling a batch
@@ -287,24 +205,24 @@ class Committer:
         batch = self.open_batch
         batch.entries.append(entry)
         batch.appended_bytes += len(payload) + len(topic) + len(properties) + ENTRY_OVERHEAD_BYTES
-        if not self._is_due:
-            self.commit_soon()
+        if not self._timer.is_due:
+            self.request_commit(Wait.INTERVAL if qos else Wait.UNAWAITED)
         return entry
 
     def submit(
-        self, op: Op, done: Done | None = None, *, retry: bool = True, lazy: bool = False
+        self, op: Op, done: Done | None = None, *, retry: bool = True, wait: Wait = Wait.NEVER
     ) -> None:
         """Add an operation to the open batch.
 
         done: gets the outcome after the commit. With None, an error is logged.
         retry: try again while the store cannot write. With False, ``done`` gets the error instead.
-        lazy: the operation goes with the next batch (rule 2).
+        wait: how long the operation can wait for its commit.
         """
         if done is None:
             done = _error_logger(type(op).__name__)
         if self._closed:
             if not retry:
-                self._loop.call_soon(_call, done, StoreUnavailable("the store is closed"))
+                self._loop.call_soon(call_done, done, StoreUnavailable("the store is closed"))
             return
         batch = self.open_batch
         kind = type(op)
@@ -317,8 +235,8 @@ class Committer:
         batch.ops.append(op)
         batch.done.append(done)
         batch.retry.append(retry)
-        if not self._is_due:
-            self._schedule(lazy=lazy)
+        if not self._timer.is_due:
+            self.request_commit(wait)
 
     async def apply(self, op: Operation[T], *, retry: bool = False) -> T:
         """Submit an operation and wait for its outcome. Raises StoreUnavailable, refusals, too."""
@@ -373,120 +291,78 @@ class Committer:
         self.after(partial(settle, committed, None))
         await committed
 
-    def join(self, participant: Participant, *, lazy: bool) -> None:
+    def join(self, participant: Participant, wait: Wait = Wait.NEVER) -> None:
         """Call ``participant.collect`` when the open batch is closed."""
         if self._closed:
             return
-        self.open_batch.participants[participant] = None
-        if not self._is_due:
-            self._schedule(lazy=lazy)
+        participants = self.open_batch.participants
+        participants[participant] = None
+        if not self._timer.is_due:
+            self._timer.request(wait)
+            if len(participants) >= MANY_PARTICIPANTS and wait is Wait.SETTLEMENT:
+                self._timer.request(Wait.BRIEFLY)
 
     def accompany(self, participant: Participant) -> None:
         """Like ``join``, but this causes no commit: the participant waits for the next one."""
         self.open_batch.participants[participant] = None
 
-    def _schedule(self, *, lazy: bool) -> None:
-        """Close the open batch soon, or within LAZY_MS."""
-        if not lazy:
-            self.commit_soon()
-        elif self._handle is None:
-            self._idle.clear()
-            self._handle = self._loop.call_later(LAZY_MS / 1000, self._close_batch)
+    def after(self, call: Callable[[], None], patience: float = 0.0) -> None:
+        """Run ``call`` when the open batch is committed.
 
-    def after(self, call: Callable[[], None]) -> object:
-        """Run ``call`` when the open batch is committed. Returns the identity of the batch."""
-        batch = self.open_batch
-        batch.after.append(call)
-        if not self._is_due:
-            self.commit_soon()
-        return batch
+        patience: the part of the commit interval that the caller can wait, from 0 to 1.
+        """
+        self.open_batch.after.append(call)
+        if not self._timer.is_due:
+            self._timer.request(Wait.INTERVAL, patience)
 
     def confirm_ownership(self) -> bool:
-        """In a cluster, have the open batch committed even if it stays empty (rule 6).
+        """In a cluster, have the open batch committed even if it stays empty.
+
+        The owner of a cluster may have been replaced without knowing it. Only a commit shows that
+        it has not, so even an answer that stores nothing needs a commit.
 
         Returns whether the caller has to wait for that commit.
         """
         if self.is_replicated:
             self.open_batch.confirms_ownership = True
-            self.open_batch.appended_bytes += ENTRY_OVERHEAD_BYTES  # its answer waits (rule 4)
+            self.open_batch.appended_bytes += ENTRY_OVERHEAD_BYTES  # the waiting answer uses memory
         return self.is_replicated
 
-    def commit_soon(self) -> None:
-        """Close the open batch at the end of this turn of the loop, or when the store is free."""
-        if self._is_due or self._closed:
-            return
-        self._is_due = True
-        self._idle.clear()
-        if self._handle is not None:
-            self._handle.cancel()
-            self._handle = None
-        if self._committing is None:
-            self._handle = self._loop.call_soon(self._close_batch)
+    def request_commit(self, wait: Wait = Wait.NEVER) -> None:
+        """Close the open batch after this wait at the latest.
 
-    def commit_with_next(self) -> None:
-        """Close the open batch soon; but while messages come close together, wait for the next one:
-        then one commit is enough for the answer and the message."""
-        if self._is_due or self._waits_for_next or self._closed:
-            return
-        wait_s = max(self._took_s, SOON_MS / 1000)
-        if self._gap_s > 3 * wait_s or self._loop.time() - self._sent_s > 3 * wait_s:
-            self.commit_soon()
-            return
-        self._waits_for_next = True
-        self._idle.clear()
-        if self._handle is not None:
-            self._handle.cancel()
-        self._handle = self._loop.call_later(wait_s, self._flush)
+        Even with NEVER, the batch stays open until this turn of the loop ends and the store is
+        free.
+        """
+        is_large = self.open_batch.appended_bytes >= LARGE_BATCH_BYTES
+        self._timer.request(Wait.NEVER if is_large else wait)
 
     # ----------------------------------------------------------------------- committing
 
     def _close_batch(self) -> None:
-        if self._gathers:
-            self._gather(GATHER_TURNS, self.clock.monotonic() + GATHER_S_MAX)
-        else:
-            self._flush()
-
-    def _gather(self, turns: int, until_s: float) -> None:
-        if turns and self.clock.monotonic() < until_s:
-            self._handle = self._loop.call_soon(self._gather, turns - 1, until_s)
-        else:
-            self._flush()
-
-    def _flush(self) -> None:
-        self._handle = None
-        self._waits_for_next = False
-        if self._committing is not None:
-            self._is_due = True
-            return
         batch = self.open_batch
-        self._is_due = True  # operations that are submitted now are in this batch
-        joined, batch.participants = batch.participants, {}
-        for participant in joined:
-            try:
-                participant.collect()
-            except Exception:
-                # a bug in one session: the others are still written
-                log.exception("a participant could not be collected")
-        self._is_due = False
-        self.open_batch = _Open()
+        batch.collect()
+        self.open_batch = PendingBatch()
+        self._timer.reset()
+        is_empty = not (batch.entries or batch.ops or batch.confirms_ownership)
+        if not is_empty:
+            self._timer.pause()
         if batch.participants:  # they joined while others were collected
             self.open_batch.participants = batch.participants
-            self.commit_soon()
-        if not (batch.entries or batch.ops or batch.confirms_ownership):
-            self._run_after(batch)
-            if self._committing is None and not self._is_due:
-                self._idle.set()
+            self.request_commit()
+        if is_empty:
+            batch.complete(())
+            self._batch_ended.set()
             return
         self._committing = batch
         self._bytes += batch.appended_bytes
+        if batch.appended_bytes:
+            self._policy.note_began(self.clock.monotonic())
         if batch.entries:
-            now_s = self._loop.time()
-            self._gap_s = now_s - self._sent_s
-            self._sent_s = now_s
-            self._recent.add(batch.entries, batch.appended_bytes)
+            self._recent.add(batch.entries, batch.appended_bytes, self.clock.now_ms())
         self._send(batch)
 
-    def _send(self, batch: _Open) -> None:
+    def _send(self, batch: PendingBatch) -> None:
         sent = Batch(batch.entries, batch.ops, self.clock.now_ms())
         sent.uses_reserve = (
             not batch.entries
@@ -494,7 +370,9 @@ class Committer:
         )
         self._submit(sent, partial(self._answered, batch, sent))
 
-    def _answered(self, batch: _Open, sent: Batch, result: list[Outcome] | BaseException) -> None:
+    def _answered(
+        self, batch: PendingBatch, sent: Batch, result: list[Outcome] | BaseException
+    ) -> None:
         if not isinstance(result, BaseException):
             if self.is_nearly_full and batch.entries:
                 self._reserve_used_bytes += batch.appended_bytes
@@ -521,17 +399,17 @@ class Committer:
 
         self.store.submit(batch, applied)
 
-    def _done(self, batch: _Open, result: list[Outcome] | BaseException) -> None:
+    def _done(self, batch: PendingBatch, result: list[Outcome] | BaseException) -> None:
         if isinstance(result, BaseException):
             self._failed(batch, result)
             return
         self._succeeded(is_proved=bool(result or batch.entries))
         self.batches += 1
-        self._gathers = len(batch.ops) + len(batch.after) >= GATHER_WAITERS_MIN
         self._committing = None
         self._bytes -= batch.appended_bytes
+        if batch.appended_bytes:
+            self._policy.note_ended(self.clock.monotonic())
         if batch.entries:
-            self._took_s = self._loop.time() - self._sent_s
             self.head = batch.entries[-1].offset
             self._recent.trim(RECENT_BYTES_MAX, self.head)
             self.appended_bytes += batch.appended_bytes
@@ -540,14 +418,10 @@ class Committer:
         if self._parts:
             self._committing = self._parts.popleft()
             self._send(self._committing)
-        elif self._is_due:
-            self._close_batch()
-        elif not self.open_batch.participants:
-            self._idle.set()
-        # outcomes first: a connection that lost its session closes before it sends acknowledgements
-        for done, outcome in zip(batch.done, result, strict=True):
-            _call(done, outcome)
-        self._run_after(batch)
+        elif not self._closed:
+            self._timer.resume(waiters=len(batch.ops) + len(batch.after))
+        self._batch_ended.set()
+        batch.complete(result)
         if batch.entries and self._watchers:
             watchers, self._watchers = self._watchers, []
             for watcher in watchers:
@@ -556,14 +430,7 @@ class Committer:
         if self.is_crowded or self._waiting:
             self._free_capacity()
 
-    def _run_after(self, batch: _Open) -> None:
-        for call in batch.after:
-            try:
-                call()
-            except Exception:
-                log.exception("a completion failed")
-
-    def _failed(self, batch: _Open, error: BaseException) -> None:
+    def _failed(self, batch: PendingBatch, error: BaseException) -> None:
         if not isinstance(error, StoreUnavailable) and not batch.is_one_message_write:
             self._find_the_bug(batch, error)
             return
@@ -576,7 +443,7 @@ class Committer:
         self._retry_ms = min(self._retry_ms * 2, RETRY_MS_MAX)
         self.must_wait()
 
-    def _find_the_bug(self, batch: _Open, error: BaseException) -> None:
+    def _find_the_bug(self, batch: PendingBatch, error: BaseException) -> None:
         """Apply the entries of a batch, then each operation alone, so that only one fails."""
         if batch.entries or len(batch.ops) > 1:
             log.error("a write failed for an unexpected reason", exc_info=error)
@@ -588,7 +455,7 @@ class Committer:
         log.error("%s failed for an unexpected reason", name, exc_info=error)
         (done,) = batch.done
         batch.done = []
-        _call(done, error)
+        call_done(done, error)
         self._done(batch, [])
 
     def _cannot_write(self, error: BaseException) -> StoreError:
@@ -608,7 +475,7 @@ class Committer:
         self.full = isinstance(told, StoreFull)
         return told
 
-    def _retry(self, batch: _Open) -> None:
+    def _retry(self, batch: PendingBatch) -> None:
         if self._closed:
             return
         self.open_batch.fail_impatient(StoreUnavailable("the store cannot write"))
@@ -637,6 +504,8 @@ class Committer:
         """Return a future that is done when the next messages are committed."""
         watcher: asyncio.Future[None] = self._loop.create_future()
         self._watchers.append(watcher)
+        if self.open_batch.entries:
+            self.request_commit(Wait.INTERVAL)
         return watcher
 
     # --------------------------------------------------------------------- back pressure
@@ -721,6 +590,8 @@ class Committer:
         if key not in self._waiting:
             self._waiting[key] = FairQueue()
         self._waiting[key].add(call, size)
+        if self.open_batch.appended_bytes:
+            self.request_commit()
 
     def _free_capacity(self) -> None:
         if self.waiting_bytes > self.bytes_max // 2:
@@ -773,6 +644,10 @@ class Committer:
 
     # ------------------------------------------------------------------ recent messages
 
+    def stored_ms(self, offset: int) -> int:
+        """Return when a message of ``since`` was stored. For the open batch, that is now."""
+        return self._recent.stored_ms(offset) or self.clock.now_ms()
+
     def since(
         self,
         offset: int,
@@ -800,12 +675,12 @@ class Committer:
 
     async def drain(self) -> None:
         """Wait until every write is committed."""
-        while (
-            self._committing or self._is_due or self.open_batch.participants or self.open_batch.ops
+        while self._committing or (
+            not self._closed and (self._timer.is_set or self.open_batch.participants)
         ):
-            self.commit_soon()
-            self._idle.clear()
-            await self._idle.wait()
+            self.request_commit()
+            self._batch_ended.clear()
+            await self._batch_ended.wait()
 
     def close(self) -> None:
         """Take no more writes. Operations that wait in the open batch fail; the store finishes the
@@ -813,7 +688,7 @@ class Committer:
         self._closed = True
         self._stall.stop()
         self.open_batch.fail_impatient(StoreUnavailable("the store is closed"))
-        self.open_batch = _Open()
-        self._is_due = False
-        if self._handle is not None:
-            self._handle.cancel()
+        self.open_batch = PendingBatch()
+        self._timer.reset()
+        self._timer.pause()
+        self._batch_ended.set()

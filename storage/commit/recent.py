@@ -28,14 +28,25 @@ class _CachedRange:
     """The messages of consecutive batches.
 
     size: the bytes of these messages.
+    stored_ms: for each message, when its batch was closed.
     """
 
-    __slots__ = ("_indexed", "_joined", "_of_topic", "_text", "entries", "first", "size")
+    __slots__ = (
+        "_indexed",
+        "_joined",
+        "_of_topic",
+        "_text",
+        "entries",
+        "first",
+        "size",
+        "stored_ms",
+    )
 
     def __init__(self, entries: list[Entry], size: int) -> None:
         self.entries = entries.copy()  # the batch is the store's
         self.first = entries[0].offset
         self.size = size
+        self.stored_ms: list[int] = []
         self._of_topic: dict[bytes, list[Entry]] = {}
         self._text = b""
         self._indexed = 0
@@ -78,7 +89,7 @@ class Recent:
         self._ranges: deque[_CachedRange] = deque()
         self.size = 0
 
-    def add(self, entries: list[Entry], size: int) -> None:
+    def add(self, entries: list[Entry], size: int, stored_ms: int = 0) -> None:
         """Add the messages of a batch, which take ``size`` bytes."""
         self.size += size
         last = self._ranges[-1] if self._ranges else None
@@ -87,6 +98,14 @@ class Recent:
             last.size += size
         else:
             self._ranges.append(_CachedRange(entries, size))
+        self._ranges[-1].stored_ms += [stored_ms] * len(entries)
+
+    def stored_ms(self, offset: int) -> int:
+        """Return when the batch of a message was closed, or 0 if the message is not here."""
+        for cached in reversed(self._ranges):
+            if 0 <= offset - cached.first < len(cached.entries):
+                return cached.stored_ms[offset - cached.first]
+        return 0
 
     def trim(self, size_max: int, head: int) -> None:
         """Forget the oldest messages above ``size_max`` bytes, but none above ``head``."""

@@ -58,6 +58,7 @@ FEATURES = {
         {
             "checkpoint_interval": [None, 0.1, 1],
             "commit_bytes_max": [None, 65_536],
+            "commit_interval": [None, 0, 0.1],
             "queue_qos0": [None, None, False],
             "durability": [None, "os"],
         },

@@ -146,7 +146,7 @@ async def test_options_that_are_no_mapping_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", SECONDS)
 async def test_seconds_may_be_whole(tmp_path: Path, name: str) -> None:
-    async with running(tmp_path, options={name: 2}):
+    async with running(tmp_path, options={name: 1}):
         pass
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from storage.api import Erase
 from storage.api.errors import StoreUnavailable
+from storage.commit.policy import Wait
 from tests.storage.commit.test_committer import Poison, Saver, committer, retain, store
 
 __all__ = ["committer", "store"]
@@ -36,7 +37,7 @@ async def test_it_waits_for_the_batch_in_the_store_and_for_lazy_participants(com
     first = asyncio.ensure_future(committer.barrier())
     assert await is_waiting(first)
     saver = Saver(committer)
-    committer.join(saver, lazy=True)
+    committer.join(saver, Wait.BRIEFLY)
     gate.release()
     await committer.barrier()
     assert first.done()

@@ -10,8 +10,8 @@ import pytest
 
 from storage.api import Acquire, Acquired, Advance, Entry, Outcome, Retain, StoreWill, Will
 from storage.api.errors import Fenced, StoreError, StoreFull, StoreUnavailable
-from storage.commit import committer as committer_module
-from storage.commit.committer import ENTRY_OVERHEAD_BYTES, LAZY_MS, RECENT_BYTES_MAX, Committer
+from storage.commit.committer import ENTRY_OVERHEAD_BYTES, RECENT_BYTES_MAX, Committer
+from storage.commit.policy import BRIEF_S, Wait
 from storage.commit.recent import RANGE_ENTRIES_MAX
 from tests.clock import ManualClock
 from tests.storage.faults import FaultyStore
@@ -143,8 +143,8 @@ async def test_after_runs_when_the_batch_is_committed_and_not_before(
     gate = store.hang_submit()
     ran = asyncio.Event()
     committer.append(b"t", b"", 1)
-    batch = committer.after(ran.set)
-    assert batch is committer.open_batch
+    batch = committer.open_batch
+    committer.after(ran.set)
     await gate.reached.wait()
     assert batch is not committer.open_batch
     assert not ran.is_set()
@@ -196,11 +196,11 @@ async def test_a_participant_is_collected_once_for_each_batch_it_joined(
 ) -> None:
     saver = Saver(committer)
     for _ in range(3):
-        committer.join(saver, lazy=False)
+        committer.join(saver)
     await committer.drain()
     assert saver.collected == 1
     assert len(saver.saved) == 1
-    committer.join(saver, lazy=False)
+    committer.join(saver)
     await committer.drain()
     assert saver.collected == 2
     assert len(store.batches) == 2
@@ -213,7 +213,7 @@ async def test_a_participant_is_collected_at_the_last_moment(
     committer.append(b"t", b"", 1)
     await gate.reached.wait()
     saver = Saver(committer)
-    committer.join(saver, lazy=False)
+    committer.join(saver)
     for _ in range(5):
         await asyncio.sleep(0)
     assert saver.collected == 0, "the store is busy: more may come"
@@ -227,34 +227,33 @@ async def test_what_is_submitted_while_a_batch_is_collected_is_in_it(
 ) -> None:
     saver = Saver(committer)
     saver.during = lambda: (committer.append(b"t", b"", 1), None)[1]
-    committer.join(saver, lazy=False)
+    committer.join(saver)
     await committer.drain()
     assert len(store.batches) == 1
     assert len(store.batches[0].entries) == 1
 
 
 async def test_lazy_work_goes_with_the_next_batch_or_by_itself(
-    committer: Committer, store: FaultyStore, monkeypatch: pytest.MonkeyPatch
+    committer: Committer, store: FaultyStore
 ) -> None:
     told: list[Outcome] = []
     committed = asyncio.Event()
-    committer.submit(acquire(), lambda _: committed.set(), lazy=True)
+    committer.submit(acquire(), lambda _: committed.set(), wait=Wait.BRIEFLY)
     await committed.wait()
     assert len(store.batches) == 1, "by itself"
-    monkeypatch.setattr(committer_module, "LAZY_MS", 60_000)
-    committer.submit(acquire(), told.append, lazy=True)
+    committer.submit(acquire(), told.append, wait=Wait.BRIEFLY)
     committer.append(b"t", b"", 1)
     await committer.drain()
     assert (len(store.batches), len(told)) == (2, 1), "with a message"
-    committer.submit(acquire(), told.append, lazy=True)
+    committer.submit(acquire(), told.append, wait=Wait.BRIEFLY)
     await committer.drain()
     assert (len(store.batches), len(told)) == (3, 2), "at the end"
 
 
 async def test_a_participant_may_join_while_a_batch_is_collected(committer: Committer) -> None:
     first, second = Saver(committer), Saver(committer)
-    first.during = lambda: committer.join(second, lazy=True)
-    committer.join(first, lazy=False)
+    first.during = lambda: committer.join(second, Wait.BRIEFLY)
+    committer.join(first)
     await committer.drain()
     assert (first.collected, second.collected) == (1, 1)
 
@@ -267,8 +266,8 @@ async def test_a_participant_that_fails_does_not_stop_the_others(
 
     broken, sound = Saver(committer), Saver(committer)
     broken.during = bug
-    committer.join(broken, lazy=False)
-    committer.join(sound, lazy=False)
+    committer.join(broken)
+    committer.join(sound)
     committer.append(b"t", b"", 1)
     await committer.drain()
     assert sound.saved == [None]
@@ -280,7 +279,7 @@ async def test_lazy_work_rides_along_with_the_next_batch(
     committer: Committer, store: FaultyStore
 ) -> None:
     saver = Saver(committer)
-    committer.join(saver, lazy=True)
+    committer.join(saver, Wait.BRIEFLY)
     for _ in range(3):
         await asyncio.sleep(0)
     assert store.batches == []
@@ -298,9 +297,9 @@ async def test_lazy_work_goes_alone_after_a_moment(
     saver = Saver(committer)
     saver.saved = _Told(saved)
     began = loop.time()
-    committer.join(saver, lazy=True)
+    committer.join(saver, Wait.BRIEFLY)
     await saved
-    assert loop.time() - began >= LAZY_MS / 1000 * 0.9
+    assert loop.time() - began >= BRIEF_S * 0.9
     assert len(store.batches) == 1
 
 
@@ -313,61 +312,10 @@ async def test_lazy_work_behind_a_batch_in_flight_is_not_forgotten(
     saver = Saver(committer)
     saved: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
     saver.saved = _Told(saved)
-    committer.join(saver, lazy=True)
-    await asyncio.sleep(LAZY_MS / 1000 * 2)  # its timer meets a store that is busy
+    committer.join(saver, Wait.BRIEFLY)
+    await asyncio.sleep(BRIEF_S * 2)  # its timer meets a store that is busy
     gate.release()
     await saved
-
-
-async def _in_quick_succession(committer: Committer, took_s: float) -> None:
-    """Two messages, one after the other, by a store that takes so long."""
-    for _ in range(2):
-        committer.append(b"t", b"", 1)
-        await committed(committer)
-    committer._took_s = took_s
-
-
-async def test_an_answer_goes_with_the_next_message_while_they_come_close_together(
-    committer: Committer, store: FaultyStore
-) -> None:
-    await _in_quick_succession(committer, 60)
-    saver = Saver(committer)
-    committer.join(saver, lazy=True)
-    committer.commit_with_next()
-    await asyncio.sleep(LAZY_MS / 1000 * 2)
-    assert len(store.batches) == 2
-    committer.append(b"t", b"", 1)
-    await committed(committer)
-    assert len(store.batches) == 3
-    assert saver.collected == 1
-
-
-async def test_an_answer_goes_at_once_when_no_message_is_expected(
-    committer: Committer, store: FaultyStore
-) -> None:
-    await _in_quick_succession(committer, 0)
-    committer._gap_s = 60
-    saver = Saver(committer)
-    committer.join(saver, lazy=True)
-    committer.commit_with_next()
-    await asyncio.sleep(0)
-    assert len(store.batches) == 3
-
-
-async def test_an_answer_whose_next_message_does_not_come_goes_alone(
-    committer: Committer, store: FaultyStore
-) -> None:
-    loop = asyncio.get_running_loop()
-    await _in_quick_succession(committer, 0.05)
-    saver = Saver(committer)
-    saved: asyncio.Future[Outcome] = loop.create_future()
-    saver.saved = _Told(saved)
-    began = loop.time()
-    committer.join(saver, lazy=True)
-    committer.commit_with_next()
-    await saved
-    assert loop.time() - began >= 0.05 * 0.9
-    assert len(store.batches) == 3
 
 
 class _Told(list[Outcome]):
@@ -503,7 +451,7 @@ async def test_a_participant_that_rode_along_is_told_when_the_retry_lands(
 ) -> None:
     store.fail_submit(StoreUnavailable("I/O error"), times=2)
     saver = Saver(committer)
-    committer.join(saver, lazy=False)
+    committer.join(saver)
     await committer.drain()
     assert saver.collected == 1, "the batch is kept, not collected again"
     assert saver.saved == [None]
@@ -730,7 +678,7 @@ async def test_drain_waits_for_lazy_work_and_for_a_store_that_fails(
 ) -> None:
     store.fail_submit(StoreFull("no space"), times=2)
     saver = Saver(committer)
-    committer.join(saver, lazy=True)
+    committer.join(saver, Wait.BRIEFLY)
     await committer.drain()
     assert saver.saved == [None]
     await committer.drain()

@@ -4,19 +4,15 @@ import asyncio
 
 import pytest
 
-from storage.commit import committer as committer_module
 from tests.storage.commit.test_committer import Saver, acquire, committer, store  # noqa: F401
 
 # ruff: noqa: F811 - the fixtures are imported
 
 
 @pytest.mark.parametrize(("clients", "commits"), [(10, 1), (1, 2)])
-async def test_only_a_crowds_settlements_wait_for_some_turns(
-    store, committer, monkeypatch, clients, commits
-):
-    monkeypatch.setattr(committer_module, "LAZY_MS", 0)
+async def test_only_a_crowds_settlements_wait_for_some_turns(store, committer, clients, commits):
     await asyncio.gather(*(committer.begin(acquire(b"%d" % n)) for n in range(clients)))
-    committer.join(Saver(committer), lazy=True)
+    committer.join(Saver(committer))
     for _ in range(4):
         await asyncio.sleep(0)
     committer.append(b"t", b"x", 1)

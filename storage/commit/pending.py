@@ -1,0 +1,129 @@
+"""The writes of one commit, together with the callbacks that wait for them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeAlias
+
+from storage.api import Entry, Op, Outcome, Retain, settle
+from storage.api.errors import StoreError
+
+Done: TypeAlias = Callable[[Outcome], None]
+"""Called in the event loop with the outcome of an operation, or the exception that it met."""
+
+log = logging.getLogger("amqtt_durable.store")
+
+
+class Participant(Protocol):
+    """A consumer that writes once for each batch."""
+
+    def collect(self) -> None:
+        """Add operations to the open batch, which is closed right after."""
+        ...
+
+
+class PendingBatch:
+    """A batch that is being filled or committed.
+
+    entries: the messages to append to the history.
+    ops: the other operations.
+    done: for each operation, the callback that gets its outcome.
+    retry: for each operation, whether it stays in the batch while the store cannot write.
+    after: the callbacks that run after the commit.
+    barriers: the futures that fail if the store cannot write.
+    participants: the consumers that add their operations when the batch is closed.
+    appended_bytes: about how much the batch adds to the store.
+    confirms_ownership: the batch is committed even if it is empty.
+    """
+
+    __slots__ = (
+        "after",
+        "appended_bytes",
+        "barriers",
+        "confirms_ownership",
+        "done",
+        "entries",
+        "ops",
+        "participants",
+        "retry",
+    )
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.ops: list[Op] = []
+        self.done: list[Done] = []
+        self.retry: list[bool] = []
+        self.after: list[Callable[[], None]] = []
+        self.barriers: list[asyncio.Future[None]] = []
+        self.participants: dict[Participant, None] = {}
+        self.appended_bytes = 0
+        self.confirms_ownership = False
+
+    @property
+    def is_one_message_write(self) -> bool:
+        """Whether it only appends to the history, or only stores one retained message."""
+        return not self.ops or (not self.entries and [type(op) for op in self.ops] == [Retain])
+
+    def collect(self) -> None:
+        """Have the participants add their operations.
+
+        Participants that join during this call remain in ``participants``.
+        """
+        joined, self.participants = self.participants, {}
+        for participant in joined:
+            try:
+                participant.collect()
+            except Exception:
+                # a bug in one session: the others are still written
+                log.exception("a participant could not be collected")
+
+    def complete(self, outcomes: Sequence[Outcome]) -> None:
+        """Run all callbacks, because the batch is committed."""
+        # outcomes first: a connection that lost its session closes before it sends acknowledgements
+        for done, outcome in zip(self.done, outcomes, strict=True):
+            call_done(done, outcome)
+        for call in self.after:
+            try:
+                call()
+            except Exception:
+                log.exception("a completion failed")
+
+    def fail_impatient(self, error: StoreError) -> None:
+        """Remove the operations that are not tried again, and fail them and the barriers."""
+        while self.barriers:
+            settle(self.barriers.pop(), error)
+        gone = [done for done, retry in zip(self.done, self.retry, strict=True) if not retry]
+        if not gone:
+            return
+        keep = [i for i, retry in enumerate(self.retry) if retry]
+        self.ops = [self.ops[i] for i in keep]
+        self.done = [self.done[i] for i in keep]
+        self.retry = [True] * len(keep)
+        for done in gone:
+            call_done(done, error)
+
+    def taken_apart(self) -> list[PendingBatch]:
+        """Return a batch of the entries, and one for each operation. The last one has the callbacks
+        of the whole batch."""
+        parts = [PendingBatch() for _ in (*self.ops, *self.entries[:1])]
+        if self.entries:
+            parts[0].entries = self.entries
+        for part, op, done, retry in zip(
+            parts[-len(self.ops) :], self.ops, self.done, self.retry, strict=True
+        ):
+            part.ops, part.done, part.retry = [op], [done], [retry]
+        parts[-1].after = self.after
+        parts[-1].barriers = self.barriers
+        parts[-1].appended_bytes = self.appended_bytes
+        return parts
+
+
+def call_done(done: Done, outcome: Outcome) -> None:
+    """Pass an outcome to its callback, and log any exception."""
+    try:
+        done(outcome)
+    except Exception:
+        # a bug in one session: the others of this batch still get their outcomes
+        log.exception("a completion failed")
