@@ -5,21 +5,21 @@ Rule 1. While the store is crowded, only small messages enter the open batch at 
 Rule 2. A client that has added to a crowded store is not read until its next turn. Clients that
         store nothing are still served while a disk hangs (P11). When the store stalls, paused
         clients are read once more, because their QoS 0 messages are then no longer stored.
-Rule 3. Large incomplete packets and inboxes count for a common budget (``connections.uploads``).
+Rule 3. Large incomplete packets and inboxes count for a common budget (``connections.spool``).
 Rule 4. While the store is crowded or that budget is used up, sockets are read in short pieces.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.connections.channel import Pause
-from broker_ext.connections.ends import UPLOAD_STALLED
 from broker_ext.connections.inbox import Inbox, storable_bytes
 from broker_ext.connections.reading import LONG_READ_BYTES, SHORT_READ_BYTES
+from broker_ext.connections.spool import FREE_BYTES
+from broker_ext.connections.upload import Upload
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Packet, Publish
 from storage.commit.committer import Priority
@@ -27,47 +27,35 @@ from storage.commit.committer import Priority
 if TYPE_CHECKING:
     from broker_ext.connections.connection import Connection
 
-log = logging.getLogger("amqtt_durable.connection")
-
 SMALL_BYTES: Final = 1 << 10
 """Messages of one read are small if they take no more memory than this together."""
 
 
 class Backpressure:
-    """The flow control of what one client sends. Implements ``uploads.Uploader``.
+    """The flow control of what one client sends.
 
-    has_pinged: the client has sent a PINGREQ on this connection.
-    is_uploading: the connection counts for the budget of uploads.
-    paused_at_qos0: the last pause began at a message for which the client expects no answer.
+    pooled_bytes: what the connection counts for the pool.
     """
 
-    __slots__ = (
-        "_committer",
-        "_connection",
-        "_session",
-        "_uploads",
-        "has_pinged",
-        "is_uploading",
-        "paused_at_qos0",
-    )
+    __slots__ = ("_committer", "_connection", "_session", "_spool", "pooled_bytes")
 
     def __init__(self, connection: Connection, session: Session) -> None:
-        self.has_pinged = False
-        self.is_uploading = False
-        self.paused_at_qos0 = False
+        self.pooled_bytes = 0
         self._connection = connection
         self._session = session
         self._committer = connection.registry.committer
-        self._uploads = connection.connection_set.uploads
+        self._spool = connection.connection_set.spool
 
     def read_bytes(self) -> int:
         """Return how much the next read of the socket may take."""
-        uploads = self._uploads
-        if not (uploads.is_full or self._committer.is_crowded):
-            return LONG_READ_BYTES
-        if uploads.is_full and not uploads.has_reservation(self):
+        upload = self._connection.upload
+        if upload is not None:
+            return max(min(upload.missing_bytes, self._spool.write_bytes), SHORT_READ_BYTES)
+        if self._spool.free_bytes < 0:
             return SHORT_READ_BYTES
-        return max(self._connection.decoder.missing_bytes, SHORT_READ_BYTES)
+        if self._committer.is_crowded:
+            return max(self._connection.decoder.missing_bytes, SHORT_READ_BYTES)
+        return LONG_READ_BYTES
 
     # --------------------------------------------------------------------------------- the store
 
@@ -118,7 +106,7 @@ class Backpressure:
             return
         priority = Priority.SMALL if added_bytes <= SMALL_BYTES else Priority.BULK
         if self._committer.must_wait(priority, owes_acks=owes_acks):
-            self._pause(Pause.STORE)
+            channel.pause(Pause.STORE)
             resume, size = partial(channel.resume, Pause.STORE), self._expected_bytes(added_bytes)
             self._committer.when_has_capacity(
                 resume, priority, size, owes_acks=owes_acks, or_stalls=True
@@ -129,68 +117,49 @@ class Backpressure:
         to send than the ``size`` bytes that were read."""
         return max(size, LONG_READ_BYTES) if self._connection.decoder.pending_bytes else size
 
-    def _pause(self, reason: Pause) -> None:
-        connection = self._connection
-        if not connection.channel.paused:
-            connection.timer.restart_keep_alive()  # the timer answers the pings that are not read
-            self.paused_at_qos0 = not self._expects_answer()
-        connection.channel.pause(reason)
-
-    def _expects_answer(self) -> bool:
-        """Return whether the client expects an answer to the last message that was read."""
-        connection = self._connection
-        if (qos := connection.decoder.incomplete_qos) is not None:
-            return qos > 0
-        inbox = connection.inbound.inbox if connection.inbound else None
-        if inbox is None or not inbox.packets:
-            return connection.awaiting
-        return next((one.qos > 0 for one in reversed(inbox.packets) if type(one) is Publish), True)
-
     # ------------------------------------------------------------------------------------ memory
 
-    def count_buffered(self, inbox: Inbox | None, *, has_handled: bool) -> None:
-        """Count what the connection buffers, and stop reading if it may buffer no more.
-
-        has_handled: whole packets were handled since the last call, which ends their reservation.
-        """
-        connection, uploads = self._connection, self._uploads
-        if connection.ended is not None:
+    def count_buffered(self) -> None:
+        """Count what the connection buffers. If memory is short, spool or stop reading."""
+        connection = self._connection
+        if connection.ended is not None or connection.inbound is None:
             return
-        if has_handled:
-            self.release()
+        inbox, upload = connection.inbound.inbox, connection.upload
         size = connection.decoder.pending_bytes + (inbox.bytes if inbox else 0)
-        self.is_uploading = uploads.count(self, size)
-        lacks_memory = self.is_uploading and uploads.is_full
+        self._count(size + (upload.pooled_bytes if upload else 0))
+        if upload is not None and inbox is None and not upload.missing_bytes:
+            self._close_upload()
+        lacks_memory = size > FREE_BYTES and self._spool.free_bytes < 0
         if inbox is not None:
             waits_for_store = size >= SHORT_READ_BYTES and self._needs_turn(size)
             # on a nearly full disk the acknowledgements behind the messages have to free space
             waits_for_store = waits_for_store and not self._committer.is_nearly_full
             if inbox.is_full or lacks_memory or waits_for_store:
-                self._pause(Pause.INBOX)
-        elif lacks_memory and not uploads.has_reservation(self):
-            self._pause(Pause.UPLOAD)
-            uploads.reserve(self, connection.decoder.missing_bytes)
+                connection.channel.pause(Pause.INBOX)
+        elif lacks_memory:
+            connection.upload = Upload(
+                self._spool, connection.decoder, self.count_buffered, self._note_waiting_upload
+            )
+        if connection.upload is not None and connection.upload.must_pause:
+            connection.channel.pause(Pause.UPLOAD)
+        elif upload is not None:
+            connection.channel.resume(Pause.UPLOAD)
 
     def release(self) -> None:
-        """Give back the connection's part of the budget of uploads."""
-        if self.is_uploading:
-            self.is_uploading = False
-            self._uploads.forget(self)
+        """Give back the memory and the file of a connection that ends."""
+        self._count(0)
+        self._close_upload()
 
-    @property
-    def is_delayed(self) -> bool:
-        """Whether the client waits for the broker."""
-        inbound = self._connection.inbound
-        return bool(self._connection.channel.paused or (inbound and inbound.inbox))
+    def _count(self, buffered_bytes: int) -> None:
+        pooled_bytes = max(buffered_bytes - FREE_BYTES, 0)
+        self._spool.free_bytes -= pooled_bytes - self.pooled_bytes
+        self.pooled_bytes = pooled_bytes
 
-    def resume_upload(self) -> None:
-        """Read again, because the rest of the packet is reserved."""
-        self._connection.channel.resume(Pause.UPLOAD)
+    def _close_upload(self) -> None:
+        upload, self._connection.upload = self._connection.upload, None
+        if upload is not None:
+            upload.close()
 
-    def abort_upload(self) -> None:
-        """End the connection, because other clients need the memory of its stalled upload."""
-        log.warning(
-            "client %r is disconnected: its upload has stalled, and other uploads wait for memory",
-            self._session.client_id,
-        )
-        self._connection.finish(UPLOAD_STALLED)
+    def _note_waiting_upload(self) -> None:
+        problems = self._connection.connection_set.events.problems
+        problems.upload_waits(self._session.client_id, self._committer.clock.now_ms())

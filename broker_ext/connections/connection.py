@@ -5,6 +5,7 @@
     Handshake   CONNECT and authentication         until the CONNECT is answered
     Inbound     all later packets of the client    from the CONNACK to the end
     Throttle    delays messages over a rate limit  if the client has one
+    Upload      spools a large incoming packet     while memory is short
     Mqtt5       limits, properties, topic aliases  for MQTT 5
 
 There is no task and no stream reader for a connection: the event loop calls ``data_received``.
@@ -41,6 +42,7 @@ from broker_ext.connections.receipts_setup import describe_receipts
 from broker_ext.connections.throttle import Throttle
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
+from broker_ext.connections.upload import Upload
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.problems import FirstMessage
 from broker_ext.sessions.connack import ConnackWatch
@@ -49,7 +51,6 @@ from broker_ext.sessions.peer import End, EndKind
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     PACKET_ID,
-    PINGRESP,
     Connack,
     Connect,
     Decoder,
@@ -72,8 +73,6 @@ log = logging.getLogger("amqtt_durable.connection")
 
 DRAIN_S: Final = 60.0
 """How long the packets of a client that has hung up may wait for plugins and the store."""
-SOCKET_BUFFERS_BYTES: Final = 1 << 20
-"""More than the socket buffers between a device and the broker usually hold."""
 THROTTLED_DRAIN_S: Final = 10.0
 """How long such packets may wait for the client's rate limit."""
 TOKEN_CHECK_S: Final = 600.0
@@ -144,6 +143,7 @@ class Connection(asyncio.Protocol):
     inbound: Inbound | None = None
     mqtt5: Mqtt5 | None = None
     throttle: Throttle | None = None
+    upload: Upload | None = None
 
     version: int = 4
     is_bridge: bool = False
@@ -212,7 +212,7 @@ class Connection(asyncio.Protocol):
             return
         connection_set = self.connection_set
         self.timer.heard = connection_set.timers.tick
-        packets = self.decoder.feed(data)
+        packets = (self.upload or self.decoder).feed(data)
         if connection_set.traffic is not None:
             connection_set.traffic.received(len(data), packets)
         if self.inbound is None:
@@ -482,7 +482,7 @@ class Connection(asyncio.Protocol):
                 return now_s
             self.finish(TOKEN_EXPIRED)
             return self.timer.deadline_s
-        due_s = min(self._due_s(), token_due_s, self._answer_unread_pings(now_s))
+        due_s = min(self._due_s(), token_due_s)
         if now_s < due_s:
             return due_s
         if self.state is ConnectionState.CLOSING:
@@ -497,42 +497,6 @@ class Connection(asyncio.Protocol):
             log.warning("client %s: its last packets were not handled in time", self.peername)
             self.finish(LOST)
         return self.timer.deadline_s
-
-    @property
-    def may_have_closed(self) -> bool:
-        """Whether the client may have closed its socket behind QoS 0 messages that are not read.
-
-        Any write would then reset the TCP connection, and discard those messages. A client is
-        taken to be connected if it has pinged, or if the rest of its packet exceeds usual socket
-        buffers. Such a client would time out without a PINGRESP.
-        """
-        if self.inbound is None or not self._is_unread:
-            return False
-        backpressure = self.inbound.backpressure
-        is_still_writing = self.decoder.missing_bytes > SOCKET_BUFFERS_BYTES
-        return backpressure.paused_at_qos0 and not (backpressure.has_pinged or is_still_writing)
-
-    @property
-    def _is_unread(self) -> bool:
-        """Whether reading is paused for memory, the store or a plugin."""
-        is_paused = self._waits_for_store or Pause.INBOX in self.channel.paused
-        return is_paused and self.state is ConnectionState.CONNECTED and not self._is_throttled
-
-    def _answer_unread_pings(self, now_s: float) -> float:
-        """Send PINGRESP to a publisher that the broker does not read, or the client would hang up.
-
-        An upload that waits so long is a client problem. Returns when the next PINGRESP is due.
-        """
-        if not self._is_unread:
-            return inf
-        if now_s >= self.timer.heard.ended_s + self._keep_alive_s / 2:
-            self.timer.heard = self.connection_set.timers.tick
-            if not self.may_have_closed:
-                self.write(PINGRESP)
-            if self.session is not None and Pause.UPLOAD in self.channel.paused:
-                now_ms = self.registry.committer.clock.now_ms()
-                self.connection_set.events.problems.upload_waits(self.session.client_id, now_ms)
-        return self.timer.heard.ended_s + self._keep_alive_s / 2
 
     def _token_due_s(self, now_s: float) -> float:
         """Return when the token of a connected client expires, or is to be looked at again."""

@@ -7,15 +7,16 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.access.rate_limits import FailedLogins, PublishBudget
 from broker_ext.config.rate_limit import UNLIMITED, PublishRate
 from broker_ext.connections.admission import ConnectQueue
 from broker_ext.connections.reading import LONG_READ_BYTES
+from broker_ext.connections.spool import Spool
 from broker_ext.connections.timers import Wheel
 from broker_ext.connections.unauthenticated import UnauthenticatedConnections
-from broker_ext.connections.uploads import Uploads
 from broker_ext.metrics.events import Events
 from broker_ext.metrics.publishers import Publishers
 from broker_ext.sessions.connect import Registry
@@ -69,7 +70,7 @@ class ConnectionSet:
 
     connections: all open connections, also those before their CONNECT.
     unauthenticated: limits the memory of connections before their CONNACK.
-    uploads: limits the memory of incomplete and unhandled packets after the CONNACK.
+    spool: limits the memory of incomplete and unhandled packets after the CONNACK.
     read_buffer: receives each read of a socket (``connections.reading``).
     connects: limits the CONNECTs that are handled at a time.
     failures: the failed logins of each address.
@@ -88,7 +89,9 @@ class ConnectionSet:
         self.loop = asyncio.get_running_loop()
         self.connections: set[Connection] = set()
         self.unauthenticated = UnauthenticatedConnections()
-        self.uploads = Uploads(registry.committer.bytes_max, clock)
+        self.spool = Spool(
+            registry.committer.bytes_max, Path(registry.settings.data), self.connections
+        )
         self.read_buffer = memoryview(bytearray(LONG_READ_BYTES))
         self.connects = ConnectQueue(lambda: registry.acquiring)
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
@@ -157,7 +160,6 @@ class ConnectionSet:
     def check_deadlines(self, now_s: float) -> None:
         """End the connections that have timed out."""
         self.timers.turn(now_s)
-        self.uploads.check_stalled(now_s)
 
     async def stop_reading(self) -> None:
         """Read nothing more, and handle the packets that were read."""

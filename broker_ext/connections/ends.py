@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker_ext.sessions.peer import DISCONNECTED, End, EndKind
-from broker_ext.wire import Reason, ReasonString
+from broker_ext.wire import Reason
 
 LOST: Final = End(EndKind.CONNECTION_LOST)
 SHUTDOWN: Final = End(EndKind.SHUTDOWN, publish_will=False, reason=Reason.SERVER_SHUTTING_DOWN)
@@ -19,10 +19,5 @@ UNREAD: Final = End(EndKind.ANSWERS_NOT_READ)
 ANSWER_TOO_LARGE: Final = End(EndKind.MAXIMUM_PACKET_SIZE, reason=Reason.PACKET_TOO_LARGE)
 NOT_REAUTHENTICATED: Final = End(EndKind.AUTHENTICATION_REFUSED, reason=Reason.NOT_AUTHORIZED)
 TOKEN_EXPIRED: Final = End(EndKind.TOKEN_EXPIRED, reason=Reason.MAXIMUM_CONNECT_TIME)
-UPLOAD_STALLED: Final = End(
-    EndKind.CONNECTION_LOST,
-    reason=Reason.QUOTA_EXCEEDED,
-    reason_string=ReasonString(b"an upload has stalled while other uploads wait for memory"),
-)
 FAILED: Final = End(EndKind.CONNECTION_LOST, reason=Reason.UNSPECIFIED_ERROR)
 """A plugin, or the broker itself, raised an exception."""

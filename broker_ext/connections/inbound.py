@@ -33,6 +33,7 @@ from broker_ext.connections.inbox import Inbox
 from broker_ext.connections.mqtt5 import refuses_properties
 from broker_ext.connections.subscribe import completed, subscribe, subscribe_now, unsubscribe
 from broker_ext.connections.undecided import Undecided
+from broker_ext.connections.upload import Upload
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.peer import DISCONNECTED, End
 from broker_ext.sessions.session import Session
@@ -114,6 +115,7 @@ class Inbound:
             if (
                 connection.hooks.slow
                 or self.inbox is not None
+                or connection.upload is not None
                 or self._committer.is_nearly_full
                 or (self._committer.is_crowded and self.backpressure.must_queue(packets))
                 or (connection.throttle is not None and not connection.throttle.admits(packets))
@@ -125,10 +127,9 @@ class Inbound:
             connection.malformed(error)
         if connection.decoder.error is not None and self.inbox is None:
             connection.malformed(connection.decoder.error)
-        is_incomplete = not packets or connection.decoder.pending_bytes
-        if is_incomplete or self.inbox is not None or self.backpressure.is_uploading:
-            has_handled = bool(packets) and self.inbox is None
-            self.backpressure.count_buffered(self.inbox, has_handled=has_handled)
+        is_buffering = connection.decoder.pending_bytes or self.inbox or connection.upload
+        if is_buffering or self.backpressure.pooled_bytes:
+            self.backpressure.count_buffered()
 
     def _handle_now(self, packets: list[Packet]) -> None:
         connection, subscriber = self._connection, self._session.subscriber
@@ -347,7 +348,6 @@ class Inbound:
             case Pubcomp():
                 subscriber.window.pubcomp(packet.packet_id)
             case Pingreq():
-                self.backpressure.has_pinged = True
                 self._connection.write(PINGRESP)
             case Auth():
                 self._auth(packet)
@@ -406,6 +406,8 @@ class Inbound:
         assert inbox is not None
         packets = inbox.packets
         try:
+            if connection.upload is not None and connection.upload.has_file:
+                await self._handle_spooled(inbox, connection.upload)
             while packets and connection.ended is None:
                 await self._handle_in_turn(packets[0])
                 inbox.pop()
@@ -421,9 +423,22 @@ class Inbound:
             connection.malformed(connection.decoder.error)
         if connection.ended is None:
             self._session.subscriber.send_more()
-            self.backpressure.count_buffered(None, has_handled=True)
+            self.backpressure.count_buffered()
             connection.channel.resume(Pause.INBOX)
             connection.caught_up()
+
+    async def _handle_spooled(self, inbox: Inbox, upload: Upload) -> None:
+        """Load and handle the PUBLISH whose placeholder is first in the inbox."""
+        connection = self._connection
+        # other clients need the load slot, so this client's own waits come first
+        await upload.wait_until_stored()
+        if connection.throttle is not None:
+            await connection.throttle.wait_for_credit()
+        async with connection.connection_set.spool.load_slot(upload.size):
+            if (packet := await upload.load()) is not None:
+                inbox.replace_placeholder(packet)
+                await self._handle_in_turn(packet)
+                inbox.pop()
 
     async def _handle_in_turn(self, packet: Packet) -> None:
         connection = self._connection

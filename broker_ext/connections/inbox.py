@@ -72,6 +72,13 @@ class Inbox:
             elif type(packet) is Publish and packet.qos == 2:
                 self._qos2[packet.packet_id] = self._qos2.get(packet.packet_id, 0) + 1
 
+    def replace_placeholder(self, packet: Packet) -> None:
+        """Replace the first packet with the PUBLISH that was loaded from a temporary file."""
+        self.packets[0] = packet
+        self.bytes += _size(packet)
+        if type(packet) is Publish and packet.qos == 1:
+            self._qos1[packet.packet_id] = packet
+
     def pop(self) -> None:
         """Remove the first packet, which is handled."""
         packet = self.packets.popleft()

@@ -60,6 +60,7 @@ class Throttle:
         "_lifts_s",
         "_ping_s",
         "_pinged_s",
+        "_waited_s",
         "_woken",
     )
 
@@ -73,6 +74,8 @@ class Throttle:
         self._ping_s = keep_alive_s / 2 or inf
         self._pinged_s = self._clock.monotonic()
         self._lifts_s = inf
+        self._waited_s = 0.0
+        """How long the next message has already waited in ``wait_for_credit``."""
         self._woken: asyncio.Event | None = None
         """Ends the present wait. None = no message waits."""
         self._free_copies: dict[int, int] = {}
@@ -100,22 +103,34 @@ class Throttle:
 
     async def admit(self, packet: Publish) -> None:
         """Wait until a message may be handled, and charge it."""
+        waited_s, self._waited_s = self._waited_s, 0.0
         if packet.dup and self._free_copies.get(fingerprint := _fingerprint(packet)):
             self._free_copies[fingerprint] -= 1
             return
         if packet.qos == 1:
-            self._expect_copies(packet)
+            self._expect_copies(packet, waited_s)
+        if await self._wait_out_debt():
+            self._budget.charge(self._client_id, self._clock.monotonic(), 1, _size(packet))
+        else:
+            self._budget.advance(self._client_id, self._clock.monotonic())
+
+    async def wait_for_credit(self) -> None:
+        """Wait on behalf of a message that is not in memory yet. Call ``admit`` afterwards."""
+        self._waited_s = self._budget.debt_s(self._client_id, self._clock.monotonic())
+        await self._wait_out_debt()
+
+    async def _wait_out_debt(self) -> bool:
+        """Wait until the client is not in debt. Returns False if the limit is lifted first."""
         while (now_s := self._clock.monotonic()) < self._lifts_s:
             debt_s = self._budget.debt_s(self._client_id, now_s)
             if not debt_s:
-                self._budget.charge(self._client_id, now_s, 1, _size(packet))
-                return
+                return True
             await self._wait(min(max(debt_s, WAIT_MIN_S), self._lifts_s - now_s), now_s)
-        self._budget.advance(self._client_id, now_s)
+        return False
 
-    def _expect_copies(self, packet: Publish) -> None:
+    def _expect_copies(self, packet: Publish, waited_s: float) -> None:
         free_copies = self._free_copies
-        wait_s = self._budget.debt_s(self._client_id, self._clock.monotonic())
+        wait_s = waited_s + self._budget.debt_s(self._client_id, self._clock.monotonic())
         if count := int(min(wait_s * FREE_COPIES_PER_S, FREE_COPIES_MAX)):
             free_copies[_fingerprint(packet)] = count
         if len(free_copies) > DELAYED_MAX:

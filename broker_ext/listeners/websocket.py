@@ -192,8 +192,7 @@ class WebSocket(asyncio.Protocol):
 
     def _send_heartbeat(self) -> None:
         assert self._connection is not None
-        may_have_closed = getattr(self._connection, "may_have_closed", False)  # only a Connection
-        if self._protocol.state is OPEN and not (self._connection.congested or may_have_closed):
+        if self._protocol.state is OPEN and not self._connection.congested:
             self._protocol.send_pong(b"")
             self._flush()
         self._heartbeat = self._connection.connection_set.loop.call_later(

@@ -67,7 +67,7 @@ class ProblemKind(StrEnum):
     THROTTLED = "throttled"
     """The client publishes more than its rate limit allows, so its messages are delayed."""
     UPLOAD_WAITS = "upload_waits"
-    """A large message from the client has waited for memory for half of the client's keep alive."""
+    """A large message from the client found room neither in memory nor in a temporary file."""
     NO_EXPIRY = "no_expiry"
     """The client uses MQTT 5 with Clean Start 0, but without a Session Expiry Interval."""
     REFUSED = "refused"
@@ -353,7 +353,7 @@ class ClientProblems:
         self._throttled.add(client_id, rate, now_ms)
 
     def upload_waits(self, client_id: bytes, now_ms: int) -> None:
-        """Take note of a large message that has waited long for its turn to be read."""
+        """Take note of a large message that has to wait for memory or a temporary file."""
         self._waiting_uploads.add(client_id, None, now_ms)
 
     def position_refused(self, client_id: bytes, code: int, now_ms: int) -> None:
@@ -530,8 +530,8 @@ def _throttled_text(waits: _Recurrence[PublishRate]) -> str:
 
 def _waiting_upload_text(_waits: _Recurrence[None]) -> str:
     return (
-        "A large message waited for other clients' uploads. A QoS 0 message is lost if the client "
-        "times out. Raise commit_bytes_max to allow more uploads at once."
+        "A large message had to wait, because memory and temporary files were at their limits. "
+        "Free disk space, raise the limit on open files, or raise commit_bytes_max."
     )
 
 

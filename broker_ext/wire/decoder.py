@@ -39,6 +39,9 @@ PIECE_BYTES_MIN: Final = 1 << 10
 """An incomplete packet is kept in pieces, because growing buffers fragment the heap. A piece below
 this size is extended, so that tiny reads do not cost an object each."""
 
+PUBLISH_HEAD_BYTES_MAX: Final = 5 + 2 + 65_535 + 2
+"""The fixed header, the topic with its length, and the packet id."""
+
 # Acknowledgements of one packet identifier, by first byte.
 _ACKS: Final[dict[int, type[Puback | Pubrec | Pubrel | Pubcomp]]] = {
     0x40: Puback,
@@ -117,12 +120,6 @@ class Decoder:
         return self._need - self.pending_bytes if self._pending else 0
 
     @property
-    def incomplete_qos(self) -> int | None:
-        """The QoS of the incomplete PUBLISH. None = no PUBLISH is incomplete."""
-        pending = self._pending
-        return pending[0] >> 1 & 3 if pending and pending[0] >> 4 == PUBLISH else None
-
-    @property
     def has_buffered_publish(self) -> bool:
         """Whether a whole PUBLISH is buffered behind the CONNECT."""
         return self.is_buffering and PUBLISH in packet_kinds(self._pending)
@@ -172,6 +169,37 @@ class Decoder:
         else:
             pieces.append(data)
         self._pieces_bytes += len(data)
+
+    def incomplete_publish(self) -> Publish | None:
+        """Return a PUBLISH that has only the flags and the packet id of the incomplete packet.
+
+        None = the packet is of another type, or its packet id has not arrived yet.
+        """
+        data = self._pending[:PUBLISH_HEAD_BYTES_MAX]
+        for piece in self._pieces:
+            data += piece[: PUBLISH_HEAD_BYTES_MAX - len(data)]
+        _, body = self._read_length(data, 0)
+        id_at = body + 2 + int.from_bytes(data[body : body + 2])
+        if not body or data[0] >> 4 != PUBLISH or len(data) < id_at + 2:
+            return None
+        packet_id = int.from_bytes(data[id_at : id_at + 2]) if data[0] & 6 else 0
+        return Publish(data[0] & 15, b"", packet_id, b"", None)
+
+    def take_incomplete(self) -> list[bytes]:
+        """Remove and return the bytes of the incomplete packet. `feed` then expects a new one."""
+        pieces = [bytes(self._pending), *self._pieces]
+        self._pending, self._pieces, self._pieces_bytes = bytearray(), [], 0
+        return pieces
+
+    def read_whole(self, data: bytes) -> Packet:
+        """Decode a packet that was completed after `take_incomplete`. Raises MalformedPacket."""
+        packets: list[Packet] = []
+        need = self._need  # belongs to a later packet, which may be incomplete
+        try:
+            self._read(data, packets)
+        finally:
+            self._need = need
+        return packets[0]
 
     def accept(self) -> list[Packet]:
         """Stop buffering: the client is accepted. Return the packets behind its CONNECT."""

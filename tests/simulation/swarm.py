@@ -213,8 +213,9 @@ BUDGETS = {
     "broker_ext.connections.backpressure.SMALL_BYTES": [0, 200],
     "broker_ext.connections.reading.LONG_READ_BYTES": [16, 200],
     "broker_ext.connections.reading.SHORT_READ_BYTES": [3, 16],
-    "broker_ext.connections.uploads.FREE_BYTES": [4, 20],
-    "broker_ext.connections.uploads.POOL_COMMITS": [0.0001, 0.005],
+    "broker_ext.connections.spool.FREE_BYTES": [4, 20],
+    "broker_ext.connections.spool.MEDIUM_PART": [16, 1 << 30],
+    "broker_ext.connections.spool.POOL_COMMITS": [0.0001, 0.005],
     "storage.commit.committer.ENTRY_OVERHEAD_BYTES": [8000, 40_000],
 }
 """The constants of the feature ``budgets``: a world's tiny messages count as large uploads, and a

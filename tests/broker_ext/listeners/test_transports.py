@@ -255,56 +255,28 @@ async def test_an_idle_websocket_keeps_no_frame(serving):
 
 @pytest.mark.promise("P12")
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_large_packet_is_not_read_until_there_is_memory_for_it(serving, kind):
+async def test_a_large_packet_does_not_wait_for_a_slow_upload(serving, kind):
     async with serving(kind, {"commit_bytes_max": 200_000}) as (broker, device):
-        connection = connection_of(broker)
         other = await broker.connect(b"other")
         data = encode(Publish(2, b"a", 1, bytes(2_000_000), None))
-        other.send_bytes(data[:-1])
-        await until(lambda: broker.core.connection_set.uploads.is_full)
-        device.send_bytes(data)
-        await until(lambda: Pause.UPLOAD in connection.channel.paused)
-        assert connection.decoder.pending_bytes < 70_000
-        other.send_bytes(data[-1:])
-        assert await other.next(Puback) == await device.next(Puback) == Puback(1)
-
-
-@pytest.mark.parametrize("kind", ["tcp", "tls", "ws", "wss"])
-async def test_a_waiting_qos0_upload_survives_the_close_of_its_socket(serving, kind):
-    options = {"commit_bytes_max": 65_536}
-    async with serving(kind, options, keep_alive=10) as (broker, device):
-        connection, connection_set = connection_of(broker), broker.core.connection_set
-        backend, other = await broker.connect(b"backend"), await broker.connect(b"other")
-        await backend.subscribe((b"picture", 0))
-        data = encode(Publish(2, b"a", 1, bytes(200_000), None))
-        other.send_bytes(data[:160_000])
-        await until(lambda: connection_set.uploads.is_full)
-        picture = bytes(300_000)
-        device._writer.get_extra_info("socket").setsockopt(
-            socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20
-        )
-        device.send_bytes(encode(Publish(0, b"picture", 0, picture, None)) + encode(Disconnect()))
-        await until(lambda: Pause.UPLOAD in connection.channel.paused)
-        device._writer.transport.abort()  # closes the socket; the kernel sends the rest
-        await backend.quiet()
-        now_s = connection_set.timers.clock.monotonic()
-        for seconds in (0, 6):
-            connection_set.timers.turn(now_s + seconds)
-        if kind in ("ws", "wss"):
-            connection.transport._heartbeat.cancel()
-            connection.transport._send_heartbeat()
-        await backend.quiet()
-        other.send_bytes(data[160_000:])
-        assert await backend.payloads(1) == [picture]
+        for client in other, device:
+            client.send_bytes(data[:-1])
+        await until(lambda: broker.core.connection_set.spool.files == 2)
+        for client in device, other:
+            client.send_bytes(data[-1:])
+            assert await client.next(Puback) == Puback(1)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_medium_packet_does_not_wait_for_a_large_upload(serving, kind, monkeypatch):
-    async with serving(kind, {"commit_bytes_max": 1_000_000}) as (broker, device):
-        uploads = broker.core.connection_set.uploads
-        monkeypatch.setattr(uploads, "check_stalled", lambda _: None)  # the upload keeps its turn
-        other = await broker.connect(b"other")
-        other.send_bytes(encode(Publish(2, b"a", 1, bytes(4_000_000), None))[:2_100_000])
-        await until(lambda: uploads.is_full)
-        device.publish(b"a", bytes(60_000))
-        assert await device.next(Puback) == Puback(1)
+async def test_a_spooled_qos0_upload_survives_the_close_of_its_socket(serving, kind):
+    async with serving(kind, {"commit_bytes_max": 65_536}) as (broker, device):
+        connection, spool = connection_of(broker), broker.core.connection_set.spool
+        backend = await broker.connect(b"backend")
+        await backend.subscribe((b"picture", 0))
+        picture = bytes(range(251)) * 4000
+        async with spool.load_slot(len(picture)):
+            device.send(Publish(0, b"picture", 0, picture, None), Disconnect())
+            await until(lambda: connection.inbound.inbox)
+            device.abort()
+            await until(lambda: connection.has_hung_up)
+        assert await backend.payloads(1) == [picture]
