@@ -23,14 +23,29 @@ from typing import Final
 
 from broker_ext.access.hashes import Hashes
 from broker_ext.config.text_files import BLANKS, read_lines
+from broker_ext.system.resources import memory_limit_bytes, usable_cores
 from storage.system.threads import LastingExecutor
 
 log = logging.getLogger("amqtt_durable.access")
 
-AT_ONCE_MAX: Final = max(2, (os.cpu_count() or 1) // 4)
-"""With the usual parameters, each verification takes 64 MiB and four threads of Argon2's own."""
+HASH_BYTES: Final = 64 << 20
+HASH_CORES: Final = 4
+"""What one verification uses with the usual parameters of Argon2."""
+HASHES_BYTES_MAX: Final = 512 << 20
+"""The most memory for all verifications. They also get at most a quarter of a container's limit."""
 NICENESS: Final = 10
 """Priority of these threads, lower than that of the event loop."""
+
+
+def hashes_at_once(cores: int, memory_bytes: int | None) -> int:
+    """Return how many slow hashes may be verified at a time within these limits."""
+    budget = HASHES_BYTES_MAX if memory_bytes is None else min(HASHES_BYTES_MAX, memory_bytes // 4)
+    return min(max(2, cores // HASH_CORES), max(1, budget // HASH_BYTES))
+
+
+AT_ONCE_MAX: Final = hashes_at_once(usable_cores(), memory_limit_bytes())
+_hashing: Final = threading.BoundedSemaphore(AT_ONCE_MAX)
+"""All password files of the process share the limit."""
 
 
 def read_users(file: Path) -> dict[str, str]:
@@ -122,13 +137,17 @@ class PasswordFile:
                     return True  # an earlier connection has verified it meanwhile
                 in_turn()
                 is_right = await asyncio.get_running_loop().run_in_executor(
-                    self._threads, self._hashes.verify, password, stored
+                    self._threads, self._verify_slowly, password, stored
                 )
         if not is_right or self.users.get(user) != stored:  # unknown, or changed meanwhile
             return False
         self._verified[user] = self._digest(stored, password)
         self._admitted.add(user)
         return True
+
+    def _verify_slowly(self, password: bytes, stored: str) -> bool:
+        with _hashing:
+            return self._hashes.verify(password, stored)
 
     def remembers(self, user: str, password: bytes) -> bool:
         """Whether this password was verified before, against the hash that the file has now."""
