@@ -44,6 +44,7 @@ class Plugins:
         """Raises SeamError if this is not the amqtt we know, ValueError for a bad combination."""
         manager = self._manager = amqtt_broker.plugins_manager
         self._tasks = Tasks()
+        self._departures: dict[bytes, asyncio.Task[None]] = {}
         check("PluginManager", manager)
         self.all: list[Any] = manager.plugins
         self.authenticators: list[Any] = list(manager._auth_plugins)
@@ -104,6 +105,16 @@ class Plugins:
             run_now(firing)
         else:  # an eager task would run the handler in the middle of our own work
             loop.call_soon(run_now, firing)
+
+    def begin_departure(self, client_id: bytes, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine that ends by firing the disconnect event of a client."""
+        task = self._departures[client_id] = self._tasks.spawn(work)
+        task.add_done_callback(lambda _: self._departures.pop(client_id, None))
+
+    async def departed(self, client_id: bytes) -> None:
+        """Wait until the delayed disconnect event of a client is fired, if there is one."""
+        if (task := self._departures.get(client_id)) is not None:
+            await asyncio.wait([task])
 
     def tell_reset(self, client_id: bytes, reason: str, position: int, floor: int) -> None:
         """Call ``on_durable_session_reset`` of every plugin that has it."""

@@ -60,6 +60,8 @@ class AmqttHooks:
         self.view = view
         self.will_view = view
         """The client with its credentials, which ``view`` loses when it disconnects."""
+        self.is_will_allowed = False
+        """The awaited topic plugins have allowed the will, before the disconnect event."""
         self.slow = plugins.are_slow
         self._plugins = plugins
         self._logins = logins
@@ -78,6 +80,7 @@ class AmqttHooks:
 
         Raises LoginRefusedError.
         """
+        await self._plugins.departed(connect.client_id)  # or a plugin would forget the new login
         self._show(connect)
         view = self.view
         view.is_awaited, view.password_bytes = partial(self._is_awaited, connect), connect.password
@@ -303,12 +306,39 @@ class AmqttHooks:
         if view.will_flag and end.publish_will and self._plugins.filter_topics:
             self.will_view = view.copy()
         view.ours = None
+        kept = session.expiry_s != 0 and end.kind is not EndKind.RESUME_REFUSED
+        self._context.show_offline(view, kept=kept)
+        if self._must_check_will_first(session):
+            timeout_s = session.client.parts.settings.takeover_timeout_s / 2
+            self._plugins.begin_departure(session.client_id, self._check_will_and_leave(timeout_s))
+        else:
+            self._fire_disconnected()
+
+    def _must_check_will_first(self, session: Session) -> bool:
+        """Whether a topic plugin could forget the client at the event, and then deny the will."""
+        plugins, connection = self._plugins, self._connection
+        if not (plugins.topics.awaited and plugins.listens(BrokerEvents.CLIENT_DISCONNECTED)):
+            return False
+        topic = self.view.will_topic
+        if connection is None or connection.will_flags or not topic or topic.startswith("$"):
+            return False  # no plugin is asked about such a will
+        return connection.registry.wills.is_publishing(session.client_id)
+
+    async def _check_will_and_leave(self, timeout_s: float) -> None:
+        """Only a permission is kept. After any other outcome, ``permits_will`` asks again."""
+        view = self.will_view
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                answer = await self._allows_will(view, str(view.will_topic).encode())
+                self.is_will_allowed = bool(answer)
+        self._fire_disconnected()
+
+    def _fire_disconnected(self) -> None:
+        view = self.view
         if (view.password or view.ssl_object) and self._plugins.watch_clients:
             asyncio.get_running_loop().call_later(CREDENTIALS_KEPT_S, view.drop_credentials)
         else:
             view.drop_credentials()
-        kept = session.expiry_s != 0 and end.kind is not EndKind.RESUME_REFUSED
-        self._context.show_offline(view, kept=kept)
         self._plugins.fire(
             BrokerEvents.CLIENT_DISCONNECTED, client_id=view.client_id, client_session=view
         )
@@ -340,6 +370,8 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
     hooks = getattr(session.peer, "hooks", None) if session is not None else None
     is_authorized = will.message.flags & AUTHORIZED != 0
     if isinstance(hooks, AmqttHooks):
+        await plugins.departed(will.client_id)
+        is_authorized |= hooks.is_will_allowed
         view = hooks.will_view
     elif is_authorized and not will.user:
         return True  # the ACLs cannot be asked again without the name that it claimed

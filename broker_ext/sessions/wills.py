@@ -265,6 +265,10 @@ class Wills:
         self._publishing[will.client_id] = task
         task.add_done_callback(partial(self._published, will.client_id))
 
+    def is_publishing(self, client_id: bytes) -> bool:
+        """Whether a will of this client is being published now."""
+        return client_id in self._publishing
+
     def _published(self, client_id: bytes, task: asyncio.Task[None]) -> None:
         if self._publishing.get(client_id) is task:
             del self._publishing[client_id]

@@ -1,0 +1,65 @@
+"""A will is checked before the disconnect event, at which a topic plugin may forget the client."""
+
+import asyncio
+
+import pytest
+from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
+
+from broker_ext.wire import ConnectWill
+from tests.broker_ext.access.deployment import deployed
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+
+class Gate(BaseAuthPlugin, BaseTopicPlugin):
+    def __init__(self, context):
+        super().__init__(context)
+        self.known = set()
+        self.events = []
+
+    async def authenticate(self, *, session):
+        self.known.add(session.client_id)
+        return True
+
+    async def topic_filtering(self, *, session, **_):
+        await asyncio.sleep(0.02)
+        return session.client_id in self.known
+
+    async def on_broker_client_connected(self, **_):
+        self.events.append("connected")
+
+    async def on_broker_client_disconnected(self, *, client_id, **_):
+        self.events.append("disconnected")
+        self.known.discard(client_id)
+
+
+@pytest.fixture
+async def site(_in_its_folder):
+    async with deployed(plugins={f"{__name__}.Gate": {}}) as broker:
+        backend = await broker.login(b"backend")
+        await backend.subscribe(b"status")
+        sensor = await broker.login(b"sensor", will=ConnectWill(b"status", b"offline", 1, False))
+        yield broker, broker.broker.plugins_manager.get_plugin("Gate"), backend, sensor
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+async def test_the_will_has_the_rights_of_the_last_moment_and_the_client_can_return(
+    site, is_revoked
+):
+    broker, gate, backend, sensor = site
+    if is_revoked:
+        gate.known.remove("sensor")
+    sensor.abort()
+    await broker.event("disconnected")
+    if is_revoked:
+        await broker.core.wills.settle()
+    await (await broker.login(b"sensor")).deliver(b"status", b"online")
+    expected = [b"online"] if is_revoked else [b"offline", b"online"]
+    assert await backend.payloads(len(expected)) == expected
+
+
+async def test_a_takeover_keeps_the_order_of_events(site):
+    broker, gate, backend, _ = site
+    await broker.login(b"sensor")
+    assert await backend.payloads(1) == [b"offline"]
+    assert gate.events[-2:] == ["disconnected", "connected"]
