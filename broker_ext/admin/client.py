@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import socket
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -13,7 +14,8 @@ from typing import Any, Final
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
 from broker_ext.system import IS_WINDOWS
 
-SOCKET_NAME: Final = "control.token" if IS_WINDOWS else "control.sock"
+SOCKET_NAME: Final = "control.sock"
+TOKEN_NAME: Final = "control.token"  # noqa: S105 - the name of a file
 PAGE: Final = 100
 """Rows per request. Each may take the broker some milliseconds."""
 PAYLOAD_BYTES_MAX: Final = 256 << 10
@@ -39,6 +41,7 @@ class _UnixHttpConnection(http.client.HTTPConnection):
         self._timeout_s = timeout_s
 
     def connect(self) -> None:
+        self._path.stat()  # a missing socket means no broker, even if the path is too long
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self._timeout_s)
         with address(self._path) as where:
@@ -91,8 +94,10 @@ def readiness(data: Path) -> dict[str, Any]:
 @contextmanager
 def _connected(data: Path, timeout_s: float) -> Iterator[http.client.HTTPConnection]:
     """Connect for one request. An answer that the block cannot read raises NoAnswer."""
-    path = data.absolute() / SOCKET_NAME
-    connection = (_PortHttpConnection if IS_WINDOWS else _UnixHttpConnection)(path, timeout_s)
+    has_socket = os.path.lexists(data / SOCKET_NAME)
+    has_port = IS_WINDOWS or (not has_socket and os.path.lexists(data / TOKEN_NAME))
+    path = data.absolute() / (TOKEN_NAME if has_port else SOCKET_NAME)
+    connection = (_PortHttpConnection if has_port else _UnixHttpConnection)(path, timeout_s)
     try:
         try:
             connection.connect()

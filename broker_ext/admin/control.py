@@ -1,7 +1,8 @@
 """The control socket, through which the command line reaches a running broker.
 
 The Unix socket ``control.sock`` in the data directory serves the admin API without a token.
-``broker_ext.admin.client`` is its client. Windows has ``broker_ext.admin.control_port`` instead.
+``broker_ext.admin.client`` is its client. ``broker_ext.admin.control_port`` replaces the socket on
+Windows, and wherever the path is too long for a socket.
 
 Rule 1. Only the owner of the data may connect: the socket has mode 0600 from its first moment.
 Rule 2. If the socket cannot be opened, that is logged and the broker starts without it.
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from broker_ext.admin.access import AdminAccess
-from broker_ext.admin.client import SOCKET_NAME
+from broker_ext.admin.client import SOCKET_NAME, TOKEN_NAME
 from broker_ext.admin.control_port import open_port
 from broker_ext.admin.health import Readiness
 from broker_ext.admin.operations import AdminApi, Caller
@@ -48,7 +49,7 @@ class Control:
     def start(self) -> None:
         """Open the socket; requests may come from now on."""
         try:
-            opened, caller_of = self._open_port() if IS_WINDOWS else self._open_unix()
+            opened, caller_of = self._open()
         except OSError as error:
             self._undo.close()
             log.warning("no control socket at %s: %s", self.path, error.strerror or error)
@@ -56,7 +57,18 @@ class Control:
         self._server = Server(OWNER.name, opened, *self._handlers, caller_of, is_private=True)
         self._server.start()
 
+    def _open(self) -> tuple[socket.socket, CallerOf]:
+        if not IS_WINDOWS:
+            try:
+                return self._open_unix()
+            except OSError as error:
+                if error.errno != errno.ENAMETOOLONG:
+                    raise
+            self.path.unlink(missing_ok=True)  # clients would prefer the socket of a killed broker
+        return self._open_port()
+
     def _open_port(self) -> tuple[socket.socket, CallerOf]:
+        self.path = self.path.with_name(TOKEN_NAME)
         opened, token = open_port(self.path, self._undo)
         access = AdminAccess(token, is_open=False)
         return opened, lambda headers, _: access.caller(headers, OWNER.name)

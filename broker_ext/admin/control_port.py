@@ -1,4 +1,4 @@
-"""The control socket on Windows, where Python has no Unix sockets: a loopback port with a token.
+"""The control socket where no Unix socket can be used: a loopback port with a token.
 
 Rule 1. The file ``control.token`` in the data directory has the port and a random token. Other
         users cannot read the file, and every start makes a new token.

@@ -26,7 +26,7 @@ from broker_ext.admin.catalog import OPERATIONS
 from broker_ext.admin.client import _UnixHttpConnection, call
 from broker_ext.admin.control import SOCKET_NAME, Control
 from broker_ext.admin.declaration import Declaration
-from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
+from broker_ext.admin.errors import NoAnswer, NoBroker, OperationRefused
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import Operations
 from broker_ext.broker import Broker as Core
@@ -238,22 +238,25 @@ async def test_a_path_longer_than_an_address_will_do(broker: Broker, tmp_path: P
     assert os.listdir(deep) == []  # noqa: PTH208
 
 
-async def test_where_such_a_path_cannot_be_used_it_is_told_and_the_broker_starts(
-    broker: Broker,
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
+async def test_without_proc_a_long_path_gets_the_control_port(
+    broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deep = tmp_path / ("d" * 100) / ("e" * 100)
     deep.mkdir(parents=True)
-    monkeypatch.setattr(Path, "is_dir", lambda _: False)  # no /proc
+    monkeypatch.setattr(Path, "is_dir", lambda path: path.exists() and "proc" not in path.parts)
     async with controlled(broker, deep):
-        pass
-    assert [r.levelno for r in caplog.records if "no control socket" in r.message] == [
-        logging.WARNING
-    ]
-    with pytest.raises(CannotOperate):
+        assert await ask(deep, "echo", word="a") == "a"
+        assert stat.S_IMODE((deep / "control.token").stat().st_mode) == 0o600
+    with pytest.raises(NoBroker):
         await ask(deep, "echo", word="a")
+
+
+async def test_a_stale_control_port_does_not_hide_the_socket(
+    broker: Broker, tmp_path: Path
+) -> None:
+    (tmp_path / "control.token").write_text("1 old-token")
+    async with controlled(broker, tmp_path):
+        assert await ask(tmp_path, "echo", word="a") == "a"
 
 
 async def test_who_asks_at_the_stop_is_not_answered(broker: Broker, tmp_path: Path) -> None:

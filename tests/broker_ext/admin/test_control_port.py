@@ -5,7 +5,7 @@ import socket
 import aiohttp
 import pytest
 
-from broker_ext.admin.client import SOCKET_NAME
+from broker_ext.admin.client import TOKEN_NAME
 from broker_ext.admin.control_port import find_port
 from broker_ext.admin.errors import NoBroker
 from tests.broker_ext.admin.test_control import ask, controlled
@@ -31,7 +31,7 @@ async def test_only_a_client_with_the_token_is_answered(broker, tmp_path):
 
 async def test_the_port_of_a_killed_broker_gets_no_request(broker, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as stranger:
-        (tmp_path / SOCKET_NAME).write_text(f"{stranger.getsockname()[1]} old-token\n")
+        (tmp_path / TOKEN_NAME).write_text(f"{stranger.getsockname()[1]} old-token\n")
         with pytest.raises(NoBroker):
             await ask(tmp_path, "echo", word="secret")
         async with controlled(broker, tmp_path):
