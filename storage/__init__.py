@@ -11,6 +11,7 @@ from typing import Literal
 from storage.api import Batch, Opened, Position, Store
 from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
 from storage.disk.store import DurableStore
+from storage.disk.support import require_lmdb
 from storage.encryption.keys import Keyring
 
 __all__ = [
@@ -59,6 +60,7 @@ def open_store(
         weakref.finalize(store, shutil.rmtree, scratch, ignore_errors=True)
         return store
     if kind == "lmdb":
+        require_lmdb(data_dir)
         from storage.disk.lmdb import LmdbStore  # noqa: PLC0415
 
         store = LmdbStore(

@@ -102,6 +102,13 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.campaign)
 
 
+def pytest_runtest_setup(item):
+    """Skip a test with the marker ``linux`` on other systems, and in a sandbox without /proc."""
+    marker = item.get_closest_marker("linux")
+    if marker is not None and not (sys.platform == "linux" and Path("/proc/self").is_dir()):
+        pytest.skip(f"needs Linux: {marker.args[0]}")
+
+
 def pytest_collection_finish():
     """Modules and collected tests stay to the end: the garbage collector need not search them."""
     gc.freeze()

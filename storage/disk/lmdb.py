@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from storage.api.errors import NO_SPACE, StoreFull, StoreUnavailable, StoreUnusable
+from storage.api.errors import NO_SPACE, StoreFull, StoreUnavailable
 from storage.disk.ownership import own
 from storage.disk.space import DiskSpace
 from storage.disk.store import Durability, DurableStore
@@ -39,7 +39,6 @@ from storage.disk.trees import ENDS, PREFIXES, trees
 from storage.encryption.keys import Keyring
 from storage.rows.kv import ReadTxn, Space, WriteTxn
 from storage.rows.meta import MetaDamaged, check_format
-from storage.system.platform import native
 
 T = TypeVar("T")
 
@@ -137,7 +136,6 @@ class LmdbDatabase:
     def __init__(
         self, file: Path, durability: Durability, map_bytes_max: int | None, *, create: bool
     ) -> None:
-        _require_support(file.parent)
         self._file = file
         self._durability = durability
         self._map_lock = RLock()
@@ -433,12 +431,6 @@ class _LmdbThread(StoreThread):
         self._thread.join()
 
 
-def _require_support(directory: Path) -> None:
-    if not native.HAS_LMDB:
-        reason = "the LMDB store does not run on Windows: use the SQLite store"
-        raise StoreUnusable(str(directory), reason)
-
-
 class LmdbStore(DurableStore):
     """See storage.disk.store.DurableStore.
 
@@ -456,7 +448,6 @@ class LmdbStore(DurableStore):
         map_bytes_max: int | None = None,
         keyring: Keyring | None = None,
     ) -> None:
-        _require_support(directory)
         super().__init__(directory, durability=durability, keyring=keyring)
         self._map_bytes_max = map_bytes_max
 

@@ -27,6 +27,7 @@ from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailab
 from storage.disk.identity import as_record, mint, read_json
 from storage.disk.ownership import open_own, open_regular, own
 from storage.disk.store import FILES
+from storage.disk.support import require_lmdb
 from storage.encryption.keys import Keyring
 from storage.engine.check import check
 from storage.maintenance.files import (
@@ -218,6 +219,7 @@ def building_backup(target: Path) -> Iterator[Path]:
 
 def _copy_lmdb(source: Path, copy: Path) -> None:
     """LMDB copies what a read transaction sees; free pages are left out."""
+    require_lmdb(source.parent)
     import lmdb  # noqa: PLC0415 - the other kind needs no LMDB
 
     own([source.with_name(f"{source.name}-lock")])  # LMDB would make it root's

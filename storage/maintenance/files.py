@@ -31,6 +31,7 @@ from storage.disk.identity import Sidecar
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.store import FILES, SIDECAR
+from storage.disk.support import require_lmdb
 from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring
 from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
@@ -163,6 +164,7 @@ def open_database(
         own([file])
     try:
         if kind == "lmdb":
+            require_lmdb(file.parent)
             from storage.disk.lmdb import LmdbDatabase  # noqa: PLC0415 - SQLite needs no LMDB
 
             return LmdbDatabase(file, "fsync", None, create=create)

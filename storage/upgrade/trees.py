@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from storage.api.errors import StoreUnavailable
 from storage.disk.ownership import own
+from storage.disk.support import require_lmdb
 from storage.maintenance.files import Kind
 from storage.system.files import sqlite_uri
 
@@ -136,6 +137,7 @@ class _LmdbTrees:
 
 @contextmanager
 def _open_lmdb(file: Path, *, writes: bool) -> Iterator[Trees]:
+    require_lmdb(file.parent)
     import lmdb  # noqa: PLC0415 - SQLite needs no LMDB
 
     own([file.with_name(f"{file.name}-lock")])
