@@ -132,6 +132,8 @@ def test_each_alert_comes_when_it_has_to_and_not_before(tmp_path: Path) -> None:
         ),
         "amqtt_durable_session_limit_ratio": ("0.5x80", "0.5x75 0.99x5", "BacklogNearLimit"),
         'amqtt_durable_dropped_total{reason="retention"}': ("5x80", "0x75 1x5", "MessagesDropped"),
+        "amqtt_durable_tls_renewal_due": ("0x80", "0x75 1x5", "CertificateNeedsRenewal"),
+        "amqtt_durable_tls_expiry_timestamp_seconds": ("9000x80", "4000x80", "CertificateExpired"),
         "amqtt_durable_history_bytes": ("0+1x80", "0+1000x80", "HistoryFullSoon"),
         "amqtt_durable_history_max_bytes": ("100000x80", "100000x80", ""),
         'amqtt_durable_client_problems{kind="no_acks"}': ("0x75 1x5", "1x80", "ClientsDoNotWork"),

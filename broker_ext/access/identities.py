@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -16,40 +17,76 @@ log = logging.getLogger("amqtt_durable.access")
 OTHER_USERS: Final = "*"
 """The entry of ``client_ids`` for users without an entry of their own."""
 
+LISTED_MAX: Final = 100
+"""How many denied users of one file are printed or logged."""
+
+_FOREIGN_PATTERN: Final = re.compile(r"%[^u]|[{<].*[}>]|\$\w|^\^|\$$|[#?]|\+$|\[.*\]|,\s|\\")
 _COMMENT: Final = re.compile(r"\s#")
 _LIST_SYNTAX: Final = re.compile(r"""^(["']|- )|[,;]$""")
 
 
 class DeniedUsersFile:
-    """The users who may not log in, as last read from a file. Raises ValueError."""
+    """The users who may not log in, as last read from a file. Raises ValueError.
+
+    users: the line number of each name.
+    unmatched: the names that no known user or session has. Such a name may be mistyped.
+    """
 
     def __init__(self, file: Path) -> None:
         self._file = file
         self.users = read_denied_users(file)
+        self.unmatched = set(self.users)
 
     async def reload(self) -> None:
         """Reload the file. Raises ValueError, and then the previous list stays in force."""
         try:
-            self.users = await asyncio.to_thread(read_denied_users, self._file)
+            users = await asyncio.to_thread(read_denied_users, self._file)
         except ValueError as error:
             raise ValueError(f"{error}; the previous list of denied users stays in force") from None
+        matched = self.users.keys() - self.unmatched
+        self.users, self.unmatched = users, users.keys() - matched
         log.info("%s was reloaded: %d denied user(s)", self._file, len(self.users))
 
+    def denies(self, names: set[bytes]) -> bool:
+        """Whether the file has one of a client's names. That name then counts as matched."""
+        self.unmatched -= names
+        return any(name in self.users for name in names)
 
-def read_denied_users(file: Path) -> frozenset[bytes]:
-    """Read one user name from each line. Raises ValueError with file and line.
+    def describe(self, searched: str) -> str:
+        """List the names as they were read. The last lines come first, because they are newest.
+
+        searched: what the unmatched names were compared with.
+        """
+        names = [
+            repr(name.decode())
+            + (f" (warning: matches no {searched})" if name in self.unmatched else "")
+            for name in islice(reversed(self.users), LISTED_MAX)
+        ]
+        if len(self.users) > LISTED_MAX:
+            names.append(f"and {len(self.users) - LISTED_MAX:,} more")
+        return f"{self._file} denies {', '.join(names) or 'nobody'}"
+
+    def warn_of_unmatched(self, searched: str) -> None:
+        """Log the unmatched lines without their text, which may be a pasted password (P13)."""
+        if numbers := sorted(self.users[name] for name in self.unmatched)[-LISTED_MAX:]:
+            lines = ", ".join(map(str, numbers))
+            log.warning("%s: no %s has the name in line(s) %s", self._file, searched, lines)
+
+
+def read_denied_users(file: Path) -> dict[bytes, int]:
+    """Return the user name and number of each line. Raises ValueError with file and line.
 
     A line that looks like CSV or YAML is an error, because that line would silently deny nobody.
     """
-    users = set()
+    users = {}
     for number, line in read_lines(file, has_trailing_comments=True):
         name = _COMMENT.split(line)[0].strip()
         if not name.isprintable() or _LIST_SYNTAX.search(name):
             expected = "one user name, without quotes, separators or invisible characters"
             raise ValueError(f"{file}:{number}: expected {expected}")
         if name:
-            users.add(name.encode())
-    return frozenset(users)
+            users[name.encode()] = number
+    return users
 
 
 def may_use_client_id(client_ids: Mapping[str, Sequence[str]], user: str, client_id: str) -> bool:
@@ -61,6 +98,16 @@ def may_use_client_id(client_ids: Mapping[str, Sequence[str]], user: str, client
         return True
     patterns = client_ids.get(user, client_ids.get(OTHER_USERS, ("%u",)))
     return any(_matches(pattern, user, client_id) for pattern in patterns)
+
+
+def doubtful_patterns(client_ids: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """Describe each pattern that seems to be written in the syntax of another program."""
+    for patterns in client_ids.values():
+        for pattern in filter(_FOREIGN_PATTERN.search, patterns):
+            yield (
+                f"the client_ids pattern {pattern!r} looks like another syntax: only %u and a "
+                "final * are special, and all other characters must match literally"
+            )
 
 
 def _matches(pattern: str, user: str, client_id: str) -> bool:

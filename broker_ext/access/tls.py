@@ -11,7 +11,6 @@ Rule 3. With TLS 1.2 a server picks from the groups of a client in its own order
 
 from __future__ import annotations
 
-import logging
 import re
 import ssl
 from contextlib import suppress
@@ -20,12 +19,10 @@ from typing import Any, Final
 
 from cryptography import x509
 
+from broker_ext.access.expiry import Validity, of_crls
 from broker_ext.access.subjects import subject_of
 from broker_ext.config.access import ListenerAccess
 from broker_ext.config.text_files import read_text
-from storage.system.clock import SystemClock
-
-log = logging.getLogger("amqtt_durable.access")
 
 _CRL: Final = re.compile(r"-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----")
 _SAN_KINDS: Final = {"san_dns": "DNS", "san_email": "email", "san_uri": "URI"}
@@ -58,6 +55,7 @@ class Tls:
         self, context: ssl.SSLContext, options: ListenerAccess, *, requests_certificate: bool
     ) -> None:
         self.context = context
+        self.validities: list[Validity] = []
         self._revoked: set[tuple[x509.Name, int]] = set()
         if options.require_certificate:
             context.verify_mode = ssl.CERT_REQUIRED
@@ -103,10 +101,10 @@ class Tls:
             raise ValueError(f"{file}: the file has a certificate that is not in cafile")
         self.context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
         for crl in crls:
-            issuer, expiry = crl.issuer, crl.next_update_utc
+            issuer = crl.issuer
             self._revoked.update((issuer, entry.serial_number) for entry in crl)
-            if expiry is not None and expiry.timestamp() * 1000 < SystemClock().now_ms():
-                log.warning("%s expired at %s: all clients of its CA are refused", file, expiry)
+        if self.asks_for_certificate:
+            self.validities += of_crls(crls)
 
     def revokes(self, peer: ssl.SSLObject) -> bool:
         """Whether the certificate of an established connection is on a CRL."""

@@ -518,9 +518,14 @@ class Credentials(TypedDict):
 
 
 class Reloaded(TypedDict):
-    """What is wrong with each file that the broker could not use. The other files are reloaded."""
+    """The outcome of a reload.
+
+    failures: What is wrong with each file that the broker could not use. The others are reloaded.
+    denied: For each file of denied users, a line of text that names the users.
+    """
 
     failures: list[str]
+    denied: list[str]
 
 
 class UserDeleted(Partial):

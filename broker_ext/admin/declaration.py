@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, NamedTuple, TypeAlias
 
+from broker_ext.access.expiry import Validities
 from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.arguments import Operation
 from broker_ext.admin.rekey import Rekeying
@@ -24,6 +25,8 @@ class Parts(NamedTuple):
     started_s: When the broker began to answer operators, on the monotonic clock.
     rekeying: None = the store is not encrypted.
     reload_files: Reloads, and returns what is wrong with each invalid file. None = no files.
+    describe_denied: Returns lines that name the denied users.
+    validities: Tells when the certificates and CRLs of the listeners expire.
     """
 
     broker: Broker
@@ -31,6 +34,8 @@ class Parts(NamedTuple):
     rekeying: Rekeying | None = None
     users: UserFiles = UserFiles()
     reload_files: Callable[[], Awaitable[list[str]]] | None = None
+    describe_denied: Callable[[], list[str]] = list
+    validities: Validities = list
 
 
 class AnsweredBy(Enum):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
 
+from broker_ext.access.expiry import Validities, renewals
 from broker_ext.admin.cached import CachedAnswer
 from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import history_usage, owed_usage
@@ -53,6 +54,7 @@ class Health:
     data: The data directory of the broker.
     is_listening: Returns whether the MQTT listeners are bound.
     signing_keys: Those of each issuer of tokens.
+    validities: Tells when the certificates and CRLs of the listeners expire.
     """
 
     def __init__(
@@ -61,11 +63,13 @@ class Health:
         data: Path,
         is_listening: Callable[[], bool],
         signing_keys: Sequence[SigningKeys] = (),
+        validities: Validities = list,
     ) -> None:
         self._broker = broker
         self._data = data
         self._is_listening = is_listening
         self._signing_keys = signing_keys
+        self._validities = validities
         self._owed = CachedAnswer(broker.clock, lambda: owed_usage(broker))
 
     async def ready(self) -> tuple[bool, dict[str, Any]]:
@@ -74,6 +78,8 @@ class Health:
         if self._broker.is_loaded:
             serving = [self._listeners(), self._store(), await self._sessions(), self._sinks()]
             checks = [*serving, *checks]
+        if self._validities():
+            checks.append(self._certificates())
         if self._signing_keys:
             checks.append(_tokens(self._signing_keys))
         if self._broker.cluster is not None:
@@ -82,9 +88,20 @@ class Health:
         return is_ready, {"ready": is_ready, "checks": [one._asdict() for one in checks]}
 
     def _listeners(self) -> Check:
-        if self._is_listening():
-            return Check("listeners", "ok", "clients can connect")
-        return Check("listeners", "failing", "the listeners are not open")
+        if not self._is_listening():
+            return Check("listeners", "failing", "the listeners are not open")
+        wall_ms = self._broker.clock.wall_ms()
+        if any(validity.has_expired(wall_ms) for _, validity in self._validities()):
+            return Check("listeners", "warning", "open, but a certificate or CRL has expired")
+        return Check("listeners", "ok", "clients can connect")
+
+    def _certificates(self) -> Check:
+        """Only warn: a failure would restart a container, and so end the remaining connections."""
+        wall_ms = self._broker.clock.wall_ms()
+        if due := renewals(self._validities, wall_ms):
+            return Check("certificates", "warning", "; ".join(due))
+        listener, first = min(self._validities(), key=lambda pair: pair[1].ends)
+        return Check("certificates", "ok", first.describe(listener, wall_ms))
 
     def _store(self) -> Check:
         committer = self._broker.committer

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import choose_encoder
 
+from broker_ext.access.expiry import Validities
 from broker_ext.admin.answers import BridgeRow, QueueRow
 from broker_ext.admin.bridges import bridges
 from broker_ext.admin.cached import CachedAnswer
@@ -126,13 +127,14 @@ class Scrapes(Protocol):
 class BrokerScrapes:
     """The ``Scrapes`` of one broker."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, validities: Validities) -> None:
         self._broker = broker
+        self._validities = validities
         self._urgent = CachedAnswer(broker.clock, self._most_urgent)
 
     async def answer(self, accept: str) -> tuple[bytes, str]:
         urgent = (self._broker.is_loaded and await self._urgent.get(PATIENCE_S)) or {}
-        return await exposition(self._broker, accept, urgent)
+        return await exposition(self._broker, accept, urgent, self._validities)
 
     async def stop(self) -> None:
         await self._urgent.stop()
@@ -152,14 +154,14 @@ class _Families:
 
 
 async def exposition(
-    broker: Broker, accept: str, urgent: Mapping[bytes, BacklogSize]
+    broker: Broker, accept: str, urgent: Mapping[bytes, BacklogSize], validities: Validities = list
 ) -> tuple[bytes, str]:
     """Return the text of all metrics, and its content type.
 
     accept: The Accept header of the request.
     urgent: The backlogs of the most urgent sessions, in that order.
     """
-    families = list(_counters(broker))
+    families = [*_counters(broker), *_tls(validities, broker.clock.wall_ms())]
     if broker.is_loaded:
         families += [*_gauges(broker, await broker.store.log()), *_backlog_owners(urgent)]
         families += [*_risk(broker, urgent), *_sinks(await outbox_backlog(broker))]
@@ -229,6 +231,24 @@ def _risk(broker: Broker, urgent: Mapping[bytes, BacklogSize]) -> Iterator[Metri
         "Time since the backlogs of sessions were counted.",
         value=(broker.clock.now_ms() - counted_ms) / 1000,
     )
+
+
+def _tls(validities: Validities, wall_ms: int) -> list[Metric]:
+    expiry = GaugeMetricFamily(
+        _named("tls_expiry_timestamp_seconds"),
+        "When the certificate or CRL of a listener expires.",
+        labels=["listener", "kind"],
+    )
+    due = GaugeMetricFamily(
+        _named("tls_renewal_due"),
+        "1 if the certificate or CRL of a listener expires soon or has expired, else 0.",
+        labels=["listener", "kind"],
+    )
+    for listener, validity in validities():
+        labels = [_label(listener), validity.kind]
+        expiry.add_metric(labels, validity.ends.timestamp())
+        due.add_metric(labels, validity.needs_renewal(wall_ms))
+    return [expiry, due]
 
 
 def _problems(broker: Broker) -> Metric:

@@ -135,7 +135,7 @@ class Operations:
     def scrapes(self) -> Scrapes:
         from broker_ext.admin.metrics import BrokerScrapes  # noqa: PLC0415 - only a server needs it
 
-        return BrokerScrapes(self.broker)
+        return BrokerScrapes(self.broker, self._parts.validities)
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
         nodes, declared = self._nodes_of_shard, self.by_name.get(name)

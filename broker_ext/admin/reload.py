@@ -12,7 +12,8 @@ from broker_ext.admin.errors import OperationRefused
 
 async def reload(parts: Parts) -> answers.Reloaded:
     """Read passwords, ACLs, certificates and other secrets again, as SIGHUP does."""
-    return answers.Reloaded(failures=await parts.reload_files() if parts.reload_files else [])
+    failures = await parts.reload_files() if parts.reload_files else []
+    return answers.Reloaded(failures=failures, denied=parts.describe_denied())
 
 
 async def refuse_reload(_shards: ShardSet, _given: Result) -> NoReturn:

@@ -17,8 +17,12 @@ def reload(data: DataOption = DEFAULT_DATA) -> None:
     """Reload passwords, ACLs, certificates and keys.
 
     The command has the same effect as SIGHUP. If a file is invalid, the broker keeps the file's
-    previous content, and the command exits with 1.
+    previous content, and the command exits with 1. The command also prints the denied users, and
+    flags each name that matches no user or session.
     """
-    if failures := call(data, "reload")["failures"]:
+    result = call(data, "reload")
+    for line in result.get("denied", ()):  # a broker of 0.5.0 does not report them
+        typer.echo(escaped(line))
+    if failures := result["failures"]:
         raise CannotOperate(f"not everything was reloaded: {escaped('; '.join(failures))}")
     typer.echo("the broker has reloaded its files")

@@ -10,12 +10,14 @@ import inspect
 import logging
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from broker_ext.access.acl import AclFile, Permissions
+from broker_ext.access.expiry import Validity, renewals
 from broker_ext.access.hashes import Hashes
-from broker_ext.access.identities import DeniedUsersFile
+from broker_ext.access.identities import DeniedUsersFile, doubtful_patterns
 from broker_ext.access.passwords import PasswordFile
 from broker_ext.access.tls import Tls
 from broker_ext.config.access import AccessSettings, JwtOptions
@@ -29,6 +31,8 @@ from broker_ext.plugin.file_plugins import AclFilePlugin, PasswordFilePlugin, pe
 from broker_ext.plugin.logins import LoginMechanisms, Logins
 from broker_ext.plugin.passwords import Users, file_of
 from broker_ext.plugin.views import SessionView
+from storage.api import Store
+from storage.api.errors import StoreError
 from storage.system.clock import SystemClock
 
 if TYPE_CHECKING:
@@ -68,6 +72,12 @@ class AccessControl:
         if not self.logins.verifies_users and mechanisms.host is None:
             for acl in self._acls:
                 acl.trust_names()
+        self._has_searched_sessions = False
+        self._match_listed_users()
+        self._warn_of_expiry()
+        patterns = (doubtful_patterns(options.client_ids) for options in self.options.values())
+        for doubt in dict.fromkeys(chain.from_iterable(patterns)):
+            log.warning("%s", doubt)
 
     def _check_listeners(self, settings: AccessSettings) -> None:
         for name, options in settings.listeners.items():
@@ -170,9 +180,73 @@ class AccessControl:
         for keys in self.signing_keys:
             keys.start(on_withdrawn)
 
-    def who_can_connect(self) -> list[str]:
-        """Say who can connect, in one line for each listener."""
-        return [self.logins.describe(name) for name, one in self._listeners.items() if one.bind]
+    def who_can_connect(self, *, names_denied: bool = False) -> list[str]:
+        """Say who can connect, in one line for each listener.
+
+        names_denied: list the denied users instead of counting them.
+        """
+        lines = []
+        for name in (name for name, listener in self._listeners.items() if listener.bind):
+            line, denied = self.logins.describe(name), self._denied.get(name)
+            if denied is not None and names_denied:
+                line += f"; {denied.describe(self._searched)}"
+            elif denied is not None:
+                path = self.options[name].denied_users_file
+                line += f"; {path} denies {len(denied.users)} user(s)"
+            lines.append(line)
+        return lines
+
+    def validities(self) -> list[tuple[str, Validity]]:
+        """Implements ``broker_ext.access.expiry.Validities``."""
+        return [(name, validity) for name, tls in self.tls.items() for validity in tls.validities]
+
+    def _warn_of_expiry(self) -> None:
+        for renewal in renewals(self.validities, SystemClock().wall_ms()):
+            log.warning("%s", renewal)
+
+    @property
+    def _denied_files(self) -> list[DeniedUsersFile]:
+        return list(dict.fromkeys(self._denied.values()))
+
+    @property
+    def _searched(self) -> str:
+        """What the denied users were compared with."""
+        if self._has_searched_sessions:
+            return "known user or session"
+        return "user of a password or ACL file"
+
+    def describe_denied(self) -> list[str]:
+        """Name the denied users, in one line for each file."""
+        return [file.describe(self._searched) for file in self._denied_files]
+
+    def _match_listed_users(self) -> None:
+        for file in self._denied_files:
+            for passwords in self.password_files:
+                file.unmatched.difference_update(user.encode() for user in passwords.users)
+            for acl in self._acls:
+                file.unmatched.difference_update(acl.acl.users)
+
+    async def review_denied(self, store: Store | None) -> None:
+        """Warn of denied users that are unknown. ``keeps`` has already matched the online clients.
+
+        store: has the offline sessions. None = this node is a standby.
+        """
+        self._match_listed_users()
+        self._has_searched_sessions = store is not None and await self._match_owners(store)
+        for file in self._denied_files:
+            file.warn_of_unmatched(self._searched)
+
+    async def _match_owners(self, store: Store) -> bool:
+        """Match denied users with the owners of sessions. Returns False if the store fails."""
+        files, after = self._denied_files, None
+        try:
+            while any(file.unmatched for file in files) and (page := await store.consumers(after)):
+                after = page[-1].client_id
+                for file in files:
+                    file.unmatched -= {record.user for record in page}
+        except StoreError:
+            return False
+        return True
 
     def mistakes(self) -> Iterator[str]:
         """Describe what does not stop the start, but locks clients out."""
@@ -196,10 +270,11 @@ class AccessControl:
                 failures.append(f"listener {name!r} keeps its certificate: {error}")
             else:
                 log.info("listener %r has read its certificate again", name)
+        self._warn_of_expiry()
         files: list[PasswordFile | AclFile | DeniedUsersFile] = [
             *self.password_files,
             *self._acls,
-            *dict.fromkeys(self._denied.values()),
+            *self._denied_files,
         ]
         for file in files:
             try:

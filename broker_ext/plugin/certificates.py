@@ -11,9 +11,11 @@ from typing import Final
 from amqtt.contexts import ListenerConfig, ListenerType
 from amqtt.errors import BrokerError
 
+from broker_ext.access.expiry import of_certificate
 from broker_ext.access.tls import Tls
 from broker_ext.config.access import ListenerAccess
 from broker_ext.config.text_files import read_text
+from broker_ext.plugin.authenticators import CERTIFICATE_PLUGIN
 
 log = logging.getLogger("amqtt_durable.access")
 
@@ -27,8 +29,7 @@ _OF_TLS: Final = (
 )
 _NEED_A_CA: Final = ("require_certificate", "request_certificate", "crl_file")
 _KNOWN_PACKAGES: Final = ("amqtt.", "broker_ext.")
-_CERTIFICATE_PLUGINS: Final = "amqtt.contrib.cert"
-"""The only module of the known packages whose plugins read a client certificate."""
+"""Of the plugins in these packages, only the certificate plugin reads a client certificate."""
 
 
 def check_options(listener: ListenerConfig, options: ListenerAccess) -> None:
@@ -59,7 +60,7 @@ def certificate_reader(plugins: Iterable[object]) -> str:
     """
     for plugin in plugins:
         module = type(plugin).__module__
-        if module == _CERTIFICATE_PLUGINS or not module.startswith(_KNOWN_PACKAGES):
+        if module == CERTIFICATE_PLUGIN or not module.startswith(_KNOWN_PACKAGES):
             return type(plugin).__name__
     return ""
 
@@ -111,6 +112,7 @@ def load_tls(
         # without a CA, asking could only refuse clients
         requests = bool(reader) and (_has_ca(listener) or bool(context.get_ca_certs()))
     tls = Tls(context, options, requests_certificate=requests)
+    tls.validities += of_certificate(Path(certfile))
     _warn_of_surprises(tls, listener, options, reader)
     return tls
 

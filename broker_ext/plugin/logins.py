@@ -237,7 +237,7 @@ class Logins:
     def _is_denied(self, view: SessionView, user: bytes) -> bool:
         """Whether the ``denied_users_file`` of a client's listener names the client."""
         file = self._mechanisms.denied.get(view.listener)
-        return file is not None and not file.users.isdisjoint({user, *view.aliases})
+        return file is not None and file.denies({user, *view.aliases})
 
     def keeps(self, view: SessionView) -> bool:
         """Whether a client may stay after a reload, which can deny or reserve the client's name."""
@@ -372,8 +372,6 @@ class Logins:
             who += f"; {_NAME_IS_NOT_ENOUGH}"
         if options.require_certificate and not options.user_from:
             who += "; every client also needs a certificate"
-        if (denied := self._mechanisms.denied.get(listener)) is not None:
-            who += f"; {options.denied_users_file} denies {len(denied.users)} user(s)"
         if options.client_ids:
             who += "; client ids must match client_ids"
         return f"listener {listener!r} admits {who}"

@@ -226,7 +226,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self._check_cluster()
         if self.config.admin is not None:
             check_admin_listener(self.config.admin)
-        return access.who_can_connect()
+        return access.who_can_connect(names_denied=True)
 
     def _load(self) -> tuple[Plugins, AccessControl]:
         """Check amqtt's configuration, and read the files of access control."""
@@ -391,9 +391,16 @@ class DurableSessionPlugin(BasePlugin[Any]):
             is_cluster=self.config.cluster is not None,
         )
         calls = Operations(
-            broker, rekeying=self._rekeying, users=users, reload_files=partial(self._reload, access)
+            broker,
+            rekeying=self._rekeying,
+            users=users,
+            reload_files=partial(self._reload, access),
+            describe_denied=access.describe_denied,
+            validities=access.validities,
         )
-        health = Health(broker, self._data, lambda: self._is_listening, access.signing_keys)
+        health = Health(
+            broker, self._data, lambda: self._is_listening, access.signing_keys, access.validities
+        )
         self._control = Control(calls, health, self._data)
         self._control.start()
         if self.config.admin is not None:
@@ -452,6 +459,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         failures = await self._reload_files(access)
         if self.admin_listener is not None:
             failures += self.admin_listener.reload()
+        await access.review_denied(None if self.broker is None else self.broker.store)
         if self._rekeying is None:
             return failures
         try:

@@ -55,6 +55,14 @@ groups:
         for: 15m
         annotations:
           summary: "Clients of {{ $labels.instance }} have the problem {{ $labels.kind }}. `amqtt-durable problems` names them."
+      - alert: CertificateNeedsRenewal
+        expr: max without (shard) (amqtt_durable_tls_renewal_due) == 1
+        annotations:
+          summary: "Renew the {{ $labels.kind }} of listener {{ $labels.listener }} on {{ $labels.instance }}, and reload the broker."
+      - alert: CertificateExpired
+        expr: min without (shard) (amqtt_durable_tls_expiry_timestamp_seconds) < time()
+        annotations:
+          summary: "The {{ $labels.kind }} of listener {{ $labels.listener }} on {{ $labels.instance }} has expired, so clients cannot connect."
 
       # A cluster. Give each one a job of its own.
       - alert: ClusterHasNoOwner

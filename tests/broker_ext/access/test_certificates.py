@@ -154,7 +154,7 @@ async def test_a_revoked_client_cannot_resume_its_tls_session(ca):
 async def test_an_expired_crl_is_named(ca, caplog):
     ca.revoke(valid_for=-DAY)
     async with with_tls(crl_file="ca.crl") as broker:
-        assert "ca.crl expired at" in caplog.text
+        assert "the CRL of listener 'default' expired at" in caplog.text
         assert "CRL has expired" in await refusal(broker, ca.issue("device"))
 
 

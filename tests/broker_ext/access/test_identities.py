@@ -1,8 +1,12 @@
 """Denied users, and the client ids that a user may use."""
 
+import asyncio
+
 import pytest
+from typer.testing import CliRunner
 
 from broker_ext.access.identities import may_use_client_id, read_denied_users
+from broker_ext.cli import app
 from broker_ext.config.access import access_settings
 from broker_ext.wire import Disconnect
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
@@ -48,7 +52,7 @@ async def test_a_refused_client_id_is_reported_with_the_user_of_the_token():
 
 def test_the_file_may_have_comments_and_names_with_spaces():
     file = write("denied", "\ufeffa#1  # stolen\r\n\r\n CN=b,O=My Firm\xa0\r\n")
-    assert read_denied_users(file) == {b"a#1", b"CN=b,O=My Firm"}
+    assert read_denied_users(file) == {b"a#1": 1, b"CN=b,O=My Firm": 3}
 
 
 @pytest.mark.parametrize("line", ['"a"', "a,", "a;;", "- a", "a\tstolen", "a\u200b", "a\0"])
@@ -98,3 +102,43 @@ def test_patterns_of_client_ids(user, client_id, is_permitted):
 def test_wrong_client_ids_are_named(given):
     with pytest.raises(ValueError, match="client_ids"):
         access_settings({"client_ids": given})
+
+
+@pytest.mark.parametrize("typed", ["a, b", "a b", "user a", "A", "a*", "a:pw", "its-client-id"])
+async def test_a_reload_and_a_check_flag_a_name_that_denies_nobody(typed, caplog):
+    write("passwd", users("a", "b"))
+    write("denied", "")
+    async with deployed(
+        access={"password_file": "passwd", "denied_users_file": "denied"}
+    ) as broker:
+        await broker.login(b"a", client_id=b"its-client-id")
+        write("denied", f"b\n{typed}\n")
+        assert f"{typed!r} (warning: matches no known user or session), 'b'\n" in await reloaded()
+        assert "has the name in line(s) 2\n" in caplog.text
+        assert f"{typed!r} (warning: " in broker.plugin.check()[0]
+
+
+async def reloaded():
+    result = await asyncio.to_thread(CliRunner().invoke, app, ["reload", "--data", "data"])
+    assert result.exit_code == 0
+    return result.stdout
+
+
+async def test_the_users_of_online_and_offline_sessions_are_known():
+    write("keys", pem("ES256"))
+    write("denied", "")
+    access = {"jwt": FROM_FILE, "denied_users_file": "denied"}
+    async with deployed(access=access) as broker:
+        await broker.login(b"1", password=token(sub="offline"), clean=False)
+    async with deployed(access=access) as broker:
+        await broker.login(b"2", password=token(sub="online"), clean=True)
+        write("denied", "offline\nonline\n")
+        for _ in range(2):
+            assert "denies 'online', 'offline'\n" in await reloaded()
+
+
+async def test_patterns_in_another_syntax_get_a_warning(caplog):
+    foreign = ["%c", "${username}", "{user}-*", "$user", "^a[0-9]+$", "a/#", "a, b"]
+    usual = ["%u", "%u:*", "%u.*", "app-1", "*"]
+    async with deployed(access={"allow_anonymous": True, "client_ids": {"*": foreign + usual}}):
+        assert [one for one in foreign + usual if f"pattern {one!r}" in caplog.text] == foreign

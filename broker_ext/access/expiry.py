@@ -1,0 +1,74 @@
+"""When the certificate and the CRLs of a listener expire."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from cryptography import x509
+
+WARN_AHEAD: Final = timedelta(weeks=2)
+LAST_SHARE: Final = 0.25
+"""A certificate or CRL that lasts no longer than WARN_AHEAD would always cause a warning. So the
+warning begins when only this share of the lifetime is left."""
+
+
+class Validity(NamedTuple):
+    """The period in which a server certificate or a CRL is valid. The dates are in UTC."""
+
+    kind: Literal["certificate", "CRL"]
+    begins: datetime
+    ends: datetime
+
+    def has_expired(self, wall_ms: int) -> bool:
+        return wall_ms > self.ends.timestamp() * 1000
+
+    def needs_renewal(self, wall_ms: int) -> bool:
+        """Whether the period has ended, or ends soon."""
+        lifetime = self.ends - self.begins
+        ahead = WARN_AHEAD if lifetime > WARN_AHEAD else lifetime * LAST_SHARE
+        return wall_ms > (self.ends - ahead).timestamp() * 1000
+
+    def describe(self, listener: str, wall_ms: int) -> str:
+        subject = f"the {self.kind} of listener {listener!r}"
+        date = f"{self.ends:%Y-%m-%d %H:%M} UTC"
+        if not self.has_expired(wall_ms):
+            return f"{subject} expires at {date}"
+        clients = "the clients of its CA" if self.kind == "CRL" else "clients that verify it"
+        return f"{subject} expired at {date}, so {clients} cannot connect"
+
+
+Validities: TypeAlias = Callable[[], list[tuple[str, Validity]]]
+"""Returns the listener name and the validity of each certificate and CRL file that is in use."""
+
+
+def of_certificate(file: Path) -> Iterator[Validity]:
+    """Yield the validity of the server's own certificate, which is the first in its file."""
+    try:
+        certificate = x509.load_pem_x509_certificate(file.read_bytes())
+    except (OSError, ValueError, x509.InvalidVersion):
+        return  # OpenSSL accepts more forms, and such a listener must still start
+    yield Validity("certificate", certificate.not_valid_before_utc, certificate.not_valid_after_utc)
+
+
+def of_crls(crls: Iterable[x509.CertificateRevocationList]) -> Iterator[Validity]:
+    """Yield the validity of the CRL that expires first. Only the newest CRL of each CA counts."""
+    newest = {crl.issuer: crl for crl in sorted(crls, key=lambda crl: crl.last_update_utc)}
+    periods = [
+        Validity("CRL", crl.last_update_utc, crl.next_update_utc)
+        for crl in newest.values()
+        if crl.next_update_utc is not None
+    ]
+    if periods:
+        yield min(periods, key=lambda period: period.ends)
+
+
+def renewals(validities: Validities, wall_ms: int) -> list[str]:
+    """Describe each certificate and CRL that has expired, or expires soon."""
+    return [
+        validity.describe(listener, wall_ms)
+        for listener, validity in validities()
+        if validity.needs_renewal(wall_ms)
+    ]
