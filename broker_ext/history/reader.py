@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from broker_ext.history.arrival import dated
 from broker_ext.history.stale import StaleMessages
 from broker_ext.routing.options import PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
@@ -57,6 +58,7 @@ class Reader:
     router: knows the newest message of each topic with ``keep: latest``.
     are_stored: the subscriptions belong to a consumer in the store.
     stale: has the cursor pass over stale messages. None = they are offered like others.
+    is_dated: the entries get their time of arrival (``history.arrival``).
     """
 
     def __init__(
@@ -68,7 +70,9 @@ class Reader:
         router: Router | None = None,
         are_stored: bool = True,
         stale: StaleMessages | None = None,
+        is_dated: bool = False,
     ) -> None:
+        self.is_dated = is_dated
         self._committer = committer
         self._subscriptions = Filters[Subscription]()
         self._newest_from = 0
@@ -147,6 +151,8 @@ class Reader:
         found = committer.since(after, self.accepts, self._filters, ranges_max=RANGES_MAX)
         if found is None:
             return None
+        if self.is_dated:
+            found = (dated(entry, committer.stored_ms(entry.offset)) for entry in found)
         entries: list[Entry] = []
         size = 0
         for entry in found:
@@ -185,6 +191,8 @@ class Reader:
             return MatchedRange([], error.offset, lost)
         self._committer.reads += 1
         entries = [entry for entry, _ in history_range.entries]
+        if self.is_dated:
+            entries = list(map(dated, entries, history_range.stored_ms))
         if (router := self._router) is not None:
             await router.rules.look_up(store, entries, self._filters)
             if ended := history_range.ended:  # also under a rule that is gone

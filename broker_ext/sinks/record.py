@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from broker_ext.config.sinks import SinkSettings
+from broker_ext.history.arrival import arrived_ms
 from broker_ext.history.record import Record, acquire
 from broker_ext.routing.router import Router
 from storage.api import INCARNATION_BYTES, Acquired, Advance, Cause, Entry, Outcome
@@ -54,7 +55,14 @@ class SinkRecord(Record):
         now_ms = self.committer.clock.now_ms()
         op = Advance(self.consumer_id, self.incarnation, cursor=self.saved_at, checkpoint=True)
         op.enqueue = [
-            Enqueue(self._queue, entry, now_ms, attempts_max=self._attempts_max) for entry in taken
+            Enqueue(
+                self._queue,
+                entry,
+                arrived_ms(entry) or now_ms,  # a webhook reports this time as ``time_ms``
+                not_before_ms=now_ms,
+                attempts_max=self._attempts_max,
+            )
+            for entry in taken
         ]
         self.uncommitted += 1
         # no retry: on a full disk the messages stay in the history, and are read again

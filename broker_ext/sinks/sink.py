@@ -258,7 +258,7 @@ class Sink:
         """Do nothing: a sink works alike whether its cursor is live or lagging."""
 
     def reader(self) -> Reader:
-        return Reader(self.committer, self._subscriptions)
+        return Reader(self.committer, self._subscriptions, is_dated=True)
 
     def _join(self) -> None:
         self.committer.join(self)

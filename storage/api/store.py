@@ -94,6 +94,7 @@ class HistoryRange(NamedTuple):
     head: the head as this transaction saw it.
     loss: the last deleted entry of an accepted topic above ``after``, if there is one.
     ended: the offsets of the entries that have had their receipts as stale ones.
+    stored_ms: when each of the entries was stored.
     """
 
     entries: list[tuple[Entry, int]]
@@ -101,6 +102,7 @@ class HistoryRange(NamedTuple):
     head: int
     loss: Loss | None
     ended: frozenset[int] = frozenset()
+    stored_ms: tuple[int, ...] = ()
 
 
 CREATED: Final = "created"

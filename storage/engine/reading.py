@@ -112,6 +112,7 @@ class Search:
         self._entries_max = query.entries_max
         self._through = max(query.after, ends.floor)
         self._taken: list[tuple[Entry, int]] = []
+        self._stored_ms: list[int] = []
 
     def run(self) -> Generator[Wanted, Given, HistoryRange | EntryDamaged]:
         """Yield each block that it wants, to be sent that block. Returns the outcome."""
@@ -129,7 +130,8 @@ class Search:
             if not self._taken:
                 return damage
             through = damage.offset - 1  # the next read reports it
-        return HistoryRange(self._taken, through, ends.head, loss, self._ended())
+        times = tuple(self._stored_ms)
+        return HistoryRange(self._taken, through, ends.head, loss, self._ended(), times)
 
     def _ended(self) -> frozenset[int]:
         """Return the offsets of the taken entries that have ended (storage.engine.stale)."""
@@ -263,6 +265,7 @@ class Search:
                 ):
                     raise _Full(entry.offset - 1)
                 taken.append((entry, qos))
+                self._stored_ms.append(block.stored_ms)
         self._through = last if offsets is None else offsets[-1]
         if self._bytes_left < 0 and len(raw) > BLOCK_BYTES_MAX:
             raise _Full(self._through)  # or the next large message would be fetched in vain

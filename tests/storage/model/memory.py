@@ -882,6 +882,7 @@ class MemoryStore:
         accepted: dict[bytes, int] = {}
         taken: list[tuple[Entry, int]] = []
         taken_bytes = 0
+        through = ends.head
         for offset in range(max(after, ends.floor) + 1, ends.head + 1):
             if offset not in self._tables.history:
                 continue
@@ -892,10 +893,12 @@ class MemoryStore:
                 continue
             entry_bytes = len(entry.topic) + len(entry.payload)
             if taken and (len(taken) == entries_max or taken_bytes + entry_bytes > bytes_max):
-                return HistoryRange(taken, offset - 1, ends.head, loss)
+                through = offset - 1
+                break
             taken.append((entry, accepted[entry.topic]))
             taken_bytes += entry_bytes
-        return HistoryRange(taken, ends.head, ends.head, loss)
+        times = tuple(self._tables.history[entry.offset].stored_ms for entry, _ in taken)
+        return HistoryRange(taken, through, ends.head, loss, stored_ms=times)
 
     async def fetch(self, offsets: Sequence[int], bytes_max: int | None = None) -> list[Entry]:
         """The entries at these offsets, in the order asked. Raises EntryGone."""
