@@ -1,6 +1,7 @@
 """Durable MQTT sessions for the amqtt broker.
 
-The names in ``__all__`` and those of ``broker_ext.client`` are the public Python API.
+The names in ``__all__`` and those of ``broker_ext.client`` and ``broker_ext.testing`` are the
+public Python API.
 """
 
 from __future__ import annotations
@@ -14,6 +15,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from broker_ext.connections.authentication import Accepted, Challenge, Exchange
     from broker_ext.history.subscription import History, HistoryMessage, HistorySubscription
+    from broker_ext.inline.errors import MessagesLost
+    from broker_ext.inline.message import InlineMessage
+    from broker_ext.inline.subscription import InlineSubscription
     from broker_ext.plugin.plugin import DurableSessionPlugin
     from storage import open_store
     from storage.api import Entry, Position
@@ -43,7 +47,10 @@ __all__ = [
     "History",
     "HistoryMessage",
     "HistorySubscription",
+    "InlineMessage",
+    "InlineSubscription",
     "Message",
+    "MessagesLost",
     "Position",
     "Producer",
     "ResumeHistoryUnavailable",
@@ -63,6 +70,9 @@ _MODULES = {
     "broker_ext.plugin.plugin": ("DurableSessionPlugin",),
     "broker_ext.connections.authentication": ("Accepted", "Challenge", "Exchange"),
     "broker_ext.history.subscription": ("History", "HistoryMessage", "HistorySubscription"),
+    "broker_ext.inline.errors": ("MessagesLost",),
+    "broker_ext.inline.message": ("InlineMessage",),
+    "broker_ext.inline.subscription": ("InlineSubscription",),
     "storage": ("open_store",),
     "storage.api": ("Entry", "Position"),
     "storage.api.outbox": ("Claimed", "Enqueued", "Failure", "Message", "State"),

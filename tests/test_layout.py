@@ -28,7 +28,8 @@ LINE = {
     """.split(),  # noqa: SIM905
     "broker_ext": """
         system wire client config metrics access routing delivery history events retention sessions
-        connections listeners bridges sinks broker cluster shards admin plugin mosquitto cli
+        connections listeners bridges sinks inline broker cluster shards admin plugin mosquitto cli
+        testing
     """.split(),  # noqa: SIM905
 }
 """A module imports from its own folder and from what stands before it. A type is an import, too."""
@@ -158,7 +159,7 @@ def forbidden_imports(name: str) -> set[str]:
         found |= under(names, "storage")
     if under({rest}, *WITHOUT_ASYNCIO):
         found |= under(names, "asyncio")
-    if under({rest}, "cli"):
+    if under({rest}, "cli", "testing"):
         found |= under(names, "amqtt") - AMQTT_DOCUMENTED
     elif not under({rest}, "plugin"):
         found |= under(names, "amqtt")

@@ -20,6 +20,7 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.sessions.on_behalf import STRING_BYTES_MAX
 from broker_ext.wire import (
+    PROPERTIES_MAX,
     MalformedPacket,
     Properties,
     Property,
@@ -55,10 +56,30 @@ async def publish(  # noqa: PLR0913 - each is a key of the request
     expiry_s: The Message Expiry Interval; 0 means that the message does not expire.
     user_properties: Pairs of a name and a value.
     """
-    name = _string(topic, "topic", check_topic)
     content = _decode(payload, encoding, "payload")
     correlation = _decode(correlation_data, encoding, "correlation_data")
-    properties = _properties(content_type, response_topic, correlation, user_properties)
+    properties = encode_message_properties(
+        content_type, response_topic, correlation, user_properties
+    )
+    if len(content) > PAYLOAD_BYTES_MAX:
+        raise OperationRefused(413, f"the payload exceeds {PAYLOAD_BYTES_MAX:,} bytes")
+    return await publish_message(
+        broker, topic, content, qos, retain=retain, expiry_s=expiry_s, properties=properties
+    )
+
+
+async def publish_message(
+    broker: Broker,
+    topic: str,
+    content: bytes,
+    qos: int,
+    *,
+    retain: bool,
+    expiry_s: float,
+    properties: bytes,
+) -> answers.Published:
+    """Check and publish a message, and wait for its commit. Raises OperationRefused."""
+    name = _string(topic, "topic", check_topic)
     _check_limits(broker, name, len(content), len(properties), qos, retain=retain)
     await _wait_for_capacity(broker)
     # Nothing is awaited from here to the commit, so the checks still hold when it is routed.
@@ -68,7 +89,7 @@ async def publish(  # noqa: PLR0913 - each is a key of the request
         raise OperationRefused(409, "max_retained_messages or max_retained_bytes is reached")
     committer = broker.committer
     has_subscribers, offset = not audience.is_empty, committer.last + 1
-    expires_ms = broker.clock.now_ms() + expiry_s * 1000 if expiry_s else 0
+    expires_ms = broker.clock.now_ms() + round(expiry_s * 1000) if expiry_s else 0
     broker.metrics.published += 1
     if (shared_log := broker.router.shared_log) is not None:
         flags = RETAINED if retain else 0
@@ -99,8 +120,6 @@ def _check_limits(
         raise OperationRefused(400, f"the QoS exceeds max_qos, which is {settings.max_qos}")
     if retain and not settings.retain_available:
         raise OperationRefused(400, "this broker is configured without retained messages")
-    if payload_bytes > PAYLOAD_BYTES_MAX:
-        raise OperationRefused(413, f"the payload exceeds {PAYLOAD_BYTES_MAX:,} bytes")
     if len(topic) + payload_bytes + property_bytes > settings.max_packet_bytes:
         raise OperationRefused(413, "the message exceeds max_packet_bytes")
 
@@ -119,7 +138,7 @@ async def _wait_for_capacity(broker: Broker) -> None:
         await has_capacity.wait()
 
 
-def _properties(
+def encode_message_properties(
     content_type: str,
     response_topic: str,
     correlation_data: bytes,
@@ -138,6 +157,8 @@ def _properties(
     for name, value in user_properties:
         pair = _string(name, "user_properties"), _string(value, "user_properties")
         pairs.append((Property.USER_PROPERTY, pair))
+    if len(pairs) >= PROPERTIES_MAX:  # the Message Expiry Interval may be one more
+        raise OperationRefused(400, f"a message must have fewer than {PROPERTIES_MAX} properties")
     return Properties(tuple(pairs)).forwarded()
 
 

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.sending import BridgeSender
 from broker_ext.connections.ends import LOST
 from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Reason, ReasonString
 from storage.api import NO_NOTICE, Entry
 
 
-class BridgePeer:
+class BridgePeer(LocalPeer):
     """Implements ``sessions.peer.Peer``. A bridge is not subject to this broker's ACL.
 
     connection: None = the session is opened only to change its record, and claims nothing.
@@ -27,9 +26,6 @@ class BridgePeer:
     """Whatever the connection speaks: so the session never refuses a message, but waits."""
     packet_bytes_max = 0
     """The sender checks the size, under the remote topic."""
-    will_flags: Final = 0
-    has_hung_up: Final = False
-    peername = ""
 
     def __init__(
         self, registry: Registry, connection: BridgeConnection | None, receive_maximum: int
@@ -49,28 +45,6 @@ class BridgePeer:
             )
 
     # ------------------------------------------------------------------ opening the session
-
-    def refusal(self, connect: Connect) -> None:
-        """Refuse nothing."""
-
-    async def authenticate(self, connect: Connect) -> bytes:
-        """Return the user of the session: a bridge has none."""
-        del connect
-        return b""
-
-    def expiry_s(self, connect: Connect) -> None:
-        """Keep the session for ever."""
-
-    async def drained(self) -> None:
-        """Return at once: a bridge's connection has ended before the next one is dialled."""
-
-    def may_subscribe(self, topic_filter: bytes) -> bool:
-        del topic_filter
-        return True
-
-    def may_receive(self, topic: bytes) -> bool:
-        del topic
-        return True
 
     def refuse(self, reason: Reason, text: bytes = b"") -> None:
         self.refused = f"its session cannot be opened: {text.decode() or reason.text}"

@@ -42,6 +42,7 @@ from broker_ext.metrics.events import text_of
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
 from broker_ext.sessions.line import ConnectTurn, Deadlines, GaveUpError
+from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import (
     NOT_ACCEPTED,
     ConnectRequest,
@@ -53,6 +54,7 @@ from broker_ext.sessions.peer import (
 from broker_ext.sessions.session import TRANSIENT, Session
 from broker_ext.sessions.wills import SETTLE_S, PendingWill, Wills
 from broker_ext.wire import NO_REASON_STRING, Connect, ConnectWill, Property, Reason, ReasonString
+from broker_ext.wire.home import INLINE
 from storage.api import (
     INCARNATION_BYTES,
     NO_NOTICE,
@@ -277,6 +279,8 @@ class Registry:
         """Return why a CONNECT is refused before authentication, None = it is not."""
         if not 0 < len(packet.client_id) <= self.settings.max_client_id_bytes:
             return Reason.CLIENT_IDENTIFIER_NOT_VALID  # [MQTT-3.1.3-8]
+        if packet.client_id.startswith(INLINE) and not isinstance(connection, LocalPeer):
+            return Reason.CLIENT_IDENTIFIER_NOT_VALID
         if self.stopping or not self.is_home(packet.client_id):
             return Reason.SERVER_UNAVAILABLE
         return connection.refusal(packet)

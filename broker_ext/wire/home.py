@@ -7,6 +7,9 @@ from zlib import crc32
 
 FOLLOWER: Final = b"follower"
 """A client id that begins with this lives on shard 0, which has the history for followers."""
+INLINE: Final = b"$inline/"
+"""Begins the client id of an inline subscription, which also lives on shard 0. No network client
+may use such an id."""
 
 
 def home_of(client_id: bytes, count: int) -> int:
@@ -14,4 +17,4 @@ def home_of(client_id: bytes, count: int) -> int:
 
     When N shards become a multiple of N, a client moves from shard K to K plus a multiple of N.
     """
-    return 0 if client_id.startswith(FOLLOWER) else crc32(client_id) % count
+    return 0 if client_id.startswith((FOLLOWER, INLINE)) else crc32(client_id) % count

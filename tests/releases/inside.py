@@ -32,11 +32,20 @@ DOCUMENTED = {
 }
 """Beside ``broker_ext.__all__``: what a manual named, and the types that these take and return."""
 
-HANDED_OUT = {"Producer", "Worker", "History", "HistorySubscription", "Exchange", "Message"}
+HANDED_OUT = {
+    "Producer",
+    "Worker",
+    "History",
+    "HistorySubscription",
+    "Exchange",
+    "Message",
+    "InlineMessage",
+    "InlineSubscription",
+}
 """Programs use these, but do not construct them."""
 
 INTERNAL = {
-    "History": "checkpoint close closed followed load",
+    "History": "checkpoint close closed followed load open_reader",
     "HistorySubscription": "begin next_entry",
     "Message": "worker",
     "Schedule": "settlement",
@@ -64,7 +73,7 @@ def declared():
 def _python():
     modules = DOCUMENTED | {
         package: " ".join(find(f"{package}:__all__") or ())
-        for package in ("broker_ext", "broker_ext.client")
+        for package in ("broker_ext", "broker_ext.client", "broker_ext.testing")
     }
     for module, names in modules.items():
         for name in names.split():

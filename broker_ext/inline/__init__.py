@@ -1,0 +1,1 @@
+"""``plugin.subscribe``: a persistent session for the program that the broker runs in."""

@@ -1,0 +1,32 @@
+"""How an inline subscription reports a 409 or 410."""
+
+from __future__ import annotations
+
+from storage.api.errors import ResumeRefused
+
+
+class MessagesLost(ResumeRefused):
+    """An ``InlineSubscription`` has missed messages, or may have missed messages.
+
+    The exception is raised once for each loss. New messages are being queued again, so subscribe
+    again to continue.
+
+    name: the name of the subscription.
+    code: 410 if queued messages were deleted, or 409 if the store was restored or replaced.
+    reason: a stable name for the cause, such as ``history-pruned`` or ``generation-changed``.
+    """
+
+    def __init__(self, name: str, code: int, reason: str) -> None:
+        self.args = name, code, reason
+        self.name = name
+        self.code = code  # type: ignore[misc] # the other errors have one code for each class
+        self.reason = reason
+
+    def __repr__(self) -> str:
+        return f"MessagesLost{self.args}"
+
+    def __str__(self) -> str:
+        return (
+            f"subscription {self.name!r} may have missed messages ({self.code} {self.reason}); "
+            "subscribe again to continue"
+        )

@@ -1,0 +1,213 @@
+"""The program, as its session sees it: a connection without a socket.
+
+The peer is congested except while the program waits for a message. So messages stay in the
+session's own queues, where the limits and the expiry apply, and a message counts as sent only when
+the program has asked for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from broker_ext.history.arrival import arrived_ms, dated
+from broker_ext.inline.filters import FilterChange
+from broker_ext.inline.message import InlineMessage
+from broker_ext.metrics.counters import DropReason
+from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.local_peer import LocalPeer
+from broker_ext.sessions.peer import STORE, End
+from broker_ext.sessions.session import Session
+from broker_ext.wire import Connect, Puback, Reason, ReasonString
+from storage.api import NO_NOTICE, Entry, Notice
+from storage.api.errors import StoreUnavailable
+
+ACK_TIMEOUT_S: Final = 30.0
+"""How long the program may wait for a message that only its own acknowledgement can release."""
+
+
+class _Publication(NamedTuple):
+    """A message that the session has sent. With QoS 0, the packet id is 0."""
+
+    entry: Entry
+    packet_id: int
+    dup: bool
+    retain: bool
+
+
+class InlinePeer(LocalPeer):
+    """Implements ``sessions.peer.Peer`` for one opening of a session. Call ``open`` first.
+
+    changed: is set when a message has arrived, an acknowledgement has freed send quota, or the
+        session has ended.
+    """
+
+    version = 5
+    receive_maximum = 65_535
+    awaiting: Final = False
+
+    def __init__(self, registry: Registry, changed: asyncio.Event) -> None:
+        self.session: Session | None = None
+        self.ended: End | None = None
+        self.since_ms = 0
+        self.is_open = False
+        self.session_present = False
+        self._registry = registry
+        self._committer = registry.committer
+        self._changed = changed
+        self._finished = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
+        self._filters: FilterChange
+        self._refusal = ""
+        self._received: deque[_Publication] = deque()
+        self._waiting_tasks = 0
+        self._ack_deadline: float | None = None
+
+    # ------------------------------------------------------------------- for the subscription
+
+    async def open(self, client_id: bytes, filters: list[bytes]) -> None:
+        """Resume or create the session, and store its filters. Raises StoreError."""
+        await self._registry.connect(self, Connect(self.version, client_id, False))
+        if self.session is None:
+            raise StoreUnavailable(f"the session cannot be opened: {self._refusal}")
+        self._filters = FilterChange(self.session, filters)
+        await self._filters.begin()
+        self.is_open = self.ended is None
+
+    async def run(self) -> None:
+        """Complete a change of filters, and return when the session has ended."""
+        await self._filters.complete()
+        await self._finished.wait()
+
+    def take_notice(self) -> Notice:
+        """Return what the program has to be told, and store that the program was told."""
+        assert self.session is not None
+        record = self.session.record
+        assert record is not None
+        notice = record.notice
+        record.notify(NO_NOTICE)
+        return notice
+
+    async def next_message(self) -> InlineMessage | None:
+        """Wait for a message. Returns None if the caller has to check the session and ask again.
+
+        A cancellation loses no message. Raises StoreError, and RuntimeError after ACK_TIMEOUT_S.
+        """
+        session = self.session
+        assert session is not None
+        if not self._received:
+            self._waiting_tasks += 1
+            try:
+                session.subscriber.send_more()
+                if not self._received:
+                    await self._wait(session)
+                    return None
+            finally:
+                self._waiting_tasks -= 1
+        if not arrived_ms(self._received[0].entry):
+            await self._date_first()
+            return None
+        entry, packet_id, dup, retain = self._received.popleft()
+        if (dup or self._filters.has_removed) and not self._filters.wants(entry.topic):
+            if inflight := session.subscriber.window.inflights.get(packet_id):
+                session.subscriber.sender.drop(inflight, DropReason.SESSION_ENDED)
+            return None
+        acknowledge = partial(self._puback, session, packet_id) if packet_id else None
+        return InlineMessage(entry, self._committer.timeline, acknowledge, retain=retain, dup=dup)
+
+    async def _wait(self, session: Session) -> None:
+        if self.ended is not None:
+            return
+        self._changed.clear()
+        window = session.subscriber.window
+        if window.sent < window.size:
+            await self._changed.wait()
+            return
+        self._ack_deadline = self._ack_deadline or self._loop.time() + ACK_TIMEOUT_S
+        try:
+            async with asyncio.timeout_at(self._ack_deadline):
+                await self._changed.wait()
+        except TimeoutError:
+            raise RuntimeError(
+                f"{session.client_id.decode()} has {window.sent} unacknowledged messages, which is "
+                "the limit (max_inflight): call ack() for every message"
+            ) from None
+
+    async def _date_first(self) -> None:
+        """Find the time of a redelivered or retained message, which no dated reader has read."""
+        first = self._received[0]
+        stored_ms = 0 if first.retain else await self._committer.store.stored_ms(first.entry.offset)
+        if self._received and self._received[0] is first:  # else another task was faster
+            entry = dated(first.entry, stored_ms or self._committer.clock.now_ms())
+            self._received[0] = first._replace(entry=entry)
+
+    def _puback(self, session: Session, packet_id: int) -> None:
+        if threading.get_ident() != self._thread:
+            with suppress(RuntimeError):  # the loop is closed, so the session has ended
+                self._loop.call_soon_threadsafe(self._puback, session, packet_id)
+        elif self.ended is None:
+            window, fates = session.subscriber.window, session.client.fates
+            if fates.receipts is not None:
+                fates.acknowledged(session.client_id, window, Puback(packet_id))
+            window.puback(packet_id)
+            self._ack_deadline = None
+            self._changed.set()
+
+    # ------------------------------------------------------------------------ for the session
+
+    async def authenticate(self, connect: Connect) -> bytes:
+        """Return the stored user, so that an operator's ``assign`` cannot lock the program out."""
+        return await self._committer.store.owner(connect.client_id) or b""
+
+    def refuse(self, reason: Reason, text: bytes = b"") -> None:
+        self._refusal = text.decode() or reason.text
+        self.finish(STORE)
+
+    def accept(
+        self, connect: Connect, *, session_present: bool, reason_string: ReasonString
+    ) -> None:
+        del connect, reason_string
+        assert self.session is not None
+        self.session.connack_watch = None  # ``take_notice`` clears the notice instead
+        self.session_present = session_present
+        self.since_ms = self._committer.clock.now_ms()
+
+    @property
+    def congested(self) -> bool:
+        """Whether every task that waits has a message."""
+        return len(self._received) >= self._waiting_tasks
+
+    def publish(
+        self,
+        entry: Entry,
+        qos: int,
+        packet_id: int,
+        *,
+        dup: bool,
+        retain: bool,
+        identifiers: bytes = b"",
+    ) -> None:
+        del qos, identifiers
+        self._received.append(_Publication(entry, packet_id, dup, retain))
+        self._changed.set()
+
+    def write(self, data: bytes) -> None:
+        """Do nothing: the subscriptions have QoS 1, so the session sends no PUBREL."""
+
+    def acknowledge(self, data: bytes, *, stored: bool) -> None:
+        """Do nothing: the program does not publish through its session."""
+
+    def finish(self, end: End) -> None:
+        """Save and end the session."""
+        if self.ended is not None:
+            return
+        self.ended, self.is_open = end, False
+        if self.session is not None:
+            self._registry.leave(self.session, end)
+        self._finished.set()
+        self._changed.set()

@@ -1,0 +1,137 @@
+"""A broker in a background thread, for synchronous code."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final, NamedTuple, Self, TypeVar
+
+from amqtt.broker import Broker
+
+from broker_ext.plugin.plugin import DurableSessionPlugin
+from storage.maintenance.generation import start_new_generation
+
+T = TypeVar("T")
+
+
+class _Serving(NamedTuple):
+    """One run of the broker. Setting ``stopping`` shuts the broker down."""
+
+    thread: threading.Thread
+    loop: asyncio.AbstractEventLoop
+    plugin: DurableSessionPlugin
+    stopping: asyncio.Event
+
+
+class BackgroundBroker:
+    """A broker that runs in its own thread during a ``with`` block.
+
+    port: the TCP port. With 0, the first start chooses a free port, which later starts keep.
+    options: options of the plugin, as in the YAML file. By default, the store is in a temporary
+        directory, ``durability`` is ``os``, and anonymous clients are allowed.
+    host: the address of the broker, which is 127.0.0.1.
+    """
+
+    host: Final = "127.0.0.1"
+
+    def __init__(self, *, port: int = 0, **options: Any) -> None:
+        self.port = port
+        self._options = {"durability": "os", "access": {"allow_anonymous": True}, **options}
+        self._directory: TemporaryDirectory[str] | None = None
+        self._serving: _Serving | None = None
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+        if self._directory is not None:
+            self._directory.cleanup()
+            self._directory = None
+
+    def start(self) -> None:
+        """Start the broker, and return when it accepts clients.
+
+        Raises amqtt's PluginError for an invalid option, and BrokerError if the start fails.
+        """
+        if self._serving is not None:
+            raise RuntimeError("the broker is already running")
+        started: Future[_Serving] = Future()
+        serve = self._serve(self._options | {"data": self._data()}, started)
+        threading.Thread(target=asyncio.run, args=[serve], name="mqtt-broker", daemon=True).start()
+        self._serving = started.result()
+
+    def stop(self) -> None:
+        """Disconnect all clients and stop the broker, if it runs. The store is kept."""
+        serving, self._serving = self._serving, None
+        if serving is not None:
+            serving.loop.call_soon_threadsafe(serving.stopping.set)
+            serving.thread.join()
+
+    def restart(self) -> None:
+        """Stop the broker, and start it again on the same port. Persistent sessions resume."""
+        self.stop()
+        self.start()
+
+    def forget(self, client_id: str) -> None:
+        """Cause a 410: delete a client's session, and disconnect the client if it is online.
+
+        Raises LookupError if the client has no session.
+        """
+        broker = self.plugin.broker
+        assert broker is not None
+        if not self.run(broker.forget(client_id.encode())):
+            raise LookupError(f"the client {client_id!r} has no session")
+
+    def new_generation(self) -> None:
+        """Cause a 409 for every session: restart the broker as if its store had been restored."""
+        self.stop()
+        start_new_generation(self._data())
+        self.start()
+
+    @property
+    def plugin(self) -> DurableSessionPlugin:
+        """The plugin, for coroutines that you pass to ``run``. Each start creates a new plugin."""
+        return self._running().plugin
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine in the broker's event loop, and return its result."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._running().loop).result()
+
+    def _running(self) -> _Serving:
+        if self._serving is None:
+            raise RuntimeError("the broker is not running")
+        return self._serving
+
+    def _data(self) -> Path:
+        if "data" in self._options:
+            return Path(self._options["data"]).expanduser()
+        self._directory = self._directory or TemporaryDirectory(prefix="amqtt-durable-")
+        return Path(self._directory.name)
+
+    async def _serve(self, options: dict[str, Any], started: Future[_Serving]) -> None:
+        config = {
+            "listeners": {"default": {"bind": f"{self.host}:{self.port}"}},
+            "plugins": {"broker_ext.DurableSessionPlugin": options},
+        }
+        try:
+            broker = Broker(config)
+            await broker.start()
+            plugin = DurableSessionPlugin.of(broker)
+            self.port = plugin.port()
+        except Exception as error:  # noqa: BLE001 - ``start`` raises it in the caller's thread
+            started.set_exception(error)
+            return
+        loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+        started.set_result(_Serving(threading.current_thread(), loop, plugin, stopping))
+        await stopping.wait()
+        await broker.shutdown()
