@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 from broker_ext.delivery.ledger import PAST, Changes, InFlightMessage, Ledger
 from broker_ext.delivery.window import Window
 from broker_ext.history.cursor import Cursor, HistoryConsumer
+from broker_ext.history.resume import Finding, Verdict, notice_after
 from broker_ext.history.retained import RetainedBacklog
 from broker_ext.metrics.counters import Metrics
 from broker_ext.routing.router import Router
@@ -98,6 +99,7 @@ class Record(Ledger):
     retained: the retained messages that are still to be sent. Only a session has them.
     window: the in-flight window. Only a session has one.
     notice: what CONNACK has to report.
+    untold_gap: the notice of the last gap that has opened after this connection's CONNACK.
     """
 
     __slots__ = (
@@ -116,6 +118,7 @@ class Record(Ledger):
         "retained",
         "saved_at",
         "saved_unsent_after",
+        "untold_gap",
         "window",
     )
 
@@ -130,6 +133,7 @@ class Record(Ledger):
         self.saved_at = 0
         self.saved_unsent_after: int | None = None
         self.notice = NO_NOTICE
+        self.untold_gap = NO_NOTICE
         self.cursor: Cursor | None = None
         self.window: Window | None = None
         self.retained: RetainedBacklog | None = None
@@ -285,6 +289,12 @@ class Record(Ledger):
         if notice != self.notice and self.consumer_id:
             self.notice = notice
             self.submit(Notify(self.consumer_id, self.incarnation, notice))
+
+    def notify_gap(self, error: ResumeHistoryUnavailable) -> None:
+        """Have the next CONNACK report a gap. Call this method before the cursor passes the gap."""
+        finding = Finding(Verdict.SKIP, "history-pruned", error)
+        self.untold_gap = finding.notice
+        self.notify(notice_after(self.notice._replace(times=0), finding))
 
     def bind(self) -> None:
         """Store that the position is of this generation."""

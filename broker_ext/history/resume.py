@@ -24,6 +24,9 @@ Each CONNECT of a stored session takes three steps, which are pure functions.
    The store sets RESET in the transaction that deletes or expires a session.
    ``sessions.connack`` decides when a client has read its CONNACK.
 
+   A gap that opens after the CONNACK is a SKIP, too, which the next CONNACK reports. Reading the
+   earlier CONNACK then leads to GAP instead of NOTHING.
+
 3. CONNACK reports the notice. Session Present is 0 while RESET is pending, whatever the new session
    has gained meanwhile. ``reason_string`` returns the properties for an MQTT 5 client.
 """
@@ -156,7 +159,7 @@ def verdict(
 
 
 def notice_after(stored: Notice, finding: Finding) -> Notice:
-    """Return the notice of a session after a CONNECT has checked its position.
+    """Return the notice of a session after a CONNECT or a read has checked its position.
 
     A finding replaces the stored notice, unless the stored notice is more serious.
     """

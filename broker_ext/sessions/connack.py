@@ -7,8 +7,8 @@ Rule 1. A client that answers a packet has read the CONNACK before it: PUBACK, P
         a delivery, PUBREL for a PUBREC.
 Rule 2. A client that still sends after two Keep Alive periods is taken to have read it. One that
         receives nothing closes its connection before that.
-Rule 3. So is a client without subscriptions after PUBLISHER_CONNACKS connections on which it
-        published. It may never have anything to answer.
+Rule 3. So is a client after REPORTS_MAX connections on which it subscribed or published. A sleeping
+        sensor may never have anything to answer. Losing all these CONNACKs hides the notice.
 Rule 4. A client may discard its state at each Session Present 0 [MQTT5-3.2.2-5], while the record
         keeps the QoS 2 packet ids of earlier connections. Such an id stands for a repetition only
         in a PUBLISH with DUP, and only until the client is known to have read the CONNACK.
@@ -39,7 +39,7 @@ from storage.api import NO_NOTICE
 
 IS_BRIDGE: Final = b"client", b"bridge"
 """A User Property of CONNECT. Before MQTT 5, the protocol level says this."""
-PUBLISHER_CONNACKS: Final = 3
+REPORTS_MAX: Final = 3
 PATIENCE_MIN_S: Final = 30
 """Clients with a short Keep Alive may have a longer timeout for their CONNACK."""
 PATIENCE_WITHOUT_KEEP_ALIVE_S: Final = 120
@@ -63,8 +63,8 @@ class ConnackWatch:
         self._inbound = inbound
         self._window = window
         self._earlier_ids = set(inbound) if record.notice.is_reset else set()
-        self._has_published = False
-        self._has_subscribed = False
+        self._is_active = False
+        """The client has subscribed or published."""
         self._is_bridge = False
         patience_s = max(2 * keep_alive_s or PATIENCE_WITHOUT_KEEP_ALIVE_S, PATIENCE_MIN_S)
         self._presumed_at_s = record.committer.clock.monotonic() + patience_s
@@ -85,21 +85,21 @@ class ConnackWatch:
             if type(packet) is Publish:
                 self._published(packet)
             elif type(packet.head if type(packet) is LongRequest else packet) is Subscribe:
-                self._has_subscribed = True
+                self._is_active = True
             is_read = is_read or (not are_early and self._shows_reading(packet))
         if is_read:
             self._confirm()
 
-    def connection_ended(self, *, has_subscriptions: bool) -> None:
-        """Count a connection on which a client without subscriptions has only published.
+    def connection_ended(self) -> None:
+        """Count a connection on which the client has subscribed or published.
 
-        The notice ends after PUBLISHER_CONNACKS such connections. Call this method before the
-        session's last write.
+        The notice ends after REPORTS_MAX such connections. Call this method before the session's
+        last write.
         """
-        if self.is_read or has_subscriptions or self._has_subscribed or not self._has_published:
+        if self.is_read or not self._is_active or self._record.untold_gap != NO_NOTICE:
             return
         notice = self._record.notice
-        if notice.times + 1 < PUBLISHER_CONNACKS:
+        if notice.times + 1 < REPORTS_MAX:
             self._record.notify(notice._replace(times=notice.times + 1))
         else:
             self._confirm()
@@ -121,7 +121,7 @@ class ConnackWatch:
         return self._record.committer.clock.monotonic() >= self._presumed_at_s
 
     def _published(self, packet: Publish) -> None:
-        self._has_published = True
+        self._is_active = True
         if packet.qos == 2 and packet.packet_id in self._earlier_ids:
             self._earlier_ids.discard(packet.packet_id)
             if not packet.dup:
@@ -132,10 +132,10 @@ class ConnackWatch:
         self._record.release_inbound(packet_id)
 
     def _confirm(self) -> None:
-        """Clear the notice. From now on the session is present [MQTT-3.1.2-4]."""
+        """Clear what CONNACK has reported. From now on the session is present [MQTT-3.1.2-4]."""
         self.is_read = True
         if self._earlier_ids:
             while self._earlier_ids:
                 self._release(self._earlier_ids.pop())
             self._record.collect()  # without the notice, these ids would hide new messages
-        self._record.notify(NO_NOTICE)
+        self._record.notify(self._record.untold_gap)

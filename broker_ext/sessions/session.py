@@ -157,7 +157,7 @@ class Session:
             self.subscriptions.finish_downgrades()
         client.state = ENDED
         if self.connack_watch is not None:
-            self.connack_watch.connection_ended(has_subscriptions=bool(subscriber.subscriptions))
+            self.connack_watch.connection_ended()
         if self._authorizer is not None:
             self._authorizer.end()
         subscriber.end()

@@ -68,6 +68,7 @@ class Subscriber:
         "_last_missed",
         "_latest",
         "_pace",
+        "_told_through",
         "client",
         "client_id",
         "consumer_id",
@@ -102,6 +103,8 @@ class Subscriber:
         self.downgraded = tuple(downgraded)
         self._is_verified = False
         self._last_missed = 0
+        self._told_through = snapshot.loss.pruned_through if snapshot.loss else 0
+        """CONNACK reports the lost messages up to this offset."""
         self._latest: LatestQueued[InFlightMessage] | None = None
         size = min(client.parts.settings.max_inflight, client.peer.receive_maximum)
         self.window = Window(size, max(size, AHEAD_MIN) if self.durable else 0, record)
@@ -413,6 +416,9 @@ class Subscriber:
             self.client.reset(error)
             return False
         parts.losses.skipped(self.client_id, error)
+        record = self.client.record
+        if record is not None and is_client(self.client_id) and error.floor > self._told_through:
+            record.notify_gap(error)
         return True
 
     @contextmanager

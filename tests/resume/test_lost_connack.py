@@ -8,7 +8,7 @@ import pytest
 
 from broker_ext.admin.sessions import session, sessions
 from broker_ext.history.missing_sessions import LASTS_MS
-from broker_ext.sessions.connack import PUBLISHER_CONNACKS
+from broker_ext.sessions.connack import REPORTS_MAX
 from broker_ext.wire import (
     Connack,
     Properties,
@@ -80,7 +80,7 @@ async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledge
 
 
 async def test_what_can_be_sent_without_reading_proves_nothing(broker):
-    for _ in range(PUBLISHER_CONNACKS + 1):
+    for _ in range(REPORTS_MAX):
         client = await broker.connect(b"c", version=5)
         assert (client.connack.session_present, report(client.connack)) == (False, b"410 deleted")
         await client.subscribe(b"cmd")
@@ -106,12 +106,26 @@ async def test_a_client_that_stays_has_read_its_connack(broker, keep_alive, afte
 
 @pytest.mark.parametrize("qos", [0, 1])
 async def test_a_client_that_only_publishes_is_not_told_for_ever(broker, qos):
-    for _ in range(PUBLISHER_CONNACKS):
+    for _ in range(REPORTS_MAX):
         client = await broker.connect(b"c")
         assert not client.connack.session_present
         await client.deliver(b"state", b"1", qos=qos)
         await client.disconnect()
     await broker.restart()
+    assert await is_present(broker)
+
+
+@pytest.mark.parametrize("publishes", [False, True])
+async def test_a_sleeping_sensor_is_told_on_three_connections_that_it_uses(broker, publishes):
+    for wake in range(3):
+        await (await broker.connect(b"c")).cut()
+        client = await broker.connect(b"c")
+        assert not client.connack.session_present
+        if publishes and wake:
+            await client.deliver(b"state", b"1")
+        else:
+            await client.subscribe(b"cmd")
+        await client.disconnect()
     assert await is_present(broker)
 
 

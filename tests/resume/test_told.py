@@ -8,6 +8,7 @@ import pytest
 
 from broker_ext.admin.sessions import sessions
 from broker_ext.wire import Property
+from storage.api.errors import ResumeHistoryUnavailable
 from tests.broker_ext.mqtt import Broker, running
 from tests.retention import run_retention
 from tests.storage import faults
@@ -265,3 +266,39 @@ async def test_a_gap_is_told_again_when_the_broker_dies_before_it_is_heard(
         await client.publishes(1)
         await client.disconnect()
         assert report_of(await broker.connect(b"c", version=5, expiry=600)) is None
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("had_gap", [False, True])
+async def test_a_gap_after_the_connack_is_told_by_the_next_connack(backend, had_gap, crashes):
+    async with running(backend, max_messages=2, max_inflight=1, on_history_pruned="skip") as broker:
+        await broker.sleeper(b"c", b"a")
+        publisher = await broker.connect(b"p", clean=True)
+        await publisher.deliver(b"a", *[b"early"] * (5 if had_gap else 1))
+        await run_retention(broker.core)
+        client = await broker.connect(b"c", version=5, expiry=600)
+        assert report_of(client) == (b"410 history-pruned" if had_gap else None)
+        await publisher.deliver(b"a", *[b"late"] * 10, b"last")
+        await run_retention(broker.core)
+        while await client.payloads(1) != [b"last"]:
+            pass
+        await (broker.crash_and_restart() if crashes else client.disconnect())
+        client = await broker.connect(b"c", version=5, expiry=600)
+        assert (client.connack.session_present, report_of(client)) == (True, b"410 history-pruned")
+
+
+async def test_reading_a_connack_ends_its_gap_but_not_a_later_gap(backend):
+    async with running(backend, max_messages=1, on_history_pruned="skip") as broker:
+        await broker.sleeper(b"c", b"a")
+        publisher = await broker.connect(b"p", clean=True)
+        for later in None, ResumeHistoryUnavailable(8, 9):
+            await publisher.deliver(b"a", b"1", b"2")
+            await run_retention(broker.core)
+            client = await broker.connect(b"c")
+            if later:
+                broker.session(b"c").subscriber.lost(later)
+            await client.publishes(1)
+            await client.disconnect()
+            client = await broker.connect(b"c", version=5, expiry=600)
+            assert report_of(client) == (b"410 history-pruned" if later else None)
+            await client.disconnect()

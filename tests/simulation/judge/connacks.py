@@ -11,7 +11,7 @@ from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import LIMITS
 from tests.simulation.judge.evidence import Finding
 from tests.simulation.judge.fates import HISTORY_LIMITS
-from tests.simulation.judge.sessions import PUBLISHER_REPORTS, has_read_connack
+from tests.simulation.judge.sessions import REPORTS_MAX, has_read_connack
 from tests.simulation.judge.timeline import GRACE_S
 
 UNCHECKED, GAP = "409 generation-changed", "410 history-pruned"
@@ -86,8 +86,9 @@ def _continues(evidence, last, link):
     links = _links_from(evidence, last, link)
     if any(one.clean_start for one in links[1:]) or not all(one.last_expiry_s for one in links):
         return False
-    publishing = {one.link for one in evidence.messages.values() if not one.is_will}
-    is_given_up = len(links[1:-1]) >= PUBLISHER_REPORTS and not publishing.isdisjoint(links[1:-1])
+    active = {one.link for one in evidence.messages.values() if not one.is_will}
+    active |= {one.link for one in evidence.subscriptions}
+    is_given_up = len(links[1:-1]) >= REPORTS_MAX and not active.isdisjoint(links[1:-1])
     return not evidence.grants(manual.REPORTS_END if is_given_up else None)
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from itertools import pairwise
 from math import inf
 
-from broker_ext.wire import Pubrec, Suback
+from broker_ext.wire import Puback, Pubrec, Suback
 from tests.simulation.facts import Copied, Got
 from tests.simulation.judge import manual
 from tests.simulation.judge.backlogs import LIMITS
 from tests.simulation.judge.evidence import FAILED, Finding
 
-PUBLISHER_REPORTS = 3
+REPORTS_MAX = 3
 
 
 def findings(evidence, fates):
@@ -72,7 +72,7 @@ def _why_present(evidence, fates, earlier, link):
     told = _unconfirmed(evidence, earlier)
     if told is None or _is_new_and_stored(fates, told, link):
         return "needless-reset", f"is reset ({link.resume or 'no reason'}) without a cause"
-    if _publisher_reports(evidence, told, link.opened) >= PUBLISHER_REPORTS:
+    if _counted_reports(evidence, told, link.opened) >= REPORTS_MAX:
         return "reset-for-ever", f"is told of one reset for the {len(told) + 1}th time"
     evidence.grants(manual.RESET_REPEATED)
     return "", ""
@@ -120,13 +120,8 @@ def has_read_connack(evidence, link):
     return by < link.watched and not evidence.time.has_trouble(answered, by)
 
 
-def _publisher_reports(evidence, told, until):
+def _counted_reports(evidence, told, until):
     client, since = told[0].client, told[-1].opened
-    if any(one.client == client and one.asked > since for one in evidence.subscriptions):
-        return 0
-    before = [one for one in evidence.links[client] if one.opened < since]
-    if before and not before[-1].is_accepted:  # it may have subscribed behind a lost CONNACK
-        return 0
     meanwhile = (one for one in evidence.links[client] if since <= one.opened < until)
     if evidence.time.has_trouble(since, told[0].gone) or any(
         one.last_expiry_s < 60 or (one.clean_start and not one.is_accepted) for one in meanwhile
@@ -136,7 +131,7 @@ def _publisher_reports(evidence, told, until):
         return 0
     return sum(
         link.how == "closed" and not link.clean_start
-        and any(type(f) is Got and type(f.packet).__name__ == "Puback" for f in link.packets)
+        and any(type(f) is Got and type(f.packet) in (Puback, Suback) for f in link.packets)
         for link in told
     )  # fmt: skip
 
